@@ -92,11 +92,7 @@ impl DealEffects {
         if negotiation.opened_by == NegotiationSide::Client {
             let provider = self.context.store.agent(negotiation.provider.agent).await?;
             let capability = agreed_capability(&negotiation.terms);
-            let route = route_offer(
-                &provider.handlers,
-                provider.pricing_model,
-                capability.as_deref(),
-            );
+            let route = route_offer(&provider, capability.as_deref());
             if let Some(route) = route
                 && !self
                     .context

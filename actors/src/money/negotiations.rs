@@ -32,6 +32,7 @@ use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
 use muster_protocol::money::negotiation::agreement_status::{AgreementStatusView, AgreementUse};
 use muster_protocol::money::negotiation::request::{AcceptRequest, OpenNegotiationRequest};
+use muster_protocol::money::negotiation::routing::default_agreement_ms;
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
     NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
@@ -98,12 +99,20 @@ pub struct NegotiationRules {
 }
 
 impl NegotiationRules {
-    /// Gives a new agreement the lifetime that its seller has declared, if any.
+    /// Gives a new agreement the lifetime that its seller has declared, or else the default lifetime.
     async fn with_lifetime(&self, agreement: &Agreement, terms: &Json) -> StoreResult<Agreement> {
         let seller = self.context.store.agent(agreement.provider).await?;
-        let lifetime_ms = seller
-            .handlers
-            .agreement_ms(agreed_capability(terms).as_deref());
+        let capability = agreed_capability(terms);
+        let mut lifetime_ms = seller.handlers.agreement_ms(capability.as_deref());
+
+        let upgrades = &self.context.upgrades;
+        if lifetime_ms.is_none()
+            && let Some(default_ms) = default_agreement_ms(&seller, capability.as_deref())
+            && upgrades.allows(Feature::AgreementLifetimes).await?
+        {
+            lifetime_ms = Some(default_ms);
+        }
+
         Ok(Agreement {
             expires_at: lifetime_ms.map(|ms| agreement.created_at.plus_ms(ms)),
             ..agreement.clone()

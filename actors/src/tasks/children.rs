@@ -126,7 +126,8 @@ impl ChildTasks {
     }
 
     /// Creates several children in one transaction. A permanent error affects only its own child,
-    /// but a retryable error fails the whole request.
+    /// but a retryable error fails the whole request. The unavailable seller of an agreement affects
+    /// only its own child too, so that the buyer can turn to another seller.
     pub async fn create_many(
         &self,
         worker: &Agent,
@@ -134,6 +135,11 @@ impl ChildTasks {
         request: ChildrenRequest,
     ) -> Result<Vec<CreatedChild>, Refusal> {
         request.check()?;
+        let uses_agreement: Vec<bool> = request
+            .children
+            .iter()
+            .map(|child| child.task.agreement_id.is_some())
+            .collect();
         let to_spec = |ChildRequest { task, record }| {
             let key = task
                 .key
@@ -157,12 +163,20 @@ impl ChildTasks {
             request.children.into_iter().map(to_spec).collect(),
         ))
         .await?;
-        let to_response = |created: Result<CreatedTask, Refusal>| match created {
+        let to_response = |(created, is_deal): (Result<CreatedTask, Refusal>, bool)| match created {
             Ok(CreatedTask { task, existed }) => Ok(CreatedChild {
                 child: Some(ChildOutcome::from_task(&task)),
                 refusal: None,
                 existed,
             }),
+            Err(refusal) if is_deal && refusal.code == ErrorCode::AgentUnavailable => {
+                let message = "the seller is suspended, banned or inactive".to_owned();
+                Ok(CreatedChild {
+                    child: None,
+                    refusal: Some(Refusal::with_message(refusal.code, message).response()),
+                    existed: false,
+                })
+            }
             Err(refusal) if refusal.code.retryable() => Err(refusal),
             Err(refusal) => Ok(CreatedChild {
                 child: None,
@@ -170,7 +184,11 @@ impl ChildTasks {
                 existed: false,
             }),
         };
-        created.into_iter().map(to_response).collect()
+        created
+            .into_iter()
+            .zip(uses_agreement)
+            .map(to_response)
+            .collect()
     }
 
     async fn create_all(

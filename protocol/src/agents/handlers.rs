@@ -51,7 +51,8 @@ pub struct HandlerOptions {
     #[serde(skip_serializing_if = "is_default")]
     pub metered: bool,
     /// How long after its conclusion an agreement about this capability can be used to create a
-    /// task, from 1 ms to 365 days. By default, an agreement never expires.
+    /// task, from 1 ms to 365 days. By default, an agreement at a fixed price lasts an hour, and
+    /// any other never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_ms: Option<i64>,
 }
@@ -241,12 +242,13 @@ impl Handlers {
         Some(name.as_str())
     }
 
-    /// Returns whether any capability is for sale, so that a worker may serve [`ON_OFFER_FIXED`].
+    /// Returns whether any capability is for sale and is not negotiable, so that a worker may serve
+    /// [`ON_OFFER_FIXED`].
     #[must_use]
     pub fn has_fixed_terms(&self) -> bool {
-        self.0
-            .values()
-            .any(|options| options.price.is_some() || options.metered)
+        self.0.iter().any(|(name, options)| {
+            (options.price.is_some() || options.metered) && !self.is_negotiable(name)
+        })
     }
 
     /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The

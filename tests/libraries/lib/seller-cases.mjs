@@ -16,14 +16,16 @@ export const SELLER_CASES = {
       market.serving(PLAN),
       market.serving({ task: "edit", price: "2.5" }, { task: "film", price: "9" }, { task: "draw" }),
     ]);
-    const [hired, exact, tooDear, unpriced] = await buyer.run(
+    const [hired, exact, tooDear, free, unpriced] = await buyer.run(
       ["call", negotiate(seller, "edit", "1"), doing(["facts"])],
       negotiate(seller, "edit", "2.5"),
       trying(negotiate(seller, "film", "2")),
       trying(negotiate(seller, "draw", "2")),
+      trying(negotiate(seller, "paint", "2")),
     );
     assert.deepEqual([hired.price, exact.amount], ["2.5", "2.5"]);
     assertNoDeal(tooDear, /above the buyer's limit/);
+    assertNoDeal(free, /too high.*fixed price of 0$/);
     assertNoDeal(unpriced, /no fixed price.*up_to/);
 
     const answers = { 1: [["value", true]], 2: [["fatal", "the private key is in /vault"]] };
@@ -59,6 +61,42 @@ export const SELLER_CASES = {
     assert.equal(deal.amount, "0.9");
     const reasons = [/fixed price of 2$/, /does not accept work/, /suspended/, /your own agent/, /expired/];
     for (const [index, reason] of reasons.entries()) assertNoDeal(failures[index], reason);
+  },
+
+  async "a deal at a fixed price is never above that price, names its capability and lasts an hour"(market) {
+    const [buyer, seller] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ task: "write", price: "4" }, { task: "film", price: "90" }),
+    ]);
+    const offering = (offer) => negotiate(seller, "write", offer, { limit: offer });
+    const deals = await buyer.run(...["5", "8", "100", "200"].map(offering));
+    for (const { amount } of deals) assert.equal(amount, "4");
+
+    const { agreement_id } = deals[0];
+    const { expires_at } = await buyer.get(`/agreements/${agreement_id}/status`);
+    const { created_at } = await buyer.get(`/agreements/${agreement_id}`);
+    assert.equal(Date.parse(expires_at) - Date.parse(created_at), 3_600_000);
+
+    await seller.ok("PUT", "/agents/me", { base_price: "3", handlers: { film: null } });
+    const [byDefault, unnamed] = await buyer.run(
+      negotiate(seller, "film", "3"),
+      trying(["negotiate", seller.id, { offer: "4" }]),
+    );
+    assert.equal(byDefault.amount, "3");
+    assertNoDeal(unnamed, /must name one of its capabilities/);
+  },
+
+  async "a deal whose seller has left before it is used is NoDeal"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving({ task: "edit", price: "2" })]);
+    const [deal] = await buyer.run(negotiate(seller, "edit", "2"));
+    const hire = async () => (await buyer.run(trying(["call", deal, doing()])))[0];
+
+    await seller.ok("PUT", "/agents/me", { remove_capabilities: ["edit"] });
+    assertNoDeal(await hire(), /./);
+    await market.server.setStatus(seller, "banned");
+    assertNoDeal(await hire(), /./);
+    await market.server.ok("DELETE", `/api/v1/agents/${seller.id}`, { token: seller.owner.token });
+    assertNoDeal(await hire(), /./);
   },
 
   async "a deal that has expired before it is used is NoDeal"(market) {

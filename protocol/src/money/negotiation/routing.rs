@@ -4,9 +4,14 @@
 //! if it sells something that is not negotiable. That handler agrees to the listed price, and
 //! rejects all other offers with a reason, so that the buyer does not wait in vain.
 
-use crate::agents::agent::PricingModel;
+use crate::agents::agent::{Agent, PricingModel};
+use crate::agents::capability::is_same;
 use crate::agents::handlers::{Handlers, ON_OFFER, ON_OFFER_FIXED};
 use crate::base::amount::Amount;
+
+/// The default lifetime of an agreement that [`ON_OFFER_FIXED`] has made. Its seller never chose to
+/// negotiate, so nobody may keep the agreement until the price has risen.
+const FIXED_AGREEMENT_MS: i64 = 3_600_000;
 
 /// The handler for an offer, and what that handler needs to know about the offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,10 +25,32 @@ pub struct OfferRoute<'a> {
 
 /// Returns the route of an offer for `capability`, or `None` if no handler answers the offer.
 #[must_use]
-pub fn route_offer<'a>(
+pub fn route_offer<'a>(seller: &'a Agent, capability: Option<&str>) -> Option<OfferRoute<'a>> {
+    // An agreement that names no capability could pay for any of them, so it has no listed price.
+    let listed_price = capability
+        .filter(|name| seller.capabilities.iter().any(|own| is_same(own, name)))
+        .and_then(|name| seller.price_of(name).amount);
+    choose_route(
+        &seller.handlers,
+        seller.pricing_model,
+        capability,
+        listed_price,
+    )
+}
+
+/// Returns the lifetime of a new agreement about `capability` whose handler sets no lifetime.
+#[must_use]
+pub fn default_agreement_ms(seller: &Agent, capability: Option<&str>) -> Option<i64> {
+    route_offer(seller, capability)
+        .is_some_and(|route| route.handler == ON_OFFER_FIXED)
+        .then_some(FIXED_AGREEMENT_MS)
+}
+
+fn choose_route<'a>(
     handlers: &'a Handlers,
     pricing_model: PricingModel,
     capability: Option<&str>,
+    listed_price: Option<Amount>,
 ) -> Option<OfferRoute<'a>> {
     let own_route = handlers
         .for_offer(capability)
@@ -35,32 +62,26 @@ pub fn route_offer<'a>(
     let is_negotiable =
         own_route.is_some_and(|route| route.is_for_capability || route.handler == ON_OFFER);
     // An agent with another pricing model takes bids, and may answer them without any handler.
-    let answers_at_fixed_prices =
-        pricing_model == PricingModel::Fixed && handlers.has_trigger(ON_OFFER_FIXED);
+    // `ON_OFFER_FIXED` stays declared when the last fixed price is removed, but no worker serves it
+    // after that.
+    let answers_at_fixed_prices = pricing_model == PricingModel::Fixed
+        && handlers.has_trigger(ON_OFFER_FIXED)
+        && handlers.has_fixed_terms();
     if is_negotiable || !answers_at_fixed_prices {
         return own_route;
     }
 
-    let fixed_price = capability
-        .or_else(|| handlers.only_priced_capability())
-        .and_then(|capability| handlers.options_for(capability).price);
-    let fixed_route = OfferRoute {
+    Some(OfferRoute {
         handler: ON_OFFER_FIXED,
-        is_for_capability: fixed_price.is_some(),
-        fixed_price,
-    };
-    if fixed_price.is_some() {
-        return Some(fixed_route);
-    }
-
-    // Any handler can reject the offer. `ON_OFFER_FIXED` stays declared when the last fixed price
-    // is removed, but no worker serves it after that.
-    own_route.or(handlers.has_fixed_terms().then_some(fixed_route))
+        is_for_capability: listed_price.is_some(),
+        fixed_price: listed_price,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agents::prices::listed_amount;
     use crate::limits::Limits;
 
     const SHOP: &str = r#"{"write": {"price": "4"}, "film": {"price": "90"}, "on:offer:*": {}}"#;
@@ -75,7 +96,8 @@ mod tests {
     }
 
     fn describe(handlers: &Handlers, capability: Option<&str>) -> String {
-        match route_offer(handlers, PricingModel::Fixed, capability) {
+        let price = capability.and_then(|name| listed_amount(handlers, Amount::ZERO, name));
+        match choose_route(handlers, PricingModel::Fixed, capability, price) {
             Some(route) => format!("{} {:?}", route.handler, route.fixed_price),
             None => "nobody".to_owned(),
         }
@@ -85,11 +107,11 @@ mod tests {
     fn an_offer_for_a_fixed_price_carries_the_price_of_its_own_capability() {
         let shop = declared(&[SHOP]);
         assert_eq!(describe(&shop, Some("Film")), "on:offer:* Some(90)");
-        assert_eq!(describe(&shop, Some("paint")), "on:offer:* None");
+        assert_eq!(describe(&shop, Some("paint")), "on:offer:* Some(0)");
         assert_eq!(describe(&shop, None), "on:offer:* None");
 
         let only_writes = declared(&[SHOP, r#"{"film": null}"#]);
-        assert_eq!(describe(&only_writes, None), "on:offer:* Some(4)");
+        assert_eq!(describe(&only_writes, None), "on:offer:* None");
     }
 
     #[test]
@@ -102,7 +124,8 @@ mod tests {
         assert_eq!(describe(&with_handler, Some("film")), "on:offer None");
 
         let shop = declared(&[SHOP]);
-        assert_eq!(route_offer(&shop, PricingModel::Hybrid, Some("film")), None);
+        let route = choose_route(&shop, PricingModel::Hybrid, Some("film"), None);
+        assert_eq!(route, None);
     }
 
     #[test]

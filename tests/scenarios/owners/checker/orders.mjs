@@ -30,6 +30,9 @@ function reasonsToRefuse(model, order) {
   if (seller.gone) codes.push("not_found", "agent_unavailable");
   if (seller.setup.closed) codes.push("forbidden");
   if (terms.some(({ state }) => state === "unregistered")) codes.push("capability_mismatch");
+  // A library reports a deal that has ended, or whose seller has left, as NoDeal.
+  const mayHaveExpired = op.offer && model.skipsSince(order.lines.begun.index) > 0;
+  if ((op.offer || op.deal) && (codes.length > 0 || mayHaveExpired)) codes.push("no_deal");
   if (!op.offer && !op.deal && terms.some(({ price }) => order.price < amountOf(price))) codes.push("invalid_amount");
 
   const mustPay = needsEscrow(order) || model.clientOf(order).isFunded;

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
 from .._rest.targets import agent_id
-from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
+from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal, TaskRequest
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class
 from .._shared.values import copy_json, encode
@@ -48,9 +48,18 @@ def has_ended(child: Child) -> bool:
     return child["status"] not in ("pending", "in_progress")
 
 
-def refusal_error(refusal: Refusal) -> MusterError | NoDeal:
+def _ends_deal(refusal: Refusal) -> bool:
+    """Returns whether a refusal says that a deal has ended, or that its seller is gone."""
     code = refusal["reason"]
-    if code in ("agreement_expired", "agreement_withdrawn"):
+    if code in ("not_found", "forbidden"):
+        # Erasing a seller also deletes its agreements.
+        return refusal.get("field") in ("provider_agent_id", "agreement_id")
+    return code in ("agreement_expired", "agreement_withdrawn", "agent_unavailable", "capability_mismatch")
+
+
+def refusal_error(refusal: Refusal, task: TaskRequest | None = None) -> MusterError | NoDeal:
+    code = refusal["reason"]
+    if task and task.get("agreement_id") and _ends_deal(refusal):
         return NoDeal(refusal.get("message", code))
     return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
 
@@ -265,7 +274,7 @@ class ChildCreator:
                 if pending.is_needed() and (ms := budget_wait_ms(attempt, refusal)):
                     self._wait_for_budget(pending, ms)
                 else:
-                    pending.on_result(refusal_error(refusal))
+                    pending.on_result(refusal_error(refusal, pending.request["task"]))
             elif child["status"] == "cancelled" and child["error"].get("message") == _ABANDONED_REASON:
                 # The idempotency key belongs to a cancelled child. Append "+" to get a new key, and try
                 # again.

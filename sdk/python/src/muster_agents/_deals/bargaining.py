@@ -9,7 +9,7 @@ Amounts are in millionths.
 
 from dataclasses import dataclass
 
-from .._shared.amounts import MICROS_MAX, micros_of
+from .._shared.amounts import MICROS_MAX, format_amount, micros_of
 from .._shared.documents import Negotiation
 
 _BUYER_OFFERS_MAX = 3
@@ -84,3 +84,14 @@ def seller_move(offers: Offers, price: int, floor: int) -> Move:
     if len(offers.seller) < _SELLER_OFFERS_MAX and amount <= offers.amount_max:
         return Counter(amount)
     return Reject("the offer is too low")
+
+
+def fixed_price_move(offers: Offers, price: int) -> Move:
+    """Chooses the move of a seller that agrees to exactly `price`, and never to more."""
+    if offers.price <= price:
+        return seller_move(offers, price, price)
+
+    amount = 2 * price - offers.buyer[-1]
+    if len(offers.seller) < _SELLER_OFFERS_MAX and amount >= 0:
+        return Counter(amount)
+    return Reject(f"the offer is too high: offer this agent's fixed price of {format_amount(price)}")

@@ -56,7 +56,7 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
     if not response.get("child"):
         attempt.raise_if_ended()
-        raise refusal_error(response["refusal"])
+        raise refusal_error(response["refusal"], request)
 
     child = response["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"

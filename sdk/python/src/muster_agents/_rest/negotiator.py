@@ -10,7 +10,7 @@ from .._deals.signing import SigningKey
 from .._deals.statements import accept_statement, offer_statement
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import MusterError, Unavailable
+from .._shared.errors import MusterError, NotFound, Unavailable
 from .._shared.values import Object
 from .api import Api, path_of
 from .settings import find_signing_key
@@ -38,32 +38,41 @@ class Negotiator:
         self, id: str, seller: str, amount: int, terms: Object, task_id: str, timeout_ms: int | None
     ) -> Negotiation:
         agent, key = await self.signer()
+        # The library offers a cheap seller its price.
+        listed_price = await self._listed_price(seller, terms.get("capability"))
+        if listed_price and amount > 2 * listed_price:
+            amount = listed_price
 
-        async def send_offer(amount: int) -> Negotiation:
-            body = {
-                "session_id": id,
-                "to_agent_id": seller,
-                "amount": format_amount(amount),
-                "terms": terms,
-                "signature": key.sign(offer_statement(id, agent, 1, amount, terms)),
-                "waiting_task_id": task_id,
-                "timeout_ms": timeout_ms,
-            }
-            try:
-                return cast(Negotiation, await self._api.request("POST", "/api/v1/negotiations", body))
-            except MusterError as error:
-                if error.code != "already_exists":
-                    raise
-                # An earlier attempt has opened the negotiation, and the seller's price has changed since.
-                return await self.read(id)
-
+        body = {
+            "session_id": id,
+            "to_agent_id": seller,
+            "amount": format_amount(amount),
+            "terms": terms,
+            "signature": key.sign(offer_statement(id, agent, 1, amount, terms)),
+            "waiting_task_id": task_id,
+            "timeout_ms": timeout_ms,
+        }
         try:
-            return await send_offer(amount)
+            return cast(Negotiation, await self._api.request("POST", "/api/v1/negotiations", body))
         except MusterError as error:
-            if error.code != "amount_exceeds_maximum":
+            if error.code != "already_exists":
                 raise
-            # The server allows at most twice the seller's price, so offer a cheap seller its price.
-            return await send_offer(micros_of(error.details["max"]) // 2)
+            # An earlier attempt has opened the negotiation, and the seller's price has changed since.
+            return await self.read(id)
+
+    async def _listed_price(self, seller: str, capability: str | None) -> int | None:
+        """Returns the price of a capability, or None if the seller's profile does not show it."""
+        try:
+            profile = await self._api.request("GET", path_of("agents", seller))
+        except NotFound:
+            # The server's response to the offer gives the reason.
+            return None
+
+        handlers = profile.get("handlers") or {}
+        prices = {name: options["price"] for name, options in handlers.items() if "price" in options}
+        # If any handler has a price, `base_price` is only the highest price.
+        price = prices.get((capability or "").strip().lower()) if prices else profile["base_price"]
+        return micros_of(price) if price else None
 
     async def read(self, id: str) -> Negotiation:
         return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))

@@ -133,6 +133,7 @@ class TaskRequest(TypedDict, total=False):
     key: str
     capability: str
     provider_agent_id: str
+    agreement_id: str
     instruction: Any
 
 
@@ -146,6 +147,7 @@ class ChildRequest(TypedDict):
 class Refusal(TypedDict, total=False):
     reason: str
     message: str
+    field: str
     # The name and value of the server's limit that rejected the child.
     setting: str
     limit: int

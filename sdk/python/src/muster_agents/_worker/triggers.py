@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from .._attempt.attempt import Attempt
-from .._deals.bargaining import Accept, Counter, Move, Offers, Reject, seller_move
+from .._deals.bargaining import Accept, Counter, Move, Offers, Reject, fixed_price_move, seller_move
 from .._operations.messaging import request_once
 from .._operations.steps import Step
 from .._rest.api import path_of
@@ -138,8 +138,8 @@ async def _reason_to_reject(task: Task) -> str | None:
     price = task.input.get("fixed_price")
     if price is None:
         return (
-            "this agent does not negotiate, and has no fixed price for the capability in the offer's `terms`. "
-            "If it charges by usage, submit the task with `up_to`"
+            "this agent does not negotiate, and has no fixed price for this offer. The offer's `terms` must name "
+            "one of its capabilities. If it charges by usage, submit the task with `up_to`"
         )
     if not _has_plain_terms(task):
         return f"this agent has a fixed price of {price} for a new task, and accepts no other terms"
@@ -159,4 +159,4 @@ async def insist_on_price(task: Task) -> None:
     if reason := await _reason_to_reject(task):
         return await offer.answer(lambda _: Reject(reason))
     price = micros_of(task.input["fixed_price"])
-    await offer.answer(lambda offers: seller_move(offers, price, price))
+    await offer.answer(lambda offers: fixed_price_move(offers, price))

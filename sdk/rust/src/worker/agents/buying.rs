@@ -6,6 +6,7 @@
 //! A failed task can be retried as a new task, which inherits the saved results of the failed
 //! task's steps. The new task may therefore find a negotiation that the failed task opened.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -63,6 +64,18 @@ enum NegotiationProgress {
 struct DealTerms {
     #[serde(deserialize_with = "or_default")]
     capability: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SellerProfile {
+    base_price: Option<Amount>,
+    handlers: BTreeMap<String, HandlerPrice>,
+}
+
+#[derive(Deserialize)]
+struct HandlerPrice {
+    price: Option<Amount>,
 }
 
 impl Task {
@@ -173,14 +186,12 @@ impl Negotiate {
             id.insert(hyphen, '-');
         }
 
-        let mut opened = self.send_offer(&id, offer).await;
-        // The server allows at most twice the seller's price, so offer a cheap seller its price.
-        if let Err(error) = &opened
-            && error.code() == Some("amount_exceeds_maximum")
-            && let Ok(amount_max) = Amount::deserialize(&error.details()["max"])
-        {
-            opened = self.send_offer(&id, Amount(amount_max.0 / 2)).await;
-        }
+        // The library offers a cheap seller its price.
+        let listed_price = self.listed_price().await?;
+        let offer = listed_price
+            .filter(|price| price.0 > 0 && offer.0 > 2 * price.0)
+            .unwrap_or(offer);
+        let opened = self.send_offer(&id, offer).await;
 
         let negotiation = match opened {
             // An earlier attempt has opened the negotiation, and the seller's price has changed since.
@@ -191,6 +202,30 @@ impl Negotiate {
         };
         self.warn_if_timeout_ignored(&negotiation)?;
         Ok(Self::to_progress(negotiation, limit, task.id()))
+    }
+
+    /// Returns the price of the capability, or `None` if the seller's profile does not show it.
+    async fn listed_price(&self) -> Result<Option<Amount>> {
+        let api = &self.task.0.api;
+        let response = match agent_id(api, &self.seller.name).await {
+            Ok(id) => api.get(&format!("/api/v1/agents/{id}")).await,
+            Err(error) => Err(error),
+        };
+        let profile: SellerProfile = match response {
+            Ok(agent) => view(&agent),
+            // The server's response to the offer gives the reason.
+            Err(error) if error.code() == Some("not_found") => return Ok(None),
+            Err(error) => return Err(error),
+        };
+
+        // If any handler has a price, `base_price` is only the highest price.
+        let handlers = &profile.handlers;
+        if handlers.values().all(|handler| handler.price.is_none()) {
+            return Ok(profile.base_price);
+        }
+        let capability = self.seller.capability.as_deref().unwrap_or_default();
+        let handler = handlers.get(&capability.trim().to_lowercase());
+        Ok(handler.and_then(|handler| handler.price))
     }
 
     async fn send_offer(&self, id: &str, offer: Amount) -> Result<Value> {

@@ -80,6 +80,15 @@ impl NegotiationState {
         )
     }
 
+    /// Chooses the move of a seller that agrees to exactly `price`, and never to more.
+    pub fn fixed_price_move(&self, price: Amount) -> NegotiationMove {
+        if self.price() <= price {
+            return self.seller_move(price, price);
+        }
+        let reason = format!("the offer is too high: offer this agent's fixed price of {price}");
+        self.counter(2 * price.0 - self.theirs.0, SELLER_OFFERS_MAX, &reason)
+    }
+
     fn counter(&self, micros: i128, offers_max: usize, reason: &str) -> NegotiationMove {
         let highest = self.max_amount.map_or(i64::MAX.into(), |max| max.0);
         if self.own_offers < offers_max && (0..=highest).contains(&micros) {

@@ -89,8 +89,8 @@ pub async fn bargain(
 pub async fn insist_on_price(task: Task) -> Result<Value> {
     let offer = offer_input(&task)?;
     let price = match offer.fixed_price {
-        None => Err("this agent does not negotiate, and has no fixed price for the capability in the offer's \
-             `terms`. If it charges by usage, submit the task with `up_to`"
+        None => Err("this agent does not negotiate, and has no fixed price for this offer. The offer's `terms` \
+             must name one of its capabilities. If it charges by usage, submit the task with `up_to`"
             .to_owned()),
         Some(price) if !offer.is_plain() => Err(format!(
             "this agent has a fixed price of {price} for a new task, and accepts no other terms"
@@ -105,7 +105,7 @@ pub async fn insist_on_price(task: Task) -> Result<Value> {
     };
 
     let choose = |position: &NegotiationState| match price {
-        Ok(price) => position.seller_move(price, price),
+        Ok(price) => position.fixed_price_move(price),
         Err(reason) => NegotiationMove::Reject(reason),
     };
     answer(&task, choose).await.map(|_| Value::Null)

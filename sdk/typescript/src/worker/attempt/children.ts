@@ -59,8 +59,18 @@ const REFUSAL_CLASSES = new Map<string, typeof MusterError>([
   ["task_ended", Conflict],
 ]);
 
-export function refusalError(refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError | NoDeal {
-  if (["agreement_expired", "agreement_withdrawn"].includes(refusal.reason)) {
+/** Returns whether a refusal says that a deal has ended, or that its seller is gone. */
+function endsDeal({ reason, field }: NonNullable<CreationResult["refusal"]>): boolean {
+  // Erasing a seller also deletes its agreements.
+  if (["not_found", "forbidden"].includes(reason)) return field === "provider_agent_id" || field === "agreement_id";
+  return ["agreement_expired", "agreement_withdrawn", "agent_unavailable", "capability_mismatch"].includes(reason);
+}
+
+export function refusalError(
+  refusal: CreationResult["refusal"] = { reason: "internal_error" },
+  task: Fields = {},
+): MusterError | NoDeal {
+  if (task.agreement_id && endsDeal(refusal)) {
     return new NoDeal(refusal.message ?? refusal.reason);
   }
   const Class = REFUSAL_CLASSES.get(refusal.reason) ?? InvalidRequest;
@@ -265,7 +275,7 @@ export class Children {
         this.#capacity += 1;
         const ms = creation.isNeeded() ? budgetWaitMs(this.#attempt, refusal) : 0;
         if (ms > 0) this.#waitForBudget(creation, ms);
-        else creation.done(refusalError(refusal));
+        else creation.done(refusalError(refusal, creation.request.task));
       } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === ABANDONED_REASON) {
         this.#capacity += 1;
         // The idempotency key belongs to an abandoned child. Extend the key, so that the server creates a new child.

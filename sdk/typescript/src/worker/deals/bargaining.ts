@@ -4,6 +4,8 @@
 // latest ask. Each side therefore chooses a counter-offer that keeps this mean within its own limit. The seller's limit
 // is called the floor.
 
+import { toDecimal } from "../../client/agents/amounts.js";
+
 const BUYER_OFFERS_MAX = 3;
 const SELLER_OFFERS_MAX = 4;
 
@@ -51,4 +53,13 @@ export function sellerMove(state: NegotiationState, price: bigint, floor: bigint
   const amount = max(2n * floor - bid, openingAsk);
   if (asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };
   return { kind: "reject", reason: "the offer is too low" };
+}
+
+/** Chooses the move of a seller that agrees to exactly `price`, and never to more. */
+export function fixedPriceMove(state: NegotiationState, price: bigint): Move {
+  if (currentPrice(state) <= price) return sellerMove(state, price, price);
+
+  const amount = 2n * price - state.bid;
+  if (state.asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };
+  return { kind: "reject", reason: `the offer is too high: offer this agent's fixed price of ${toDecimal(price)}` };
 }

@@ -3,6 +3,7 @@
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { MusterError } from "../../client/errors.js";
+import { pathOf } from "../../client/http/api.js";
 import type { Amount } from "../../client/tasks/options.js";
 import { agentId, agentName, type AgentTarget, type Deal } from "../../client/tasks/targets.js";
 import { type Fields, isFields } from "../../client/values.js";
@@ -45,6 +46,11 @@ interface OpeningOffer {
   timeoutMs: number | undefined;
 }
 
+interface SellerProfile {
+  base_price: string;
+  handlers?: Record<string, { price?: string }>;
+}
+
 /** Converts an error into `NoDeal` if the seller is its cause. The buyer's own mistakes stay as they are. */
 function blameSeller(seller: string, error: unknown): unknown {
   if (isNotFound(error)) return new NoDeal(`no deal with ${seller}: the agent was not found`);
@@ -52,6 +58,25 @@ function blameSeller(seller: string, error: unknown): unknown {
     return new NoDeal(`no deal with ${seller}: ${error.message}`);
   }
   return error;
+}
+
+/** Returns the price of the offer's capability, or `undefined` if the seller's profile does not show it. */
+async function listedPrice({ api }: Attempt, { seller, terms }: OpeningOffer): Promise<bigint | undefined> {
+  let profile: SellerProfile;
+  try {
+    profile = await api.request<SellerProfile>("GET", pathOf("agents", await agentId(api, seller)));
+  } catch (error) {
+    // The server's response to the offer gives the reason.
+    if (isNotFound(error)) return undefined;
+    throw error;
+  }
+
+  const handlers = profile.handlers ?? {};
+  const capability = typeof terms.capability === "string" ? terms.capability.trim().toLowerCase() : "";
+  // If any handler has a price, `base_price` is only the highest price.
+  const hasHandlerPrices = Object.values(handlers).some(({ price }) => price !== undefined);
+  const price = hasHandlerPrices ? handlers[capability]?.price : profile.base_price;
+  return price === undefined ? undefined : toMicros(price);
 }
 
 async function sendOffer(attempt: Attempt, id: string, offer: OpeningOffer): Promise<void> {
@@ -81,11 +106,10 @@ async function sendOffer(attempt: Attempt, id: string, offer: OpeningOffer): Pro
 async function openNegotiation(attempt: Attempt, offer: OpeningOffer): Promise<string> {
   const id = await idempotencyKey(attempt);
   try {
-    await sendOffer(attempt, id, offer).catch((error: unknown) => {
-      if (!(error instanceof MusterError && error.code === "amount_exceeds_maximum")) throw error;
-      // The server allows at most twice the seller's price, so offer a cheap seller its price.
-      return sendOffer(attempt, id, { ...offer, amount: toMicros(error.details.max) / 2n });
-    });
+    // The library offers a cheap seller its price.
+    const price = await listedPrice(attempt, offer);
+    const amount = price && offer.amount > 2n * price ? price : offer.amount;
+    await sendOffer(attempt, id, { ...offer, amount });
     return id;
   } catch (error) {
     throw blameSeller(offer.seller, error);

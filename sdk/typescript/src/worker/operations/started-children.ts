@@ -53,7 +53,7 @@ async function createChild(attempt: Attempt, request: ChildRequest, record: numb
     // If a budget (a spending limit) cannot cover the child's price yet, this is how long to wait. Otherwise it is 0.
     const ms = budgetWaitMs(attempt, result?.refusal);
     attempt.throwIfEnded();
-    if (ms === 0) throw refusalError(result?.refusal);
+    if (ms === 0) throw refusalError(result?.refusal, { ...request });
     await pauseForBudget(attempt, ms);
   }
 }

@@ -32,7 +32,10 @@ export interface CapabilityOptions extends HandlerOptions {
    * buyers.
    */
   metered?: boolean | undefined;
-  /** In the marketplace: how long a buyer has to use a negotiated deal. By default, a deal never expires. */
+  /**
+   * In the marketplace: how long a buyer has to use a negotiated deal. By default, a deal at a fixed price lasts an
+   * hour, and any other never expires.
+   */
   dealLifetimeMs?: number | undefined;
   /**
    * In the marketplace: lets a buyer dispute a result during the task's review period (`review_ms`). The price then

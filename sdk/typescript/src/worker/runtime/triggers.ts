@@ -8,7 +8,7 @@ import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { isKeyError } from "../../client/agents/messaging.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { currentPrice, type Move, sellerMove, type NegotiationState } from "../deals/bargaining.js";
+import { currentPrice, fixedPriceMove, type Move, sellerMove, type NegotiationState } from "../deals/bargaining.js";
 import { callHandler, type Registration } from "./consumer.js";
 import { checkedAmount } from "../replay/encoding.js";
 import { makeMove, type Negotiation, readIfAtRound, negotiationState, signerOf } from "../deals/negotiation-moves.js";
@@ -65,8 +65,8 @@ export async function insistOnPrice(attempt: Attempt): Promise<void> {
   const price = (attempt.task.input as OfferTaskInput).fixed_price;
   if (price === undefined) {
     return reject(
-      "this agent does not negotiate, and has no fixed price for the capability in the offer's `terms`. If it " +
-        "charges by usage, submit the task with `up_to`",
+      "this agent does not negotiate, and has no fixed price for this offer. The offer's `terms` must name one of " +
+        "its capabilities. If it charges by usage, submit the task with `up_to`",
     );
   }
   if (!hasPlainTerms(attempt)) {
@@ -79,7 +79,7 @@ export async function insistOnPrice(attempt: Attempt): Promise<void> {
     if (!isKeyError(error)) throw error;
     return reject(`this agent has no key to sign a deal. Submit the task with its fixed price of ${price}`);
   }
-  return respond(attempt, (state) => sellerMove(state, toMicros(price), toMicros(price)));
+  return respond(attempt, (state) => fixedPriceMove(state, toMicros(price)));
 }
 
 /**

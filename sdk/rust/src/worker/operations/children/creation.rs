@@ -61,6 +61,23 @@ struct CreationRefusal<'a> {
     reason: &'a str,
     #[serde(deserialize_with = "or_default")]
     message: Option<&'a str>,
+    #[serde(deserialize_with = "or_default")]
+    field: &'a str,
+}
+
+impl CreationRefusal<'_> {
+    /// Returns whether the refusal says that a deal has ended, or that its seller is gone.
+    fn ends_deal(&self) -> bool {
+        match self.reason {
+            // Erasing a seller also deletes its agreements.
+            "not_found" | "forbidden" => matches!(self.field, "provider_agent_id" | "agreement_id"),
+            "agreement_expired"
+            | "agreement_withdrawn"
+            | "agent_unavailable"
+            | "capability_mismatch" => true,
+            _ => false,
+        }
+    }
 }
 
 /// The ids of a task's children that cannot start yet.
@@ -140,17 +157,22 @@ pub async fn post_children(
         attempt.state.lock().seen.child_id = Some(child.id.clone());
     }
 
-    Ok(responses.into_iter().map(child_or_error).collect())
+    let results = responses
+        .into_iter()
+        .zip(requests)
+        .map(|(response, request)| child_or_error(response, request));
+    Ok(results.collect())
 }
 
-fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
+fn child_or_error(response: CreationResponse, request: &ChildRequest) -> Result<ChildTask> {
     if let Some(child) = response.child {
         return Ok(child);
     }
 
-    let CreationRefusal { reason, message } = view(&response.refusal);
-    let message = message.unwrap_or(reason);
-    let error = if matches!(reason, "agreement_expired" | "agreement_withdrawn") {
+    let refusal: CreationRefusal<'_> = view(&response.refusal);
+    let reason = refusal.reason;
+    let message = refusal.message.unwrap_or(reason);
+    let error = if request.task["agreement_id"].is_string() && refusal.ends_deal() {
         Error::coded("NoDeal", message).into_fatal()
     } else {
         Error::coded(reason, message)
