@@ -106,23 +106,26 @@ describe("/v1 on a cluster", () => {
     await fickle.next("presence");
   });
 
-  test("a subscription that is cancelled after its answer sends no member list ahead of the next one's", async () => {
-    const fickle = new Peer(`${world.one.ws}/v1?token=${app.token("fickle-later")}`, { autoPong: false });
-    open.push(fickle);
-    await fickle.next("welcome");
-    await fickle.ask({ type: "subscribe", channel: "later" });
-    await fickle.ask({ type: "unsubscribe", channel: "later" });
-    // On a slow machine, the first member list may have arrived before the cancellation.
-    fickle.frames.length = 0;
-    world.three.pause();
-    try {
-      fickle.write({ type: "subscribe", channel: "later", requestId: "second" });
-      await sleep(700);
-    } finally {
-      world.three.resume();
-    }
-    assert.equal((await fickle.next(() => true)).requestId, "second");
-  });
+  for (const kind of ["new", "repeated"]) {
+    test(`a ${kind} subscription that is cancelled after its answer sends no member list ahead of the next one's`, async () => {
+      const fickle = new Peer(`${world.one.ws}/v1?token=${app.token(`fickle-${kind}`)}`, { autoPong: false });
+      open.push(fickle);
+      await fickle.next("welcome");
+      await fickle.ask({ type: "subscribe", channel: `later-${kind}` });
+      if (kind === "repeated") await fickle.ask({ type: "subscribe", channel: `later-${kind}` });
+      await fickle.ask({ type: "unsubscribe", channel: `later-${kind}` });
+      // On a slow machine, the first member list may have arrived before the cancellation.
+      fickle.frames.length = 0;
+      world.three.pause();
+      try {
+        fickle.write({ type: "subscribe", channel: `later-${kind}`, requestId: "second" });
+        await sleep(700);
+      } finally {
+        world.three.resume();
+      }
+      assert.equal((await fickle.next(() => true)).requestId, "second");
+    });
+  }
 
   test("a peer is found on any node, and disconnected from all", async () => {
     const [here, there, asks] = [

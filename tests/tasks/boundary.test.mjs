@@ -268,6 +268,11 @@ describe("between a buyer and a seller", () => {
       assert.deepEqual(await seller.ok(seller.client, ...answer), { questions: [] });
       assert.deepEqual(await seller.ok(seller.owner, ...answer), { questions: [] });
 
+      // Neither a right guess nor a wrong one tells the buyer anything about the answer.
+      const guess = (id, value) => buyer.refusal(buyer.owner, `POST /${task.id}/answers`, answers(id, value));
+      const unknown = await guess("never-asked", true);
+      assert.deepEqual([await guess("go", true), await guess("go", false)], [unknown, unknown]);
+
       const again = await worker.next();
       assert.equal(again.records.records[0].outcome.value, true);
       await act(worker, "complete", again);

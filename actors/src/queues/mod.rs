@@ -144,6 +144,7 @@ impl Queues {
             state: self.state.clone(),
             hints: self.hints.clone(),
             notifier,
+            require_base_price: self.require_base_price,
         })
     }
 

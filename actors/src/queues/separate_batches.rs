@@ -24,6 +24,7 @@ pub(crate) struct SeparateBatches {
     pub(super) state: Arc<QueueState>,
     pub(super) hints: Arc<QueueHints>,
     pub(super) notifier: BatchNotifier,
+    pub(super) require_base_price: bool,
 }
 
 impl SeparateBatches {
@@ -45,6 +46,7 @@ impl SeparateBatches {
         batch.failovers = Some(self.state.clone());
         batch.events_era = self.state.context.history.era();
         batch.limits = self.state.context.limits.clone();
+        batch.require_base_price = self.require_base_price;
         // Tell the store the lowest known position in the lane of each new job. A lane is a queue,
         // and a position is a sort key within that queue.
         batch.min_positions = batch

@@ -224,9 +224,13 @@ impl ChannelSubscriber<'_> {
 
         let generation = match kind {
             SubscribeKind::New { generation } => generation,
-            SubscribeKind::Repeated { room, member_id } => {
+            SubscribeKind::Repeated {
+                room,
+                member_id,
+                generation,
+            } => {
                 return self
-                    .update_membership(&room, member_id, &request, request_id)
+                    .update_membership(&room, member_id, generation, &request, request_id)
                     .await;
             }
         };
@@ -471,6 +475,7 @@ impl ChannelSubscriber<'_> {
         &self,
         room: &Room,
         member_id: u64,
+        generation: u32,
         request: &ChannelSubscribeRequest,
         request_id: Option<&str>,
     ) {
@@ -496,7 +501,14 @@ impl ChannelSubscriber<'_> {
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
         socket.pause_for_reader().await;
-        room.send_backlog(member_id);
+
+        // If the client has unsubscribed meanwhile, a newer subscription may be using the same
+        // member id, and must not be sent a member list that is still incomplete.
+        let name = &request.name;
+        let is_current = self.table.lock().current_entry(name, generation).is_some();
+        if is_current {
+            room.send_backlog(member_id);
+        }
     }
 
     /// Subscribes to a task's stream. While the starting position is being read from the store, the

@@ -91,6 +91,8 @@ pub(super) enum SubscribeKind {
     Repeated {
         room: Arc<Room>,
         member_id: u64,
+        /// The generation of the request that joined the room.
+        generation: u32,
     },
 }
 
@@ -196,9 +198,12 @@ impl SubscriptionTable {
                 // delivery through the group's work queue.
                 let is_same_mode = entry.group_worker().is_some() == options.slots.is_some();
                 if group_name == options.group.as_deref() && is_same_mode {
-                    let room = membership.room.clone();
-                    let member_id = membership.member_id;
-                    return Ok((SubscribeKind::Repeated { room, member_id }, None));
+                    let kind = SubscribeKind::Repeated {
+                        room: membership.room.clone(),
+                        member_id: membership.member_id,
+                        generation: entry.generation,
+                    };
+                    return Ok((kind, None));
                 }
 
                 replaced = Some(std::mem::replace(

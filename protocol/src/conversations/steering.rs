@@ -16,8 +16,9 @@ use serde_json::json;
 
 use super::conversation::{Conversation, NewTurn};
 use super::request::{TurnBusyPolicy, TurnInput};
+use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
-use crate::base::error_code::ErrorCode;
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::Json;
@@ -83,6 +84,9 @@ pub struct SteeredTurn {
     pub parts: Vec<StreamPart>,
     /// The client's available balance.
     pub balance: Amount,
+    /// The agent that the turn is addressed to. This is `None` for a turn in a shared queue, whose
+    /// price is checked when an agent claims it.
+    pub provider: Option<Box<Agent>>,
 }
 
 impl SteeredTurn {
@@ -94,6 +98,7 @@ impl SteeredTurn {
         ended: &Job,
         conversation: &Conversation,
         funds: &mut i64,
+        require_base_price: bool,
         now: Timestamp,
     ) -> Option<(NewTurn, Vec<MessageId>)> {
         let (messages, text) = self.unread_messages(ended)?;
@@ -134,30 +139,12 @@ impl SteeredTurn {
             sender.apply_to(&mut task);
         }
 
-        // The new turn has the same price. Check that the client can put that price in escrow, and
-        // that the price is within the budget's limit on payments (`paid_limit`).
-        let escrow_micros = if payment.escrow == EscrowState::Held {
-            payment.price.unwrap_or_default().micros()
-        } else {
-            0
-        };
-        let fits_budget = task
-            .paid_limit()
-            .is_none_or(|max| payment.price.unwrap_or_default().micros() <= max);
-        if fits_budget && escrow_micros <= *funds {
-            *funds -= escrow_micros;
-        } else {
-            // The client cannot pay. Create the turn as a failed turn instead of dropping it, so
-            // that the message stays in the history.
-            let code = if fits_budget {
-                ErrorCode::InsufficientBalance
-            } else {
-                ErrorCode::BudgetSpent
-            };
-
+        if let Err(refusal) = pay_for(&task, self.provider.as_deref(), require_base_price, funds) {
+            // Create the turn as a failed turn instead of dropping it, so that the message stays in
+            // the history.
             task.status = TaskStatus::Failed;
             task.error = Some(Json::from_value(
-                &json!({ "type": code.reason(), "message": code.meaning() }),
+                &json!({ "type": refusal.code.reason(), "message": refusal.message_or_default() }),
             ));
             task.ended_at = Some(now);
             task.payment = Payment::default();
@@ -191,6 +178,41 @@ impl SteeredTurn {
             unread.filter_map(|id| Some((*id, *texts.get(id)?))).unzip();
         (!ids.is_empty()).then(|| (ids, unread.join("\n\n")))
     }
+}
+
+/// Subtracts a follow-up turn's escrow from `funds`. The turn offers the same price as the turn
+/// before it, but is a new order. So that price must still satisfy the provider, fit the budget's
+/// limit on payments (`paid_limit`), and be covered by the funds.
+fn pay_for(
+    task: &Task,
+    provider: Option<&Agent>,
+    require_base_price: bool,
+    funds: &mut i64,
+) -> Result<(), Refusal> {
+    if provider.is_some_and(|provider| !task.pays_enough(provider, require_base_price)) {
+        return Err(Refusal::with_message(
+            ErrorCode::InvalidAmount,
+            "The provider now asks for more than the price of the previous turn. Send the message \
+             again with the provider's current price.",
+        ));
+    }
+
+    let price_micros = task.payment.price.unwrap_or_default().micros();
+    if task.paid_limit().is_some_and(|max| price_micros > max) {
+        return Err(Refusal::new(ErrorCode::BudgetSpent));
+    }
+
+    let escrow_micros = if task.payment.escrow == EscrowState::Held {
+        price_micros
+    } else {
+        0
+    };
+    if escrow_micros > *funds {
+        return Err(Refusal::new(ErrorCode::InsufficientBalance));
+    }
+
+    *funds -= escrow_micros;
+    Ok(())
 }
 
 #[cfg(test)]

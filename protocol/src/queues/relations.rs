@@ -271,7 +271,7 @@ impl TaskRelations {
         batch: &Batch,
     ) -> Option<MissingRecords> {
         if let Some(steered) = self.steered_turn.take() {
-            self.add_follow_up(jobs, steered, batch.now);
+            self.add_follow_up(jobs, steered, batch);
         }
 
         while !self.signals.is_empty() {
@@ -303,7 +303,7 @@ impl TaskRelations {
         &mut self,
         jobs: &mut JobsById,
         steered: SteeredTurn,
-        now: Timestamp,
+        batch: &Batch,
     ) -> Option<()> {
         let ended_job = jobs.get_mut(&steered.task.id)?;
         let conversation = self.conversations.get(&ended_job.conversation_if_turn()?)?;
@@ -312,8 +312,13 @@ impl TaskRelations {
             .entry(steered.task.client)
             .or_insert(steered.balance.micros());
 
-        let (turn, messages) =
-            steered.into_follow_up_turn(ended_job, conversation, balance, now)?;
+        let (turn, messages) = steered.into_follow_up_turn(
+            ended_job,
+            conversation,
+            balance,
+            batch.require_base_price,
+            batch.now,
+        )?;
         ended_job.mark_messages_consumed(messages);
         self.append_turn(jobs, &turn, conversation.head);
         Some(())

@@ -3,7 +3,10 @@
 use serde_json::json;
 
 use super::*;
+use crate::agents::agent::AgentRegistration;
 use crate::conversations::fixture::*;
+use crate::limits::Limits;
+use crate::tasks::lifecycle::blame::is_failure_excused;
 use crate::tasks::lifecycle::event::{JobEvent, WorkerAction};
 use crate::tasks::record::questions::{AnswerPermissions, Respondent};
 use crate::tasks::record::queue_record::SenderSettings;
@@ -21,6 +24,16 @@ fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
 }
 
 fn follow_up_by(
+    sender: &SenderSettings,
+    task: Task,
+    taken: &[u8],
+    funds: &mut i64,
+) -> Option<Task> {
+    follow_up_for(None, sender, task, taken, funds)
+}
+
+fn follow_up_for(
+    provider: Option<Agent>,
     sender: &SenderSettings,
     task: Task,
     taken: &[u8],
@@ -57,14 +70,15 @@ fn follow_up_by(
         messages: Vec::new(),
         parts,
         balance: Amount::default(),
+        provider: provider.map(Box::new),
     };
 
     apply(
         &mut job,
         JobEvent::WorkerCall(WORKER, None, WorkerAction::Complete(Json::null())),
     );
-    let (turn, _) =
-        steered.into_follow_up_turn(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
+    let now = Timestamp::from_unix_ms(5);
+    let (turn, _) = steered.into_follow_up_turn(&job, &conversation, funds, true, now)?;
     assert_eq!(turn.if_busy, TurnBusyPolicy::Queue);
     turn.job.task().cloned()
 }
@@ -126,6 +140,33 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
     let mut conversation = empty_conversation();
     append(&mut conversation, next);
     assert_eq!(conversation.open_turns, [], "a failed turn holds no other");
+}
+
+#[test]
+fn the_new_turn_must_meet_the_current_price_of_its_provider() {
+    let registration: AgentRegistration = parsed(json!({
+        "name": "Seller",
+        "did": "did:x:1",
+        "capabilities": ["code"],
+        "pricing_model": "fixed",
+        "base_price": 50,
+    }));
+    let seller = registration
+        .into_agent(WORKER.agent, None, Timestamp::default(), &Limits::default())
+        .unwrap();
+    let sender = SenderSettings::default();
+    let mut funds = 50_000_000;
+
+    let provider = Some(seller.clone());
+    let next = follow_up_for(provider, &sender, priced(1_000_000), &[0, 1], &mut funds).unwrap();
+    assert_eq!(next.status, TaskStatus::Failed);
+    assert_eq!(value(&next.error)["type"], "invalid_amount");
+    assert_eq!(value(&next.input)["text"], "too");
+    assert!(is_failure_excused(&next));
+    assert_eq!((next.payment, funds), (Payment::default(), 50_000_000));
+
+    let next = follow_up_for(Some(seller), &sender, priced(50_000_000), &[], &mut funds).unwrap();
+    assert_eq!((next.status, funds), (TaskStatus::Pending, 0));
 }
 
 #[test]

@@ -278,12 +278,27 @@ pub enum AnsweredBy {
     Default,
 }
 
+/// The upper half of the fingerprint of a provider's answer. Its top bit is clear, because the store
+/// keeps fingerprints as signed integers.
+const PROVIDER_MARK: u64 = 0x7fff_ffff;
+
 impl TaskAnswer {
     /// Returns a hash of the answer's value and error. If a question is answered twice, the hash
     /// shows whether the second answer is only a repeat of the first.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&Json::from_value(&(&self.value, &self.error)))
+    }
+
+    /// Returns the fingerprint of an answer to a question with `to: "provider"`. Only the fingerprint
+    /// remains of an answered question, so its upper half marks the question as private.
+    pub(crate) fn provider_fingerprint(&self) -> u64 {
+        (PROVIDER_MARK << 32) | (self.fingerprint() >> 31)
+    }
+
+    /// Returns whether a fingerprint came from [`Self::provider_fingerprint`].
+    pub(crate) const fn is_provider_fingerprint(fingerprint: u64) -> bool {
+        (fingerprint >> 32) == PROVIDER_MARK
     }
 
     /// Builds the entry that records this answer in the task's output stream.

@@ -362,11 +362,20 @@ impl TaskWaits {
         status: TaskStatus,
     ) -> Result<(), Refusal> {
         for (index, answer) in answers.iter().enumerate() {
-            match (
-                self.question(&answer.question),
-                self.answer_fingerprints.get(&answer.question),
-            ) {
-                (_, Some(first_fingerprint)) if *first_fingerprint == answer.fingerprint() => {}
+            // The client's side must not be able to test guesses against a provider's answer, so it
+            // is told that the question is unknown.
+            let first_fingerprint = self
+                .answer_fingerprints
+                .get(&answer.question)
+                .copied()
+                .filter(|first| {
+                    respondent == Respondent::Provider
+                        || !TaskAnswer::is_provider_fingerprint(*first)
+                });
+
+            match (self.question(&answer.question), first_fingerprint) {
+                (_, Some(first))
+                    if first == answer.fingerprint() || first == answer.provider_fingerprint() => {}
                 (_, Some(_)) => {
                     return Err(Refusal::new(ErrorCode::AlreadyAnswered)
                         .with_detail("question", &answer.question));

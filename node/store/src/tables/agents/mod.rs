@@ -185,7 +185,13 @@ pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), SqlFailure> {
 }
 
 pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, SqlFailure> {
-    sql.one(
+    find_agent(sql, id)
+        .await?
+        .ok_or(SqlFailure::Refused(StoreError::NotFound))
+}
+
+pub async fn find_agent(sql: &Sql<'_>, id: AgentId) -> Result<Option<Agent>, SqlFailure> {
+    sql.optional(
         &format!("SELECT {} FROM agents WHERE id = ?1 AND id <> ?2", *COLUMNS),
         &values![id, NOBODY],
         read_agent,

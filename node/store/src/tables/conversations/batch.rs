@@ -19,6 +19,7 @@ use super::{
     update_values,
 };
 use crate::sql::{CombinedWrites, Sql, SqlFailure, Value, values};
+use crate::tables::agents;
 use crate::tables::money::ledger;
 use crate::tables::row_counts;
 use crate::tables::tasks::reads;
@@ -164,12 +165,24 @@ async fn lock_into_relations(
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlFailure> {
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
+
+    let has_named_provider = task
+        .queue
+        .as_ref()
+        .is_some_and(|record| record.options.policy.has_named_provider);
+    let provider = if has_named_provider {
+        Box::pin(agents::find_agent(sql, task.provider)).await?
+    } else {
+        None
+    };
+
     Ok(SteeredTurn {
         messages: task_messages::list_with_predecessors(sql, &task).await?,
         parts: stream_output::fold(sql, id).await?.into_parts(),
         balance: ledger::balance(sql, LedgerAccount::Agent(task.client))
             .await?
             .available,
+        provider: provider.map(Box::new),
         task,
     })
 }

@@ -204,9 +204,14 @@ pub(super) fn apply_answer(
     } = waits.open_questions.remove(index);
     let descendant = question.task_id;
     // The fingerprint is taken before the conversion, so that it matches a repeat of the request.
+    let fingerprint = if question.is_for_provider() {
+        answer.provider_fingerprint()
+    } else {
+        answer.fingerprint()
+    };
     waits
         .answer_fingerprints
-        .insert(answer.question.clone(), answer.fingerprint());
+        .insert(answer.question.clone(), fingerprint);
 
     let mut answer = answer.clone();
     answer.value = answer.value.map(|value| question.converted_answer(&value));
