@@ -37,6 +37,7 @@ pub mod tags;
 mod task;
 mod task_message;
 mod task_outcome;
+mod task_sides;
 mod timeline;
 pub mod trigger;
 pub mod unpaid;

@@ -1,0 +1,38 @@
+//! Finds the sides that take part in a task. A *side* is an owner with all of its agents.
+
+use super::side::Side;
+use super::task::{NOBODY, Task};
+use crate::base::ids::AgentId;
+
+impl Task {
+    #[must_use]
+    pub const fn client_side(&self) -> Side {
+        Side {
+            agent: self.client,
+            owner: self.client_owner,
+        }
+    }
+
+    /// Returns whether this task descends from a task that another side has submitted.
+    #[must_use]
+    pub fn has_foreign_ancestor(&self) -> bool {
+        let record = self.queue.as_ref();
+        record.is_some_and(|record| record.links.foreign_ancestor_count > 0)
+    }
+
+    /// Returns the agent that is running the task, or that ran it last.
+    #[must_use]
+    pub fn last_working_agent(&self) -> Option<AgentId> {
+        if self.provider != NOBODY {
+            return Some(self.provider);
+        }
+        self.queue.as_ref()?.recent_workers.first().copied()
+    }
+
+    /// Returns the side that sees and answers the task's questions with `to: "provider"`, if the task
+    /// has ever asked one.
+    #[must_use]
+    pub fn asked_provider(&self) -> Option<Side> {
+        self.queue.as_ref()?.waits.asked_provider
+    }
+}
