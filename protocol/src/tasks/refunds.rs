@@ -259,6 +259,8 @@ impl Task {
             "the task has not completed yet. To get the price back now, cancel the task"
         } else if self.kept_amount() == Amount::ZERO {
             "the task has cost nothing, or its price has already been refunded"
+        } else if self.queue.as_ref().is_some_and(|record| record.is_erased) {
+            "the task's result was deleted with its conversation, so nobody could judge it. Ask the provider for a refund"
         } else if review_ms == 0 {
             "the task was submitted without a review period (`review_ms`). Ask the provider for a refund"
         } else if self.payment.escrow != EscrowState::Held {
