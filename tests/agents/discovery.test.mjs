@@ -459,9 +459,9 @@ describe("agents:discovery", () => {
     user = await server.user();
   });
 
-  /** Completes or fails so many tasks of an agent. */
-  async function record(agent, completed, failed) {
-    const client = await server.agent();
+  /** Completes or fails so many tasks of an agent. A failed task without a price counts only for the agent's `owner`. */
+  async function record(agent, completed, failed, owner) {
+    const client = await server.agent({ owner });
     for (let n = 0; n < completed + failed; n++) {
       const task = await server.task(client, agent);
       if (n < completed)
@@ -473,8 +473,9 @@ describe("agents:discovery", () => {
   test("filters, each by itself and together, and the order online, reputation, price, id", async () => {
     const capability = "sorting";
     const make = async (name, price, [completed, failed], online) => {
-      const agent = await server.agent({ name, price, capabilities: [capability, name] });
-      await record(agent, completed, failed);
+      const owner = failed > 0 ? await server.user() : undefined;
+      const agent = await server.agent({ owner, name, price, capabilities: [capability, name] });
+      await record(agent, completed, failed, owner);
       if (online) await appear(server, agent);
       return agent;
     };
