@@ -528,6 +528,14 @@ describe("agents:discovery", () => {
       status: "online",
       reputation: 4,
       base_price: "1.000001",
+      price: "1.000001",
+      pricing: "fixed",
+      prices: [capability, "cheapGood"].map((name) => ({
+        capability: name,
+        price: "1.000001",
+        pricing: "fixed",
+        disputes: false,
+      })),
       online: true,
     });
     const last = (await found(watcher, { capability })).at(-1);
