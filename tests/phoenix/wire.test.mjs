@@ -768,7 +768,7 @@ describe("joins and leaves", () => {
     let going = true;
     const chatter = (async () => {
       for (let n = 0; going; n++) {
-        speaker.send(["1", `a${n}`, DISCOVERY, "announce", { capabilities: [`c${n}`] }]);
+        speaker.send(["1", `a${n}`, DISCOVERY, "announce", { capabilities: ["code", `c${n}`] }]);
         await speaker.find("a reply", (message) => message[1] === `a${n}`);
       }
     })();
