@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Roster } from "../typescript/dist/client/agents/roster.js";
 
-const sockets = (...refs) => ({ metas: refs.map((phx_ref) => ({ phx_ref, status: "online" })) });
+const sockets = (...refs) => ({ metas: refs.map((phx_ref) => ({ phx_ref, status: "online", capabilities: [] })) });
 const shown = (changes) => changes.map(({ type, agent }) => `${agent.id} ${type}`);
 
 test("an agent is online from its first connection to its last, also across the watcher's reconnects", () => {

@@ -25,20 +25,24 @@ import {
 
 const onSoundNode = onNodeWith({ finalCheck: assertSound });
 
-onSoundNode("disputes and idle conversations", [`conversations.retention_ms=${REVIEW_MS}`], (world) => {
-  test("retention keeps a conversation until the dispute over its turn is closed", async () => {
-    const market = await Market.open([world.server], world.closers);
-    const { id } = await disputedTurn(market, "chat");
-    const statusAfterRetention = async () => {
-      await world.server.advanceClock(2 * REVIEW_MS, { purge: true });
-      return (await market.ask(market.planner, "GET /conversations/chat")).status;
-    };
+onSoundNode(
+  "disputes and idle conversations",
+  [`conversations.retention_ms=${REVIEW_MS}`, "drills.enabled=true"],
+  (world) => {
+    test("retention keeps a conversation until the dispute over its turn is closed", async () => {
+      const market = await Market.open([world.server], world.closers);
+      const { id } = await disputedTurn(market, "chat");
+      const statusAfterRetention = async () => {
+        await world.server.advanceClock(2 * REVIEW_MS, { purge: true });
+        return (await market.ask(market.planner, "GET /conversations/chat")).status;
+      };
 
-    assert.equal(await statusAfterRetention(), 200);
-    await market.ok(market.planner, `POST /tasks/${id}/dispute/withdraw`);
-    assert.equal(await statusAfterRetention(), 404);
-  });
-});
+      assert.equal(await statusAfterRetention(), 200);
+      await market.ok(market.planner, `POST /tasks/${id}/dispute/withdraw`);
+      assert.equal(await statusAfterRetention(), 404);
+    });
+  },
+);
 
 onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.every_ms=200"], (world) => {
   const open = () => Market.open([world.server], world.closers);
