@@ -132,6 +132,10 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("59_members", postgres),
     step!("60_undos"),
     step!("61_owners"),
+    step!("62_agreement_lifetimes"),
+    step!("63_agreement_withdrawals"),
+    step!("64_capability_prices"),
+    step!("65_price_changes"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
