@@ -21,7 +21,8 @@ const SEARCHES = [
   ["sdk/typescript/src", CONSTRUCTOR, "unreachable"],
   ["sdk/rust/src", /\b(?:coded|decode(?:::<T>)?)\(\s*"(\w+)",/g, "replay_diverged"],
   ["protocol/src", /"type": "([a-z_]+)",\s*"message":/g, "superseded"],
-  ["protocol/src/tasks/lifecycle", /const \w+: &str = "([a-z]+_[a-z_]+)";/g, "tries_exhausted"],
+  // The names of timeline events begin with `task_`, and are not errors.
+  ["protocol/src/tasks/lifecycle", /const \w+: &str = "(?!task_)([a-z]+_[a-z_]+)";/g, "tries_exhausted"],
   ["protocol/src/protocol_endpoints", /\b(?:permanent|error_event)\(\s*"(\w+)"/g, "malformed_response"],
   ["protocol/src/protocol_endpoints", /(-32_\d{3})/g, "-32009"],
   ["node/src/mcp", /(-32_\d{3})/g, "-32001"],
