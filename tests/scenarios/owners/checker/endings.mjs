@@ -5,7 +5,7 @@ import { lineageOf } from "../market.mjs";
 import { chargeOf, costOf, isUnpaid } from "./accounts.mjs";
 import { overdue, wrong } from "./model.mjs";
 
-/** Both retention and the default deadline take more than one skip, and less than two. */
+/** Retention, the default deadline and a question's expiry each take more than one skip, and less than two. */
 export const SKIPS_UNTIL_EXPIRY = 2;
 
 /** The operations of the same party above a task, and its own. A cleanup is not below the task that has deferred it. */
@@ -34,6 +34,10 @@ function mayFail(model, work) {
   const { error } = work.view;
   if (error.message === "planned" && hasPlannedFailure(model, work)) return true;
   if (error.type === "deadline_exceeded") return model.skipsSince(model.originOf(work)) >= SKIPS_UNTIL_EXPIRY;
+  if (error.type === "input_expired") {
+    const hasAsked = model.bodyOf(work).some(({ op, lines }) => op.kind === "ask" && lines.begun);
+    return hasAsked && model.skipsSince(model.originOf(work)) >= SKIPS_UNTIL_EXPIRY;
+  }
   if (error.type === "strict_stop") return isUnpaid(work) && work.price > 0 && model.providerOf(work).setup.strict;
   const hasCharged = model.bodyOf(work).some(({ op, lines }) => op.kind === "charge" && lines.begun);
   return hasCharged && !chargeOf(model, work);
