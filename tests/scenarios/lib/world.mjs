@@ -85,22 +85,28 @@ export class World {
     }
   }
 
-  /** Waits until every scenario wants to skip, then moves the clock of all nodes and workers and applies retention. */
-  skip() {
+  /**
+   * Waits until every scenario wants to skip, then moves the clock of all nodes and workers and applies retention.
+   *
+   * @param {() => void} [onMove] Is called when the clock moves, which may be long after the scenario asked.
+   */
+  skip(onMove = () => {}) {
     return new Promise((resolve) => {
-      this.#skipping.push(resolve);
+      this.#skipping.push({ resolve, onMove });
       this.#skipIfAllWait();
     });
   }
 
   #skipIfAllWait() {
     if (this.#members === 0 || this.#skipping.length < this.#members) return;
-    const skipped = this.#skip();
-    for (const resolve of this.#skipping.splice(0)) resolve(skipped);
+    const waiting = this.#skipping.splice(0);
+    const skipped = this.#skip(waiting);
+    for (const { resolve } of waiting) resolve(skipped);
   }
 
-  async #skip() {
+  async #skip(waiting) {
     this.#fleet ??= await Fleet.make(this.node, []);
+    for (const { onMove } of waiting) onMove();
     this.#moveClock(SKIP_MS);
     await this.node.advanceClock(0, { purge: true });
     // The server handles timers in the order of their times, so the skipped ones have fired when this one has.

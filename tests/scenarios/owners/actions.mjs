@@ -307,8 +307,8 @@ export const ACTIONS = {
   },
   /** The entry comes first, because workers react as soon as the clock has moved. */
   skip(run) {
-    run.note("skip");
-    return run.world.skip();
+    // A cleanup may still run while the other markets catch up, so the log must say when the clock really moved.
+    return run.world.skip(() => run.note("skip"));
   },
 };
 

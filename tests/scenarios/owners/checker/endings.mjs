@@ -24,7 +24,11 @@ function mayVanish(model, work) {
   if (erasure && (erasure.wholeUser || work.op.kind !== "errand")) return true;
   const deleted = model.since(-1, "delete").map(({ op }) => op);
   if (ownLineage(work).some(({ id }) => deleted.includes(id)) || wasForgotten(model, work)) return true;
-  return work.endedAt !== undefined && model.skipsSince(work.endedAt.index) >= SKIPS_UNTIL_EXPIRY;
+
+  // A handler can finish just before a skip, and its task is then first seen to have ended after that skip.
+  if (work.endedAt === undefined) return false;
+  const end = Math.min(work.endedAt.index, work.lines.finished?.index ?? Infinity);
+  return model.skipsSince(end) >= SKIPS_UNTIL_EXPIRY;
 }
 
 const hasPlannedFailure = (model, work) =>
