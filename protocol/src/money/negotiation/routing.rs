@@ -5,7 +5,7 @@
 //! rejects all other offers with a reason, so that the buyer does not wait in vain.
 
 use crate::agents::agent::{Agent, PricingModel};
-use crate::agents::capability::is_same;
+use crate::agents::capability;
 use crate::agents::handlers::{Handlers, ON_OFFER, ON_OFFER_FIXED};
 use crate::base::amount::Amount;
 
@@ -28,7 +28,7 @@ pub struct OfferRoute<'a> {
 pub fn route_offer<'a>(seller: &'a Agent, capability: Option<&str>) -> Option<OfferRoute<'a>> {
     // An agreement that names no capability could pay for any of them, so it has no listed price.
     let listed_price = capability
-        .filter(|name| seller.capabilities.iter().any(|own| is_same(own, name)))
+        .filter(|name| capability::has(&seller.capabilities, name))
         .and_then(|name| seller.price_of(name).amount);
     choose_route(
         &seller.handlers,

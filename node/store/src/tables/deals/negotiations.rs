@@ -246,15 +246,19 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, SqlF
     .await
 }
 
+/// Reads the column `withdrawn_at` of a row of `used_agreements`.
+fn read_agreement_use(row: &mut Row<'_>) -> Result<AgreementUse, SqlFailure> {
+    let withdrawn_at: Option<Timestamp> = row.take()?;
+    Ok(withdrawn_at.map_or(AgreementUse::Used, AgreementUse::Withdrawn))
+}
+
 /// Returns what has happened to an agreement.
 async fn agreement_use(sql: &Sql<'_>, id: AgreementId) -> Result<AgreementUse, SqlFailure> {
     let query = "SELECT withdrawn_at FROM used_agreements WHERE agreement = ?1";
-    let rows: Vec<Option<Timestamp>> = sql.many(query, &values![id], |row| row.take()).await?;
-    Ok(match rows.first() {
-        None => AgreementUse::Unused,
-        Some(None) => AgreementUse::Used,
-        Some(Some(at)) => AgreementUse::Withdrawn(*at),
-    })
+    let usage = sql
+        .optional(query, &values![id], read_agreement_use)
+        .await?;
+    Ok(usage.unwrap_or(AgreementUse::Unused))
 }
 
 async fn withdraw_agreement(
@@ -262,12 +266,12 @@ async fn withdraw_agreement(
     id: AgreementId,
     now: Timestamp,
 ) -> Result<AgreementUse, SqlFailure> {
-    // The update changes nothing, but locks the row of an earlier use. A task that fails at this
-    // moment therefore cannot free the agreement before its state is read.
+    // The update changes nothing, but makes the statement return the row of an earlier use.
     let withdraw = "INSERT INTO used_agreements (agreement, withdrawn_at) VALUES (?1, ?2)
-        ON CONFLICT (agreement) DO UPDATE SET withdrawn_at = used_agreements.withdrawn_at";
-    sql.execute(withdraw, &values![id, now]).await?;
-    agreement_use(sql, id).await
+        ON CONFLICT (agreement) DO UPDATE SET withdrawn_at = used_agreements.withdrawn_at
+        RETURNING withdrawn_at";
+    sql.one(withdraw, &values![id, now], read_agreement_use)
+        .await
 }
 
 #[async_trait]
