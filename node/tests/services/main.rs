@@ -13,6 +13,7 @@ mod departures;
 mod endings;
 mod fixtures;
 mod guarantees;
+mod keys;
 mod limits;
 mod queues;
 mod retries;

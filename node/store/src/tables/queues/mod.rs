@@ -12,7 +12,6 @@ mod batch;
 mod blocked;
 mod consumer_groups;
 mod firings;
-mod idempotency_keys;
 mod reads;
 mod workers;
 

@@ -10,7 +10,6 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
 use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
-use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage;
@@ -20,7 +19,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
-use super::stream_output;
+use super::{idempotency_keys, stream_output};
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
 
@@ -28,14 +27,10 @@ use crate::tables::webhooks;
 /// `floor` is a lower bound on the positions in that queue.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    if let Some(request) = &task.payment.request_hash {
-        // An expired idempotency key can be reused.
-        let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
-        sql.execute(
-            release_key,
-            &values![request, task.created_at.plus_ms(-KEY_RETENTION_MS)],
-        )
-        .await?;
+    let keys = task.payment.request_hash.as_slice();
+    let used_keys = idempotency_keys::find_used(sql, keys, task.created_at).await?;
+    if !used_keys.is_empty() {
+        return Err(StoreError::AlreadyExists.into());
     }
 
     // A queue interleaves the tasks of different fairness groups, usually one group per client.
