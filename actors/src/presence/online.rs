@@ -21,7 +21,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::{AgentAudience, RestrictedVisibility, Viewer};
-use muster_protocol::agents::capability::has_all;
 use muster_protocol::agents::connection_role::{ConnectionRole, lacks_worker};
 use muster_protocol::agents::discovery::{
     Availability, DiscoveredAgent, DiscoveryQuery, PresenceFields,
@@ -37,6 +36,7 @@ use parking_lot::RwLock;
 
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
+pub use crate::presence::remote_agents::OnlineMatches;
 use crate::presence::{Presence, PublicMeta, TrackedMeta};
 
 pub struct OnlineTracker {
@@ -384,8 +384,9 @@ impl OnlineTracker {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Returns the online agents that match `query` and are visible to `viewer`, best match first.
-    /// The query's availability filter uses the availability that each agent has reported itself.
+    /// Finds the connected agents that match `query` and are visible to `viewer`, and ranks the best
+    /// `limit`. The query's availability filter uses the availability that each agent has reported
+    /// itself.
     #[must_use]
     pub fn find(
         &self,
@@ -393,7 +394,7 @@ impl OnlineTracker {
         viewer: &Viewer,
         excluded: &HashSet<AgentId>,
         limit: usize,
-    ) -> Vec<DiscoveredAgent> {
+    ) -> OnlineMatches {
         let required_availability = query.availability();
         let agents = self.agents.read();
 
@@ -406,16 +407,21 @@ impl OnlineTracker {
 
         let mut matches = Vec::new();
         for entry in agents.values() {
-            if required_availability.matches(entry.availability)
-                && let Some(rank) = query.rank(&entry.agent, entry.availability)
+            if let Some(rank) = query.rank(&entry.agent, entry.availability)
                 && !excluded.contains(&entry.agent.id)
                 && entry.agent.is_visible_to(viewer)
             {
-                matches.push((rank, entry));
+                if let Some(capability) = &query.capability
+                    && self.lacks_worker(entry, capability)
+                {
+                    found.without_worker.insert(entry.agent.id);
+                } else if required_availability.matches(entry.availability) {
+                    matches.push((rank, entry));
+                }
             }
         }
         for entry in best_matches(matches, query.sort_by, limit) {
-            found.push(DiscoveredAgent::new(
+            found.best.push(DiscoveredAgent::new(
                 query,
                 &entry.agent,
                 entry.availability,
@@ -423,38 +429,21 @@ impl OnlineTracker {
         }
 
         drop(agents);
-        found.sort_by(|a, b| a.compare(b, query.sort_by));
-        found.truncate(limit);
+        found.best.sort_by(|a, b| a.compare(b, query.sort_by));
+        found.best.truncate(limit);
         found
     }
 
-    /// Returns the connected agents that have a capability, but have no connected worker for it on
-    /// any node.
-    #[must_use]
-    pub fn ids_without_worker(&self, capability: &str) -> HashSet<AgentId> {
-        let agents = self.agents.read();
-        let remote_agents = self.presence.remote_agents();
-        let mut ids =
-            remote_agents.ids_without_worker(capability, |agent| agents.contains_key(&agent));
-
-        for (id, entry) in agents.iter() {
-            let agent = &entry.agent;
-            if !has_all(&agent.capabilities, capability) {
-                continue;
-            }
-
-            let remote_roles = remote_agents.roles(*id);
-            let roles: Vec<&ConnectionRole> = entry
-                .connections
-                .iter()
-                .map(|connection| connection.role.for_agent(agent))
-                .chain(&remote_roles)
-                .collect();
-            if lacks_worker(&agent.capabilities, &roles, capability) {
-                ids.insert(*id);
-            }
-        }
-        ids
+    /// Returns whether an agent that has a capability has no connected worker for it on any node.
+    fn lacks_worker(&self, entry: &LocalAgent, capability: &str) -> bool {
+        let agent = &entry.agent;
+        let remote_roles = self.presence.remote_agents().roles(agent.id);
+        let roles = entry
+            .connections
+            .iter()
+            .map(|connection| connection.role.for_agent(agent))
+            .chain(&remote_roles);
+        lacks_worker(&agent.capabilities, roles, capability)
     }
 
     /// The owner of an agent that is connected to this node.

@@ -55,6 +55,15 @@ struct RemoteDiscoveryFields {
     online_at: Option<Timestamp>,
 }
 
+/// The connected agents that match a search.
+#[derive(Default)]
+pub struct OnlineMatches {
+    /// The best of the agents that are online for the search, best first.
+    pub best: Vec<DiscoveredAgent>,
+    /// The agents that have no connected worker for the searched capability, and so count as offline.
+    pub without_worker: HashSet<AgentId>,
+}
+
 /// Returns an agent's newest connection, which has the most recent copy of the agent's record.
 fn newest(connections: &[RemoteConnection]) -> Option<&RemoteConnection> {
     connections
@@ -123,15 +132,16 @@ impl RemoteAgents {
         ids.extend(self.agents.read().keys());
     }
 
-    /// Returns the best `limit` agents that match `query` and are visible to `viewer`.
+    /// Finds the agents that match `query` and are visible to `viewer`, and ranks the best `limit`.
     pub fn find(
         &self,
         query: &DiscoveryQuery,
         viewer: &Viewer,
         is_excluded: impl Fn(AgentId) -> bool,
         limit: usize,
-    ) -> Vec<DiscoveredAgent> {
+    ) -> OnlineMatches {
         let agents = self.agents.read();
+        let mut found = OnlineMatches::default();
         let mut matches = Vec::new();
         for (agent, connections) in agents.iter() {
             if let Some(RemoteConnection {
@@ -141,7 +151,6 @@ impl RemoteAgents {
             }) = newest(connections)
                 && let Some(rank) =
                     query.rank_presence(*agent, &fields.name, fields.status, &meta.attributes)
-                && query.availability().matches(fields.status)
                 && meta
                     .attributes
                     .restricted_visibility
@@ -149,16 +158,24 @@ impl RemoteAgents {
                     .is_none_or(|reserved| reserved.allows(viewer))
                 && !is_excluded(*agent)
             {
-                matches.push((rank, (*agent, fields, &meta.attributes)));
+                let roles = connections
+                    .iter()
+                    .map(|connection| &connection.meta.attributes.role);
+                if let Some(capability) = &query.capability
+                    && lacks_worker(&meta.attributes.capabilities, roles, capability)
+                {
+                    found.without_worker.insert(*agent);
+                } else if query.availability().matches(fields.status) {
+                    matches.push((rank, (*agent, fields, &meta.attributes)));
+                }
             }
         }
 
-        let mut found = Vec::new();
         for (agent, fields, facts) in best_matches(matches, query.sort_by, limit) {
             let RemoteDiscoveryFields {
                 name, did, status, ..
             } = fields;
-            found.push(DiscoveredAgent::from_presence(
+            found.best.push(DiscoveredAgent::from_presence(
                 query, agent, name, did, *status, facts,
             ));
         }
@@ -172,31 +189,6 @@ impl RemoteAgents {
         connections
             .map(|connection| connection.meta.attributes.role.clone())
             .collect()
-    }
-
-    /// Returns the agents that have a capability, but have no worker for it on the other nodes.
-    pub fn ids_without_worker(
-        &self,
-        capability: &str,
-        is_excluded: impl Fn(AgentId) -> bool,
-    ) -> HashSet<AgentId> {
-        let agents = self.agents.read();
-        let mut ids = HashSet::new();
-        let mut roles = Vec::new();
-        for (agent, connections) in agents.iter() {
-            roles.clear();
-            for connection in connections {
-                roles.push(&connection.meta.attributes.role);
-            }
-
-            if let Some(connection) = newest(connections)
-                && lacks_worker(&connection.meta.attributes.capabilities, &roles, capability)
-                && !is_excluded(*agent)
-            {
-                ids.insert(*agent);
-            }
-        }
-        ids
     }
 
     /// Records that an agent's last connection has closed.

@@ -46,21 +46,22 @@ impl ConnectionRole {
     }
 }
 
-/// Returns whether an agent has the `required` capabilities, but is not online for one of them.
+/// Returns whether an agent that has the `required` capabilities is not online for one of them.
 /// `roles` are the roles of the agent's connections on all nodes.
 #[must_use]
-pub fn lacks_worker(capabilities: &[String], roles: &[&ConnectionRole], required: &str) -> bool {
-    let is_watcher = |role: &ConnectionRole| *role == ConnectionRole::Watcher;
+pub fn lacks_worker<'a>(
+    capabilities: &[String],
+    roles: impl Iterator<Item = &'a ConnectionRole> + Clone,
+    required: &str,
+) -> bool {
+    let working_roles = roles.filter(|role| !matches!(role, ConnectionRole::Watcher));
     // An agent that shows no sign of having workers is online as long as it has any connection.
-    if roles.iter().all(|role| is_watcher(role)) || !capability::has_all(capabilities, required) {
+    if working_roles.clone().next().is_none() {
         return false;
     }
 
-    capability::required_names(capabilities, required).any(|name| {
-        !roles
-            .iter()
-            .any(|role| !is_watcher(role) && role.may_serve(name))
-    })
+    capability::required_names(capabilities, required)
+        .any(|name| !working_roles.clone().any(|role| role.may_serve(name)))
 }
 
 #[cfg(test)]
@@ -73,7 +74,9 @@ mod tests {
         let capabilities = ["Write".to_owned(), "film".to_owned()];
         let writer = Worker(vec!["write".into()]);
         let filmer = Worker(vec!["film".into()]);
-        let lacks = |roles: &[&ConnectionRole], name| lacks_worker(&capabilities, roles, name);
+        let lacks = |roles: &[&ConnectionRole], name| {
+            lacks_worker(&capabilities, roles.iter().copied(), name)
+        };
 
         assert!(lacks(&[&filmer], "write"));
         assert!(lacks(&[&filmer, &Watcher], "write"));

@@ -31,7 +31,7 @@ use super::{ClientPush, PushReply, require_may_connect};
 use crate::money::negotiations::discovery_topic;
 use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
 use crate::presence::WatchGuard;
-use crate::presence::online::OnlineGuard;
+use crate::presence::online::{OnlineGuard, OnlineMatches};
 use crate::pubsub::Subscription;
 use crate::services::Core;
 
@@ -143,13 +143,10 @@ pub async fn find(
         None => HashSet::new(),
     };
 
-    // A connected agent that has no worker for the capability counts as offline.
-    let without_worker = match &query.capability {
-        Some(capability) => core.online.ids_without_worker(capability),
-        None => HashSet::new(),
-    };
-    let not_online = &excluded | &without_worker;
-    let mut found = core.online.find(query, &viewer, &not_online, limit);
+    let OnlineMatches {
+        best: mut found,
+        without_worker,
+    } = core.online.find(query, &viewer, &excluded, limit);
 
     let includes_offline = matches!(
         query.availability(),

@@ -386,12 +386,15 @@ fn being_online_is_a_matter_of_all_nodes() {
         assert!(node.online.contains(seen.id) && node.online.contains(unpublished.id));
         assert_eq!(node.online.ids(), HashSet::from([seen.id, unpublished.id]));
         let query = |text: &str| DiscoveryQuery::parse(text).unwrap();
-        let found = node.online.find(
-            &query(r#"{"capability":"c1"}"#),
-            &Viewer::default(),
-            &HashSet::new(),
-            10,
-        );
+        let found = node
+            .online
+            .find(
+                &query(r#"{"capability":"c1"}"#),
+                &Viewer::default(),
+                &HashSet::new(),
+                10,
+            )
+            .best;
         assert_eq!(
             found.iter().map(|found| found.id).collect::<Vec<_>>(),
             [seen.id],
@@ -407,12 +410,15 @@ fn being_online_is_a_matter_of_all_nodes() {
             ("Agent 1", "did:x:1", true)
         );
 
-        let found = node.online.find(
-            &query(r#"{"filters":{"max_price":"0.5"}}"#),
-            &Viewer::default(),
-            &HashSet::new(),
-            10,
-        );
+        let found = node
+            .online
+            .find(
+                &query(r#"{"filters":{"max_price":"0.5"}}"#),
+                &Viewer::default(),
+                &HashSet::new(),
+                10,
+            )
+            .best;
         assert!(found.is_empty());
         assert!(
             node.online
@@ -422,6 +428,7 @@ fn being_online_is_a_matter_of_all_nodes() {
                     &HashSet::from([seen.id]),
                     10
                 )
+                .best
                 .is_empty(),
             "nor who is not published"
         );
@@ -442,12 +449,15 @@ fn being_online_is_a_matter_of_all_nodes() {
     fleet.settle();
     assert!(a.online.contains(seen.id));
     assert!(a.online.take_offline_agents(0).is_empty());
-    let found = a.online.find(
-        &DiscoveryQuery::default(),
-        &Viewer::default(),
-        &HashSet::new(),
-        10,
-    );
+    let found = a
+        .online
+        .find(
+            &DiscoveryQuery::default(),
+            &Viewer::default(),
+            &HashSet::new(),
+            10,
+        )
+        .best;
     assert_eq!(found.len(), 1, "found by what the other node says");
     drop(there);
     drop(draft);
@@ -468,6 +478,35 @@ fn being_online_is_a_matter_of_all_nodes() {
             .collect::<Vec<_>>(),
         [unpublished.id]
     );
+}
+
+#[test]
+fn a_search_counts_the_workers_on_all_nodes() {
+    let fleet = Fleet::new(3);
+    let seller = agent(1, AgentStatus::Active);
+    let connect_worker = |node: usize, capability: &str| {
+        let role = ConnectionRole::Worker(vec![capability.to_owned()]);
+        let online = &fleet.nodes[node].online;
+        online.add_connection(Arc::new(seller.clone()), true, role)
+    };
+    let query = DiscoveryQuery::parse(r#"{"capability":"code"}"#).unwrap();
+    let assert_is_served = |is_served: bool| {
+        fleet.settle();
+        for node in &fleet.nodes {
+            let found = node
+                .online
+                .find(&query, &Viewer::default(), &HashSet::new(), 10);
+            assert_eq!(found.best.len(), usize::from(is_served));
+            assert_eq!(found.without_worker.contains(&seller.id), !is_served);
+        }
+    };
+
+    let _other_worker = connect_worker(0, "c1");
+    assert_is_served(false);
+    let coder = connect_worker(1, "code");
+    assert_is_served(true);
+    drop(coder);
+    assert_is_served(false);
 }
 
 #[test]
@@ -569,12 +608,15 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     b.refresh(&Arc::new(before.clone()));
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
-    let found = fleet.nodes[0].online.find(
-        &DiscoveryQuery::default(),
-        &Viewer::default(),
-        &HashSet::new(),
-        10,
-    );
+    let found = fleet.nodes[0]
+        .online
+        .find(
+            &DiscoveryQuery::default(),
+            &Viewer::default(),
+            &HashSet::new(),
+            10,
+        )
+        .best;
     assert_eq!((found.len(), found[0].name.as_str()), (1, "New"));
     drop(appearance);
 }

@@ -668,6 +668,30 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
     );
 }
 
+pub async fn several_spellings_take_one_place_in_a_search(store: &dyn Store) {
+    for n in 1..=3 {
+        let able = Agent {
+            capabilities: vec!["code".into(), "Code".into()],
+            ..agent(n, None)
+        };
+        let key = credential(n, CredentialKind::AgentKey, CredentialOwner::Agent(able.id));
+        store.create_agent(able, key, hash(n), 10).await.unwrap();
+    }
+
+    for spelling in ["code", "CODE"] {
+        let query = DiscoveryQuery {
+            capability: Some(spelling.into()),
+            ..DiscoveryQuery::default()
+        };
+        let found = store
+            .find_agents(&query, &Viewer::default(), &HashSet::new(), 2)
+            .await
+            .unwrap();
+        let names: Vec<_> = found.iter().map(|agent| agent.name.as_str()).collect();
+        assert_eq!(names, ["Agent 1", "Agent 2"], "{spelling}");
+    }
+}
+
 pub async fn names_sort_by_their_bytes(store: &dyn Store) {
     for (n, name) in (1..).zip(["b", "B", "é", "a b", "ab", "Z", "_", "😀"]) {
         let named = Agent {

@@ -275,7 +275,7 @@ macro_rules! conformance_of {
                 rotation_and_revocation_take_sessions_along,
                 agents_are_created_once, agents_change_by_compare_and_set, agents_are_claimed_once,
                 agents_are_found_in_order, capabilities_have_no_letter_case, names_sort_by_their_bytes,
-                blocks_work_both_ways_and_end;
+                several_spellings_take_one_place_in_a_search, blocks_work_both_ways_and_end;
             tasks: tasks_begin_and_end_once, changes_by_a_clock_that_is_behind_are_later, tasks_are_listed_by_party, tasks_are_reassigned_while_pending,
                 hirings_are_where_their_task_is, hirings_follow_who_does_and_who_owns, notes_are_bounded, documents_come_back_byte_for_byte, outcomes_count_for_the_provider;
             ledger: entries_are_posted_once_and_whole, accounts_are_listed_newest_first, stranded_money_is_found_and_released_once,

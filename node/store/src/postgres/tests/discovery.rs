@@ -17,6 +17,9 @@ const MANY: &str = "
     UPDATE agents SET capabilities = (SELECT json_agg(capability) FROM agent_capabilities WHERE agent = id);
     ANALYZE agents; ANALYZE agent_capabilities";
 
+const SET_PRICE: &str = r#"UPDATE agents SET handlers = '{"c77": {"price": "0.5"}}'
+    WHERE id IN (SELECT agent FROM agent_capabilities WHERE folded = 'c77')"#;
+
 #[tokio::test]
 async fn a_capability_is_looked_up_by_an_index() {
     let server = Server::start_without_fsync();
@@ -51,6 +54,18 @@ async fn a_capability_is_looked_up_by_an_index() {
         .await
         .unwrap();
     assert_eq!(found.len(), 1);
+
+    // An older release sets a price without storing its copy.
+    let _none = server.query("many", SET_PRICE);
+    for (max_price, count) in [("0.5", 1), ("0.4", 0)] {
+        let text = format!(r#"{{"capability":"c77","filters":{{"max_price":"{max_price}"}}}}"#);
+        let query = DiscoveryQuery::parse(&text).unwrap();
+        let found = store
+            .find_agents(&query, &Viewer::default(), &HashSet::new(), 9)
+            .await
+            .unwrap();
+        assert_eq!(found.len(), count, "{max_price}");
+    }
 
     // The inserted rows have no stored price. Each call stores the prices of other agents.
     let first = store.store_missing_prices(None, 3).await.unwrap();

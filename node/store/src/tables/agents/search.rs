@@ -103,8 +103,9 @@ fn viewer_values(viewer: &Viewer) -> Vec<Value<'static>> {
     ])
 }
 
-/// Builds the query for the best sellers whose price is known to the database. An agent without
-/// handlers needs no stored price, because all its capabilities cost its base price.
+/// Builds the query for the best sellers. An agent without handlers needs no stored price, because
+/// all its capabilities cost its base price. Sellers whose price is unknown come first, so the
+/// result shows whether there are any.
 pub fn best_sellers_query(sort_by: SortBy) -> String {
     let price =
         "coalesce(offered.price, CASE WHEN coalesce(handlers, '{}') = '{}' THEN base_price END)";
@@ -113,15 +114,19 @@ pub fn best_sellers_query(sort_by: SortBy) -> String {
         SortBy::Price => format!("{price} = {METERED}, {price}, id"),
         SortBy::Name => "name, id".to_owned(),
     };
-    // The grouping merges the spellings under which one agent may list a capability. On SQLite,
-    // `CROSS JOIN` makes the query start from the capability's index.
+    // Most sellers spell the capability as the search does, and their rows need no grouping. The
+    // second query adds one row for each of the other sellers, which may list several spellings.
+    let offered = "SELECT agent, price FROM agent_capabilities WHERE capability = ?4
+         UNION ALL
+         SELECT agent, max(price) FROM agent_capabilities AS other WHERE folded = ?5 AND capability <> ?4
+           AND NOT EXISTS (SELECT 1 FROM agent_capabilities WHERE capability = ?4 AND agent = other.agent)
+         GROUP BY agent";
+    // On SQLite, `CROSS JOIN` makes the query start from the capability's indexes.
     format!(
-        "SELECT id, owner, name, reputation, {price}
-         FROM (SELECT agent, max(price) AS price FROM agent_capabilities WHERE capability = ?4 OR folded = ?5 GROUP BY agent) AS offered
-         CROSS JOIN agents
+        "SELECT id, owner, name, reputation, {price} FROM ({offered}) AS offered CROSS JOIN agents
          WHERE id = offered.agent AND {}
-           AND reputation >= ?6 AND {price} BETWEEN ?7 AND ?8 AND id <> ALL(?9)
-         ORDER BY {order} LIMIT ?10",
+           AND reputation >= ?6 AND coalesce({price}, ?7) BETWEEN ?7 AND ?8 AND id <> ALL(?9)
+         ORDER BY {price} IS NOT NULL, {order} LIMIT ?10",
         is_listed_for_viewer()
     )
 }
@@ -143,19 +148,34 @@ pub async fn sellers(
     else {
         return Ok(Vec::new());
     };
-    let mut sellers = sellers_without_stored_price(sql, capability, viewer, except).await?;
+    let best = best_sellers(sql, query, capability, viewer, except, limit).await?;
+    if best.iter().all(Option::is_some) {
+        return Ok(best.into_iter().flatten().collect());
+    }
 
+    let mut sellers = sellers_without_stored_price(sql, capability, viewer, except).await?;
+    let mut skipped_ids = except.clone();
+    skipped_ids.extend(sellers.iter().map(|seller| seller.id));
+    let best = best_sellers(sql, query, capability, viewer, &skipped_ids, limit).await?;
+    sellers.extend(best.into_iter().flatten());
+    Ok(sellers)
+}
+
+/// Lets the database rank the sellers. A seller whose price it does not know is returned as `None`.
+async fn best_sellers(
+    sql: &Sql<'_>,
+    query: &DiscoveryQuery,
+    capability: &str,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+    limit: usize,
+) -> Result<Vec<Option<Seller>>, SqlFailure> {
     let filters = query.filters.clone().unwrap_or_default();
     let lowest_price = if filters.allows_price(None) {
         METERED
     } else {
         filters.min_price.map_or(0, Amount::micros)
     };
-    // A seller's price may have been stored since the first query.
-    let skipped_ids = except
-        .iter()
-        .copied()
-        .chain(sellers.iter().map(|seller| seller.id));
     let mut values = viewer_values(viewer);
     values.extend(values![
         capability.to_owned(),
@@ -163,22 +183,26 @@ pub async fn sellers(
         filters.min_reputation.unwrap_or(f64::MIN),
         lowest_price,
         filters.max_price.map_or(i64::MAX, Amount::micros),
-        Value::ids(skipped_ids),
+        Value::ids(except.iter().copied()),
         limit,
     ]);
 
     let read_seller = |row: &mut Row<'_>| {
-        Ok(Seller {
-            id: row.take()?,
-            owner: row.take()?,
-            name: row.take()?,
-            reputation: row.take()?,
-            price: Amount::from_micros(row.take()?),
-        })
+        let id = row.take()?;
+        let owner = row.take()?;
+        let name = row.take()?;
+        let reputation = row.take()?;
+        let stored_price: Option<i64> = row.take()?;
+        Ok(stored_price.map(|micros| Seller {
+            id,
+            owner,
+            name,
+            reputation,
+            price: Amount::from_micros(micros),
+        }))
     };
     let statement = best_sellers_query(query.sort_by);
-    sellers.extend(sql.many(&statement, &values, read_seller).await?);
-    Ok(sellers)
+    sql.many(&statement, &values, read_seller).await
 }
 
 async fn sellers_without_stored_price(
