@@ -200,6 +200,7 @@ impl Conversations {
     /// Stops a conversation, and erases its schedules and the content of its turns and their
     /// descendants. Fails with `erasure_blocked` if the payment for one of those tasks is disputed.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
+        // The store checks this again, but only after the schedules are gone.
         let disputed = self.store().disputed_tasks_of_conversation(id).await?;
         check_none_disputed(&disputed)?;
 

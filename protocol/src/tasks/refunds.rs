@@ -26,11 +26,19 @@ use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_ent
 
 const REASON_CHARS_MAX: usize = 2_000;
 
+const RESULT_DELETED: &str = "the task's result was deleted with its conversation, so nobody could judge it. Ask the provider for a refund";
+
 /// Returns the key by which the store finds the tasks that have an open dispute. No tag that a
 /// client sets has this key.
 #[must_use]
 pub fn open_dispute_tag_id() -> [u8; 16] {
     derive_id(&[b"open dispute"])
+}
+
+/// Returns the error for a dispute about a task whose conversation is being deleted.
+#[must_use]
+pub fn deleted_result_error() -> Refusal {
+    Refusal::with_message(ErrorCode::NotDisputable, RESULT_DELETED)
 }
 
 /// Checks that a deletion covers no disputed task. Neither side may delete a dispute's evidence.
@@ -260,7 +268,7 @@ impl Task {
         } else if self.kept_amount() == Amount::ZERO {
             "the task has cost nothing, or its price has already been refunded"
         } else if self.queue.as_ref().is_some_and(|record| record.is_erased) {
-            "the task's result was deleted with its conversation, so nobody could judge it. Ask the provider for a refund"
+            RESULT_DELETED
         } else if review_ms == 0 {
             "the task was submitted without a review period (`review_ms`). Ask the provider for a refund"
         } else if self.payment.escrow != EscrowState::Held {

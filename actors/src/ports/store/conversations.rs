@@ -153,7 +153,8 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<ConversationId>>;
     /// Returns some of the tasks with an open dispute that deleting the conversation would erase.
     async fn disputed_tasks_of_conversation(&self, id: ConversationId) -> StoreResult<Vec<TaskId>>;
-    /// Marks the conversation as deleted.
+    /// Marks the conversation as deleted. Fails with `erasure_blocked` if that would erase a disputed
+    /// task.
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation>;
     /// Marks these conversations as deleted, unless they are in use or have had a new turn since
     /// `idle_since`. Returns the conversations that are now marked.

@@ -7,13 +7,14 @@
 //! conversation.
 
 use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
-use muster_actors::ports::store::{ErasedTasks, LockPolicy};
+use muster_actors::ports::store::{ErasedTasks, LockPolicy, StoreError};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::end_user::generic_error;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::refunds::{check_none_disputed, open_dispute_tag_id};
 
 use super::{UPDATE, adjust_counts, deleted_versions, lock, select, update_values};
 use crate::catalog::{self, ErasureRule, OnConversationErasure};
@@ -21,7 +22,7 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
-use crate::tables::tasks::{boundary, cleanups};
+use crate::tables::tasks::{boundary, cleanups, selection};
 
 /// The maximum number of output chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
@@ -55,21 +56,22 @@ fn has_recent_work(idle_since: &str) -> String {
 }
 
 /// Returns a query for the disputed tasks that deleting a conversation would erase. `conversation` is
-/// an SQL expression. A disputed task keeps its queue entry, but no time is set at which its review ends.
-fn select_disputed(conversation: &str) -> String {
+/// an SQL expression, and `tag` is the parameter that holds [`open_dispute_tag_id`].
+fn select_disputed(conversation: &str, tag: &str) -> String {
     format!(
         "SELECT tasks.id FROM tasks WHERE tasks.id = ANY(ARRAY(
             SELECT turns.task FROM turns WHERE turns.conversation = {conversation}
             UNION ALL SELECT c.id FROM tasks c WHERE c.conversation = {conversation} AND c.parent IS NOT NULL))
-        AND tasks.escrow = 'held' AND NOT {}
-        AND (SELECT 1 FROM work w WHERE w.id = tasks.id AND w.phase = 'in_review' AND w.due_at IS NULL) IS NOT NULL",
-        boundary::has_foreign_root()
+        AND tasks.escrow = 'held' AND NOT {} AND {}",
+        boundary::has_foreign_root(),
+        selection::is_disputed("tasks", tag)
     )
 }
 
 pub async fn list_disputed(sql: &Sql<'_>, id: ConversationId) -> Result<Vec<TaskId>, SqlFailure> {
-    let query = format!("{} LIMIT {LISTED_RECORDS_MAX}", select_disputed("?1"));
-    sql.many(&query, &values![id], |row| row.take()).await
+    let query = format!("{} LIMIT {LISTED_RECORDS_MAX}", select_disputed("?1", "?2"));
+    let parameters = values![id, open_dispute_tag_id()];
+    sql.many(&query, &parameters, |row| row.take()).await
 }
 
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
@@ -100,17 +102,27 @@ pub async fn list_deletable(
             ORDER BY last_turn LIMIT ?2) AS idle",
         has_recent_work("?3"),
         is_needed_by_cleanup("?3"),
-        select_disputed("conversations.id")
+        select_disputed("conversations.id", "?4")
     );
     // The list is kept short, because every erasure transaction locks all of the listed
     // conversations.
     let limit = limit.min(8 * tasks_max(sql.dialect()));
-    let parameters = values![first_id_at(idle_since), limit, idle_since];
+    let parameters = values![
+        first_id_at(idle_since),
+        limit,
+        idle_since,
+        open_dispute_tag_id()
+    ];
     sql.many(&query, &parameters, |row| row.take()).await
 }
 
+/// Marks a conversation as deleted, unless one of its tasks is disputed. Opening a dispute also locks
+/// the conversation and is rejected once the mark is set, so no dispute can follow this check.
 pub async fn mark_deleted(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFailure> {
     let mut conversations = [lock(sql, id).await?];
+    let disputed = list_disputed(sql, id).await?;
+    check_none_disputed(&disputed).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+
     mark_locked(sql, &mut conversations).await?;
     let [conversation] = conversations;
     Ok(conversation)
@@ -123,7 +135,11 @@ pub async fn mark_idle_deleted(
     ids: &[ConversationId],
     idle_since: Timestamp,
 ) -> Result<Vec<Conversation>, SqlFailure> {
-    let parameters = values![Value::ids(ids.iter().copied()), idle_since];
+    let parameters = values![
+        Value::ids(ids.iter().copied()),
+        idle_since,
+        open_dispute_tag_id()
+    ];
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &parameters[..1]).await?;
 
     // Check again that the conversations are idle. Since they were listed, a new turn may have been
@@ -133,7 +149,7 @@ pub async fn mark_idle_deleted(
         "SELECT id FROM conversations WHERE id = ANY(?1) AND ({} OR {} OR EXISTS ({}))",
         has_recent_work("?2"),
         is_needed_by_cleanup("?2"),
-        select_disputed("conversations.id")
+        select_disputed("conversations.id", "?3")
     );
     let in_use: Vec<ConversationId> = sql.many(&query, &parameters, |row| row.take()).await?;
     found.retain(|conversation| {

@@ -5,11 +5,14 @@ use muster_actors::ports::store::erasure::{
     AccountId, LISTED_RECORDS_MAX, TaskSelection, UnsettledFunds,
 };
 use muster_protocol::base::ids::{LedgerEntryId, TaskId};
+use muster_protocol::tasks::refunds::open_dispute_tag_id;
 
 use super::tasks::OF_END_USER;
 use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
+use crate::tables::tasks::boundary;
+use crate::tables::tasks::selection::is_disputed;
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
 /// can be in a balance, in escrow, or in a payment channel that is not closed yet.
@@ -62,7 +65,7 @@ pub async fn find_disputed_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
 ) -> Result<Vec<TaskId>, SqlFailure> {
-    let (condition, values) = match selection {
+    let (condition, mut values) = match selection {
         TaskSelection::One(id) => ("id = ?1", Vec::from(values![*id])),
         TaskSelection::OfClients(clients) => {
             ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
@@ -70,15 +73,17 @@ pub async fn find_disputed_tasks(
         TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
     };
 
-    // A disputed task keeps its queue entry, but no time is set at which its review ends.
+    values.extend(values![open_dispute_tag_id()]);
+    let disputed = is_disputed("tree", &format!("?{}", values.len()));
+
+    let root_side = boundary::side("tasks");
+    let child_side = boundary::side("c");
     let query = format!(
-        "WITH RECURSIVE tree (id, owner, escrow) AS (
-            SELECT id, coalesce(client_owner, client), escrow FROM tasks WHERE {condition}
-            UNION ALL SELECT c.id, tree.owner, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
-                WHERE coalesce(c.client_owner, c.client) = tree.owner)
-        SELECT id FROM tree WHERE escrow = 'held'
-            AND (SELECT 1 FROM work w WHERE w.id = tree.id AND w.phase = 'in_review' AND w.due_at IS NULL) IS NOT NULL
-        LIMIT {LISTED_RECORDS_MAX}"
+        "WITH RECURSIVE tree (id, side, escrow) AS (
+            SELECT id, {root_side}, escrow FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, tree.side, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
+                WHERE {child_side} = tree.side)
+        SELECT id FROM tree WHERE escrow = 'held' AND {disputed} LIMIT {LISTED_RECORDS_MAX}"
     );
     sql.many(&query, &values, |row| row.take()).await
 }

@@ -88,9 +88,7 @@ impl TaskListBuilder {
     /// Limits the list to tasks that have an open dispute.
     pub fn only_disputed(&mut self) {
         let tag = self.builder.bind(open_dispute_tag_id()) + "::uuid";
-        self.builder.and(&format!(
-            "(SELECT 1 FROM task_tags WHERE tag = {tag} AND task = tasks.id) IS NOT NULL"
-        ));
+        self.builder.and(&selection::is_disputed("tasks", &tag));
         self.builder.intersect_with(IndexRange {
             table: "task_tags",
             prefix: Some(("tag", tag)),

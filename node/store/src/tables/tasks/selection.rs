@@ -132,3 +132,9 @@ pub fn record_filter(
         BulkOperation::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
     }
 }
+
+/// Returns the SQL condition that a row of `table` is a task with an open dispute. `tag` is the
+/// parameter that holds [`muster_protocol::tasks::refunds::open_dispute_tag_id`].
+pub fn is_disputed(table: &str, tag: &str) -> String {
+    format!("(SELECT 1 FROM task_tags WHERE tag = {tag} AND task = {table}.id) IS NOT NULL")
+}
