@@ -18,7 +18,7 @@ use super::render_page;
 use crate::app::App;
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::common::extract::read_body;
+use crate::rest::common::extract::{Body, parse_body};
 use crate::rest::tasks::bulk::run_bulk_action;
 
 const FIELDS: [&str; 11] = [
@@ -66,7 +66,7 @@ async fn call_bulk_endpoint(
             .unwrap_or_else(|_| value.clone());
     }
 
-    let request = read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?;
+    let Body(request) = parse_body(&Value::from(request))?;
     run_bulk_action(app, administrator.caller(), request).await
 }
 

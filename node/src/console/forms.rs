@@ -18,7 +18,6 @@ use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::schedules::request::SchedulePatch;
 use muster_protocol::wire::phoenix::params::ConnectionParams;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::session::{self, ConsoleSession};
@@ -33,7 +32,7 @@ use crate::rest::admin::{self, actions};
 use crate::rest::agents::{find_by_id_or_did, require_own_agent};
 use crate::rest::common::extract;
 use crate::rest::common::extract::{
-    AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, Operator, State, read_body,
+    AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, Operator, State, parse_body,
 };
 use crate::rest::common::operator::path_id;
 use crate::rest::money::{ledger, payments};
@@ -496,10 +495,4 @@ fn status_audit(action: &'static str, id: &str, status: Option<&str>) -> AuditCh
         details,
         ..AuditChange::default()
     }
-}
-
-/// Parses fields in the same way as the REST endpoint parses its body, so that the errors are the
-/// same.
-fn parse_body<T: DeserializeOwned>(fields: &Value) -> Result<Body<T>, Refusal> {
-    read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
 }

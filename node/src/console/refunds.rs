@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::common::extract::{Body, Id, Operator, State, read_body};
+use crate::rest::common::extract::{Id, Operator, State, parse_body};
 use crate::rest::money::refunds;
 use crate::rest::queues;
 use crate::rest::tasks::TaskRole;
@@ -50,12 +50,10 @@ pub async fn change(
     let client = administrator.caller_on_behalf_of(task.client);
     let provider = administrator.caller_on_behalf_of(task.provider);
     let field = |name| form.text(name).unwrap_or_default().trim();
-    let encode = |fields: Value| fields.to_string().into_bytes();
 
     let action = match verb {
         "refund" => {
-            let body = encode(json!({ "amount": field("amount"), "key": field("key") }));
-            let request = Body(read_body(&body, usize::MAX)?);
+            let request = parse_body(&json!({ "amount": field("amount"), "key": field("key") }))?;
             refunds::refund_task(app, provider, Id(id), HeaderMap::new(), request).await?;
             "refund task"
         }
@@ -64,8 +62,7 @@ pub async fn change(
             "accept task"
         }
         "dispute" => {
-            let body = encode(json!({ "reason": field("reason") }));
-            let request = Body(read_body(&body, usize::MAX)?);
+            let request = parse_body(&json!({ "reason": field("reason") }))?;
             refunds::dispute_task(app, client, Id(id), request).await?;
             "dispute task"
         }
@@ -75,8 +72,7 @@ pub async fn change(
         }
         "resolve" if administrator.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         "resolve" => {
-            let body = encode(json!({ "refund": field("refund") }));
-            let decision = Body(read_body(&body, usize::MAX)?);
+            let decision = parse_body(&json!({ "refund": field("refund") }))?;
             refunds::resolve_task_dispute(app, Operator, Id(id), decision).await?;
             "resolve dispute"
         }

@@ -342,6 +342,12 @@ pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<
     parse_with_unknown_fields(bytes, depth_max).map(|(body, _)| body)
 }
 
+/// Parses the fields of a console form in the same way as a REST endpoint parses its body, so that
+/// the errors are the same.
+pub fn parse_body<T: DeserializeOwned>(fields: &serde_json::Value) -> Result<Body<T>, Refusal> {
+    read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
+}
+
 /// Like [`read_body`], but also returns the unknown field names.
 fn parse_with_unknown_fields<T: DeserializeOwned>(
     bytes: &[u8],
