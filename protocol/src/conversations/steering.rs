@@ -23,6 +23,7 @@ use crate::base::idempotency::derive_id;
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::departures::require_not_removed;
 use crate::streams::fold::PartFolder;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::lifecycle::event::JobEffect;
@@ -181,14 +182,22 @@ impl SteeredTurn {
 }
 
 /// Subtracts a follow-up turn's escrow from `funds`. The turn offers the same price as the turn
-/// before it, but is a new order. So that price must still satisfy the provider, fit the budget's
-/// limit on payments (`paid_limit`), and be covered by the funds.
+/// before it, but is a new order. So the provider must still sell the capability at that price,
+/// which must fit the budget's limit on payments (`paid_limit`), and be covered by the funds.
 fn pay_for(
     task: &Task,
     provider: Option<&Agent>,
     require_base_price: bool,
     funds: &mut i64,
 ) -> Result<(), Refusal> {
+    if let Some(provider) = provider {
+        require_not_removed(
+            provider,
+            &task.capability,
+            &task.client_viewer(),
+            "capability",
+        )?;
+    }
     if provider.is_some_and(|provider| !task.pays_enough(provider, require_base_price)) {
         return Err(Refusal::with_message(
             ErrorCode::InvalidAmount,

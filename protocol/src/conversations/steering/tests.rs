@@ -142,8 +142,7 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
     assert_eq!(conversation.open_turns, [], "a failed turn holds no other");
 }
 
-#[test]
-fn the_new_turn_must_meet_the_current_price_of_its_provider() {
+fn seller() -> Agent {
     let registration: AgentRegistration = parsed(json!({
         "name": "Seller",
         "did": "did:x:1",
@@ -151,9 +150,40 @@ fn the_new_turn_must_meet_the_current_price_of_its_provider() {
         "pricing_model": "fixed",
         "base_price": 50,
     }));
-    let seller = registration
+    registration
         .into_agent(WORKER.agent, None, Timestamp::default(), &Limits::default())
-        .unwrap();
+        .unwrap()
+}
+
+#[test]
+fn the_new_turn_fails_if_another_owner_has_removed_its_handler() {
+    let turn = Task {
+        capability: "code".into(),
+        ..priced(50_000_000)
+    };
+    let mut departed = Agent {
+        capabilities: Vec::new(),
+        ..seller()
+    };
+    departed.record_removals(&seller(), &Limits::default());
+    let own_agent = Agent {
+        owner: turn.client_owner,
+        ..departed.clone()
+    };
+    let sender = SenderSettings::default();
+    let mut funds = 50_000_000;
+
+    let next = follow_up_for(Some(departed), &sender, turn.clone(), &[], &mut funds).unwrap();
+    assert_eq!(value(&next.error)["type"], "capability_mismatch");
+    assert_eq!((next.status, funds), (TaskStatus::Failed, 50_000_000));
+
+    let next = follow_up_for(Some(own_agent), &sender, turn, &[], &mut funds).unwrap();
+    assert_eq!(next.status, TaskStatus::Pending);
+}
+
+#[test]
+fn the_new_turn_must_meet_the_current_price_of_its_provider() {
+    let seller = seller();
     let sender = SenderSettings::default();
     let mut funds = 50_000_000;
 
