@@ -32,7 +32,7 @@ use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
 use muster_protocol::money::negotiation::agreement_status::{AgreementStatusView, AgreementUse};
 use muster_protocol::money::negotiation::request::{AcceptRequest, OpenNegotiationRequest};
-use muster_protocol::money::negotiation::routing::default_agreement_ms;
+use muster_protocol::money::negotiation::routing::{default_agreement_ms, reason_for_no_answer};
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
     NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
@@ -52,6 +52,7 @@ use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{
     NegotiationFilter, PageRequest, ResultPage, StoreError, StoreResult, if_found,
 };
+use crate::presence::online::OnlineTracker;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
@@ -288,6 +289,7 @@ pub fn session_payload(negotiation: &Negotiation, now: Timestamp) -> Json {
 pub struct Negotiations {
     context: Arc<Context>,
     sessions: SessionRouter<NegotiationRules>,
+    online: Arc<OnlineTracker>,
 }
 
 impl Negotiations {
@@ -297,6 +299,7 @@ impl Negotiations {
         settings: NegotiationSettings,
         server: ServerKey,
         effects: Arc<DealEffects>,
+        online: Arc<OnlineTracker>,
     ) -> Self {
         let rules = NegotiationRules {
             context: context.clone(),
@@ -316,6 +319,7 @@ impl Negotiations {
         Self {
             sessions,
             context: context.clone(),
+            online,
         }
     }
 
@@ -597,7 +601,35 @@ impl Negotiations {
                 .pubsub
                 .publish(&topic, event::NEGOTIATION_STARTED, payload.clone());
         }
+
+        let is_awaited_purchase = request.waiting_task_id.is_some() && request.task_id.is_none();
+        if is_awaited_purchase && !other.shares_owner_with(caller.id, caller.owner) {
+            Box::pin(self.reject_if_ignored(&negotiation, &other)).await;
+        }
         Ok(negotiation)
+    }
+
+    /// Rejects a new negotiation on behalf of a seller that is connected but will not answer. An
+    /// offline seller keeps the negotiation, because it may answer when it returns.
+    async fn reject_if_ignored(&self, negotiation: &Negotiation, seller: &Agent) {
+        if !self.online.ignores_offers(seller.id) {
+            return;
+        }
+        let capability = agreed_capability(&negotiation.terms);
+        let Some(reason) = reason_for_no_answer(seller, capability.as_deref()) else {
+            return;
+        };
+
+        let reject = NegotiationCommand::Reject {
+            by: seller.id,
+            reason: Some(reason),
+        };
+        // The negotiation is already stored, so the request that opened it must not fail.
+        if let Err(refusal) = self.apply_command(negotiation.id, reject).await
+            && refusal.code.retryable()
+        {
+            tracing::warn!(%refusal, "cannot reject an offer that its seller ignores; it will expire instead");
+        }
     }
 
     /// Returns the caller's side in the task (client or provider), and the id of the agent on the

@@ -157,6 +157,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
         parts.negotiation,
         parts.server_key,
         deal_effects.clone(),
+        online.clone(),
     ));
 
     let teams = Arc::new(Teams::new(&context, deal_effects.clone()));

@@ -446,6 +446,19 @@ impl OnlineTracker {
         lacks_worker(&agent.capabilities, roles, capability)
     }
 
+    /// Returns whether the agent is online, and all its connections on all nodes have declared that
+    /// they ignore price offers.
+    #[must_use]
+    pub fn ignores_offers(&self, agent: AgentId) -> bool {
+        let mut roles = self.presence.remote_agents().roles(agent);
+        if let Some(entry) = self.agents.read().get(&agent) {
+            for connection in &entry.connections {
+                roles.push(connection.role.clone());
+            }
+        }
+        !roles.is_empty() && roles.iter().all(ConnectionRole::ignores_offers)
+    }
+
     /// The owner of an agent that is connected to this node.
     pub(crate) fn local_owner(&self, agent: AgentId) -> Option<UserId> {
         self.agents.read().get(&agent)?.agent.owner

@@ -22,9 +22,27 @@ pub enum ConnectionRole {
     Watcher,
     /// The connection is a worker for these capabilities.
     Worker(Vec<String>),
+    /// Like `Worker`, but the connection has declared that it never responds to the event
+    /// `negotiation_started`. The libraries do so, because they receive offers as tasks.
+    WorkerIgnoringOffers(Vec<String>),
 }
 
 impl ConnectionRole {
+    /// Returns the role of a worker for these capabilities.
+    #[must_use]
+    pub const fn worker(capabilities: Vec<String>, ignores_offers: bool) -> Self {
+        if ignores_offers {
+            Self::WorkerIgnoringOffers(capabilities)
+        } else {
+            Self::Worker(capabilities)
+        }
+    }
+
+    #[must_use]
+    pub const fn ignores_offers(&self) -> bool {
+        matches!(self, Self::WorkerIgnoringOffers(_))
+    }
+
     /// Returns the role that counts for discovery. An agent that has declared handlers does its
     /// work in workers, so a connection that only watches serves none of its capabilities.
     #[must_use]
@@ -41,7 +59,9 @@ impl ConnectionRole {
     pub fn may_serve(&self, name: &str) -> bool {
         match self {
             Self::Provider | Self::Watcher => true,
-            Self::Worker(served) => capability::has(served, name),
+            Self::Worker(served) | Self::WorkerIgnoringOffers(served) => {
+                capability::has(served, name)
+            }
         }
     }
 }

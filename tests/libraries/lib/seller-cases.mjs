@@ -1,6 +1,7 @@
 // How every library gets a prompt answer from any kind of seller. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
+import { join } from "../../harness/phoenix.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 
 const negotiate = ({ id }, capability, offer, more) => ["negotiate", id, { capability, offer, limit: "3", ...more }];
@@ -61,6 +62,34 @@ export const SELLER_CASES = {
     assert.equal(deal.amount, "0.9");
     const reasons = [/fixed price of 2$/, /does not accept work/, /suspended/, /your own agent/, /expired/];
     for (const [index, reason] of reasons.entries()) assertNoDeal(failures[index], reason);
+  },
+
+  async "a seller without priced handlers is NoDeal at once, unless it may answer in another way"(market) {
+    const library = async (settings) => {
+      const seller = await market.member({ capabilities: ["write"], ...settings });
+      await seller.worker({ task: "write" });
+      return seller;
+    };
+    const [buyer, free, based, bidding] = await Promise.all([
+      market.serving(PLAN),
+      library(),
+      library({ price: "2.5" }),
+      library({ more: { pricing_model: "hybrid" } }),
+    ]);
+    const ask = (seller, more) => trying(negotiate(seller, "write", "2", more));
+    const [ofFree, ofBased, ofBidding] = await buyer.run(ask(free), ask(based), ask(bidding, { timeout: 0.2 }));
+    assertNoDeal(ofFree, /does not negotiate.*without a price$/);
+    assertNoDeal(ofBased, /does not negotiate.*its price of 2\.5$/);
+    assertNoDeal(ofBidding, /expired/);
+
+    // No task waits for this negotiation, so the seller still has time to answer over REST.
+    const { id } = await buyer.ok("POST", "/negotiations", { to_agent_id: free.id, amount: "2" });
+    assert.equal((await buyer.get(`/negotiations/${id}`)).status, "open");
+
+    const socket = await market.connections.socket(market.server, "/socket/agent", free.key);
+    assert.equal((await join(socket.channel(`agent:${free.id}`, {}))).status, "ok");
+    const [ofListening] = await buyer.run(ask(free, { timeout: 0.2 }));
+    assertNoDeal(ofListening, /expired/);
   },
 
   async "a deal at a fixed price is never above that price, names its capability and lasts an hour"(market) {

@@ -37,11 +37,15 @@ pub struct AgentChannel {
     worker_state: Option<Box<work::WorkerJoinState>>,
     _presence_watch: WatchGuard,
     online_guard: OnlineGuard,
+    /// Whether the client has joined as a worker that never responds to `negotiation_started`.
+    ignores_offers: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct JoinPayload {
     worker_capabilities: Option<Vec<String>>,
+    ignores_offers: bool,
 }
 
 /// Returns the role of a joining connection. A worker can name its capabilities when it joins, so
@@ -51,14 +55,15 @@ fn role_at_join(payload: &OwnedPayload, limits: &Limits) -> Result<ConnectionRol
     let parsed = payload
         .json()
         .ok()
-        .and_then(|json| parse_object::<JoinPayload>(json.as_str()).ok());
-    let Some(capabilities) = parsed.and_then(|payload| payload.worker_capabilities) else {
+        .and_then(|json| parse_object::<JoinPayload>(json.as_str()).ok())
+        .unwrap_or_default();
+    let Some(capabilities) = parsed.worker_capabilities else {
         return Ok(ConnectionRole::Provider);
     };
 
     check_capabilities(&capabilities, limits)
         .map_err(|refusal| refusal.for_field("worker_capabilities"))?;
-    Ok(ConnectionRole::Worker(capabilities))
+    Ok(ConnectionRole::worker(capabilities, parsed.ignores_offers))
 }
 
 impl AgentChannel {
@@ -71,6 +76,7 @@ impl AgentChannel {
         } = push;
         let core = &socket.core;
         let role = role_at_join(payload, &core.limits)?;
+        let ignores_offers = role.ignores_offers();
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
         // The agent may have missed notifications while it was offline. All notifications since
@@ -104,6 +110,7 @@ impl AgentChannel {
             worker_state: None,
             _presence_watch: presence_watch,
             online_guard,
+            ignores_offers,
         })
     }
 

@@ -178,7 +178,7 @@ pub(super) fn prices_and_role_bytes(facts: &PresenceAttributes) -> usize {
     let role_bytes = match &facts.role {
         ConnectionRole::Provider => 0,
         ConnectionRole::Watcher => ITEM_BYTES,
-        ConnectionRole::Worker(names) => {
+        ConnectionRole::Worker(names) | ConnectionRole::WorkerIgnoringOffers(names) => {
             ITEM_BYTES
                 + names
                     .iter()

@@ -2,7 +2,8 @@
 //!
 //! The seller's own offer handlers come first. A library worker also declares [`ON_OFFER_FIXED`]
 //! if it sells something that is not negotiable. That handler agrees to the listed price, and
-//! rejects all other offers with a reason, so that the buyer does not wait in vain.
+//! rejects all other offers with a reason, so that the buyer does not wait in vain. A worker
+//! without any price declares no such handler, and the server rejects the offer on its behalf.
 
 use crate::agents::agent::{Agent, PricingModel};
 use crate::agents::capability;
@@ -44,6 +45,25 @@ pub fn default_agreement_ms(seller: &Agent, capability: Option<&str>) -> Option<
     route_offer(seller, capability)
         .is_some_and(|route| route.handler == ON_OFFER_FIXED)
         .then_some(FIXED_AGREEMENT_MS)
+}
+
+/// Returns why a seller whose connections all ignore offers will not deal. Returns `None` if the
+/// seller may still answer, either in a handler or because its pricing model invites bids.
+#[must_use]
+pub fn reason_for_no_answer(seller: &Agent, capability: Option<&str>) -> Option<String> {
+    if seller.pricing_model != PricingModel::Fixed || route_offer(seller, capability).is_some() {
+        return None;
+    }
+
+    let price = capability.map_or(Some(seller.base_price), |name| seller.price_of(name).amount);
+    let remedy = match price {
+        None => "with `up_to`".to_owned(),
+        Some(price) if price == Amount::ZERO => "without a price".to_owned(),
+        Some(price) => format!("with its price of {price}"),
+    };
+    Some(format!(
+        "this agent does not negotiate. Submit the task {remedy}"
+    ))
 }
 
 fn choose_route<'a>(

@@ -408,7 +408,7 @@ impl AgentChannel {
         match &filter.capabilities {
             Some(served) => self
                 .online_guard
-                .set_role(&ConnectionRole::Worker(served.clone())),
+                .set_role(&ConnectionRole::worker(served.clone(), self.ignores_offers)),
             None if slots > 0 => self.online_guard.set_role(&ConnectionRole::Provider),
             // A worker that is shutting down need not repeat its capabilities.
             None => {}

@@ -66,7 +66,8 @@ class Consumer:
         self.api = worker.api
         self.negotiator = worker.negotiator
         self.chunk_interval = worker.chunk_interval
-        join_parameters = {"worker_capabilities": [registration.capability]}
+        # A worker receives offers only as tasks, and never responds to `negotiation_started`.
+        join_parameters = {"worker_capabilities": [registration.capability], "ignores_offers": True}
         self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", join_parameters)
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
         # The newest attempt at each task.

@@ -62,7 +62,8 @@ pub struct Channel {
 impl Channel {
     /// Creates the connection of a worker that serves one capability.
     pub fn new(api: Arc<Api>, agent: &str, capability: &str) -> Self {
-        let join_payload = json!({ "worker_capabilities": [capability] });
+        // A worker receives offers only as tasks, and never responds to `negotiation_started`.
+        let join_payload = json!({ "worker_capabilities": [capability], "ignores_offers": true });
         Self::for_topic(
             api,
             "/socket/agent",

@@ -53,7 +53,8 @@ export class Channel {
   constructor(api: Api, agent: string, capability: string, listener: ChannelListener) {
     this.#api = api;
     this.#topic = `agent:${agent}`;
-    this.#joinPayload = JSON.stringify({ worker_capabilities: [capability] });
+    // A worker receives offers only as tasks, and never responds to `negotiation_started`.
+    this.#joinPayload = JSON.stringify({ worker_capabilities: [capability], ignores_offers: true });
     this.#listener = listener;
   }
 
