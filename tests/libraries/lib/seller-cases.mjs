@@ -108,7 +108,7 @@ export const SELLER_CASES = {
 
     await seller.ok("PUT", "/agents/me", { base_price: "3", handlers: { film: null } });
     const [byDefault, unnamed] = await buyer.run(
-      negotiate(seller, "film", "3"),
+      negotiate(seller, "Film", "100", { limit: "100" }),
       trying(["negotiate", seller.id, { offer: "4" }]),
     );
     assert.equal(byDefault.amount, "3");

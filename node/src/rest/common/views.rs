@@ -7,6 +7,7 @@
 use muster_protocol::agents::account::{CredentialKind, Scope, Secret, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::handlers::Handlers;
+use muster_protocol::agents::prices::CapabilityPrice;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
@@ -27,6 +28,8 @@ pub struct AgentView {
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
+    /// The price of each capability.
+    pub prices: Vec<CapabilityPrice>,
     /// The handlers that the agent's workers declared, with options such as the price.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -62,6 +65,7 @@ impl AgentView {
             capabilities: agent.capabilities.clone(),
             pricing_model: agent.pricing_model,
             base_price: agent.base_price,
+            prices: agent.prices(),
             handlers: Some(agent.handlers.clone())
                 .filter(|handlers| *handlers != Handlers::default()),
             public_key: agent.public_key.as_ref().map(PublicKey::to_base64),

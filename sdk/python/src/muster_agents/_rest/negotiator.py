@@ -68,11 +68,13 @@ class Negotiator:
             # The server's response to the offer gives the reason.
             return None
 
-        handlers = profile.get("handlers") or {}
-        prices = {name: options["price"] for name, options in handlers.items() if "price" in options}
-        # If any handler has a price, `base_price` is only the highest price.
-        price = prices.get((capability or "").strip().lower()) if prices else profile["base_price"]
-        return micros_of(price) if price else None
+        if not capability:
+            return micros_of(profile["base_price"])
+        # An older server does not list the prices.
+        for listed in profile.get("prices", ()):
+            if listed["price"] and listed["capability"].strip().lower() == capability.strip().lower():
+                return micros_of(listed["price"])
+        return None
 
     async def read(self, id: str) -> Negotiation:
         return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))

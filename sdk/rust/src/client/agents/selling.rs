@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::client::base::Client;
 use crate::client::transport::api::percent_encoded;
+use crate::client::transport::responses::parse_response;
 use crate::error::Result;
 
 /// Whether a deal can still pay for a task.
@@ -55,7 +56,7 @@ impl Client {
             "/api/v1/agreements/{}/status",
             percent_encoded(agreement_id)
         );
-        Ok(serde_json::from_value(self.api.get(&path).await?)?)
+        parse_response("the deal's status", self.api.get(&path).await?)
     }
 
     /// Withdraws an unused deal in which this client's agent is the seller. Fails with the code
@@ -65,9 +66,7 @@ impl Client {
             "/api/v1/agreements/{}/withdraw",
             percent_encoded(agreement_id)
         );
-        Ok(serde_json::from_value(
-            self.api.post(&path, &json!({})).await?,
-        )?)
+        parse_response("the deal's status", self.api.post(&path, &json!({})).await?)
     }
 
     /// Compares this client's agent with the other sellers of one of its capabilities. The periods
@@ -78,6 +77,6 @@ impl Client {
             percent_encoded(capability),
             percent_encoded(period.unwrap_or("24h"))
         );
-        Ok(serde_json::from_value(self.api.get(&path).await?)?)
+        parse_response("the benchmarks", self.api.get(&path).await?)
     }
 }

@@ -6,7 +6,6 @@
 //! A failed task can be retried as a new task, which inherits the saved results of the failed
 //! task's steps. The new task may therefore find a negotiation that the failed task opened.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -70,11 +69,13 @@ struct DealTerms {
 #[serde(default)]
 struct SellerProfile {
     base_price: Option<Amount>,
-    handlers: BTreeMap<String, HandlerPrice>,
+    /// An older server does not list the prices.
+    prices: Vec<ListedPrice>,
 }
 
 #[derive(Deserialize)]
-struct HandlerPrice {
+struct ListedPrice {
+    capability: String,
     price: Option<Amount>,
 }
 
@@ -186,13 +187,7 @@ impl Negotiate {
             id.insert(hyphen, '-');
         }
 
-        // The library offers a cheap seller its price.
-        let listed_price = self.listed_price().await?;
-        let offer = listed_price
-            .filter(|price| price.0 > 0 && offer.0 > 2 * price.0)
-            .unwrap_or(offer);
         let opened = self.send_offer(&id, offer).await;
-
         let negotiation = match opened {
             // An earlier attempt has opened the negotiation, and the seller's price has changed since.
             Err(error) if error.code() == Some("already_exists") => {
@@ -205,27 +200,24 @@ impl Negotiate {
     }
 
     /// Returns the price of the capability, or `None` if the seller's profile does not show it.
-    async fn listed_price(&self) -> Result<Option<Amount>> {
-        let api = &self.task.0.api;
-        let response = match agent_id(api, &self.seller.name).await {
-            Ok(id) => api.get(&format!("/api/v1/agents/{id}")).await,
-            Err(error) => Err(error),
-        };
-        let profile: SellerProfile = match response {
+    async fn listed_price(&self, seller_id: &str) -> Result<Option<Amount>> {
+        let path = format!("/api/v1/agents/{seller_id}");
+        let profile: SellerProfile = match self.task.0.api.get(&path).await {
             Ok(agent) => view(&agent),
             // The server's response to the offer gives the reason.
             Err(error) if error.code() == Some("not_found") => return Ok(None),
             Err(error) => return Err(error),
         };
 
-        // If any handler has a price, `base_price` is only the highest price.
-        let handlers = &profile.handlers;
-        if handlers.values().all(|handler| handler.price.is_none()) {
+        let Some(capability) = &self.seller.capability else {
             return Ok(profile.base_price);
-        }
-        let capability = self.seller.capability.as_deref().unwrap_or_default();
-        let handler = handlers.get(&capability.trim().to_lowercase());
-        Ok(handler.and_then(|handler| handler.price))
+        };
+        let normalized = |name: &str| name.trim().to_lowercase();
+        let listed = profile
+            .prices
+            .iter()
+            .find(|listed| normalized(&listed.capability) == normalized(capability));
+        Ok(listed.and_then(|listed| listed.price))
     }
 
     async fn send_offer(&self, id: &str, offer: Amount) -> Result<Value> {
@@ -237,8 +229,15 @@ impl Negotiate {
             .as_ref()
             .map_or(json!({}), |name| json!({ "capability": name }));
 
+        let seller_id = agent_id(api, &seller.name).await?;
+        // The library offers a cheap seller its price.
+        let listed_price = self.listed_price(&seller_id).await?;
+        let offer = listed_price
+            .filter(|price| price.0 > 0 && offer.0 > 2 * price.0)
+            .unwrap_or(offer);
+
         let request = json!({
-            "to_agent_id": agent_id(api, &seller.name).await?,
+            "to_agent_id": seller_id,
             "session_id": id,
             "amount": offer,
             "terms": terms,

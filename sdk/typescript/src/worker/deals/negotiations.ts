@@ -40,7 +40,6 @@ type NegotiationProgress =
   { status: "open" | "withdrawn" | "expired" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
 
 interface OpeningOffer {
-  seller: string;
   amount: bigint;
   terms: Fields;
   timeoutMs: number | undefined;
@@ -48,7 +47,8 @@ interface OpeningOffer {
 
 interface SellerProfile {
   base_price: string;
-  handlers?: Record<string, { price?: string }>;
+  /** An older server does not list the prices. */
+  prices?: { capability: string; price: string | null }[];
 }
 
 /** Converts an error into `NoDeal` if the seller is its cause. The buyer's own mistakes stay as they are. */
@@ -61,32 +61,30 @@ function blameSeller(seller: string, error: unknown): unknown {
 }
 
 /** Returns the price of the offer's capability, or `undefined` if the seller's profile does not show it. */
-async function listedPrice({ api }: Attempt, { seller, terms }: OpeningOffer): Promise<bigint | undefined> {
+async function listedPrice({ api }: Attempt, sellerId: string, { capability }: Fields): Promise<bigint | undefined> {
   let profile: SellerProfile;
   try {
-    profile = await api.request<SellerProfile>("GET", pathOf("agents", await agentId(api, seller)));
+    profile = await api.request<SellerProfile>("GET", pathOf("agents", sellerId));
   } catch (error) {
     // The server's response to the offer gives the reason.
     if (isNotFound(error)) return undefined;
     throw error;
   }
 
-  const handlers = profile.handlers ?? {};
-  const capability = typeof terms.capability === "string" ? terms.capability.trim().toLowerCase() : "";
-  // If any handler has a price, `base_price` is only the highest price.
-  const hasHandlerPrices = Object.values(handlers).some(({ price }) => price !== undefined);
-  const price = hasHandlerPrices ? handlers[capability]?.price : profile.base_price;
-  return price === undefined ? undefined : toMicros(price);
+  if (typeof capability !== "string") return toMicros(profile.base_price);
+  const normalized = (name: string): string => name.trim().toLowerCase();
+  const price = profile.prices?.find((listed) => normalized(listed.capability) === normalized(capability))?.price;
+  return price ? toMicros(price) : undefined;
 }
 
-async function sendOffer(attempt: Attempt, id: string, offer: OpeningOffer): Promise<void> {
+async function sendOffer(attempt: Attempt, id: string, sellerId: string, offer: OpeningOffer): Promise<void> {
   const { api, task } = attempt;
-  const { seller, amount, terms, timeoutMs } = offer;
+  const { amount, terms, timeoutMs } = offer;
   const { agent, key } = await signerOf(attempt).identity();
 
   try {
     const { created_at, expires_at } = await api.request<Negotiation>("POST", "/api/v1/negotiations", {
-      to_agent_id: await agentId(api, seller),
+      to_agent_id: sellerId,
       session_id: id,
       amount: toDecimal(amount),
       terms,
@@ -103,16 +101,17 @@ async function sendOffer(attempt: Attempt, id: string, offer: OpeningOffer): Pro
   }
 }
 
-async function openNegotiation(attempt: Attempt, offer: OpeningOffer): Promise<string> {
+async function openNegotiation(attempt: Attempt, seller: string, offer: OpeningOffer): Promise<string> {
   const id = await idempotencyKey(attempt);
   try {
+    const sellerId = await agentId(attempt.api, seller);
     // The library offers a cheap seller its price.
-    const price = await listedPrice(attempt, offer);
+    const price = await listedPrice(attempt, sellerId, offer.terms);
     const amount = price && offer.amount > 2n * price ? price : offer.amount;
-    await sendOffer(attempt, id, { ...offer, amount });
+    await sendOffer(attempt, id, sellerId, { ...offer, amount });
     return id;
   } catch (error) {
-    throw blameSeller(offer.seller, error);
+    throw blameSeller(seller, error);
   }
 }
 
@@ -173,7 +172,7 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
   // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
-      id: await openNegotiation(attempt, { seller, amount: offer, terms, timeoutMs }),
+      id: await openNegotiation(attempt, seller, { amount: offer, terms, timeoutMs }),
       opener: attempt.task.id,
     }));
 
