@@ -9,10 +9,18 @@ worker = Worker(strict=True)
 @worker.task("plan")
 async def plan(task: Task) -> str:
     writer, *_ = await task.discover("write", max_price="5", min_reputation=2)
-    deal = await task.negotiate(writer, offer="2", limit="3")
+    deal = await task.negotiate(writer, offer="2", limit="3", timeout=300)
     await task.publish("runs/progress", {"topic": task.text, "agreed": deal.amount})
-    draft = await task.call(deal, task.text, stream=True)
-    await task.call(writer, ["map", "chart"], capability="draw", up_to="1", stream=True)
+    draft = await task.call(deal, task.text, stream=True, deadline_ms=600_000, hard_deadline=True)
+    await task.call(
+        writer,
+        ["map", "chart"],
+        capability="draw",
+        up_to="1",
+        stream=True,
+        deadline_ms=600_000,
+        hard_deadline=True,
+    )
     review = await task.call(ARCHIVIST, draft, price="0.50")
     if await task.vote("desk", f"Publish? {review}", ["yes", "no"], timeout=600) != "yes":
         return f"Not published. {review}"

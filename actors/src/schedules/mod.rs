@@ -127,6 +127,9 @@ impl Schedules {
             Feature::StepRecords
         };
         context.upgrades.require(feature).await?;
+        if task.has_hard_deadline() {
+            context.upgrades.require(Feature::HardDeadlines).await?;
+        }
 
         if schedule.latest_at().is_some() {
             // A node of an older release would postpone the run beyond its latest time.

@@ -94,6 +94,12 @@ impl TaskFactory {
         if request.has_price_limit() {
             self.context.upgrades.require(Feature::PaidWork).await?;
         }
+        if request.has_hard_deadline() {
+            self.context
+                .upgrades
+                .require(Feature::HardDeadlines)
+                .await?;
+        }
         if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
             // An older node would not pass tags and budgets on to children and retries.
             self.context.upgrades.require(Feature::StepRecords).await?;

@@ -21,6 +21,38 @@ async fn an_unclaimed_task_fails_at_its_deadline() {
 }
 
 #[tokio::test]
+async fn a_question_of_a_task_or_its_child_pauses_every_deadline_but_a_hard_one() {
+    let node = TestNode::start().await;
+    let question = json!({ "questions": [{ "id": "size", "kind": "input" }] });
+
+    for (is_hard, child_asks) in [(true, false), (true, true), (false, false), (false, true)] {
+        let request = json!({ "deadline_ms": HOUR, "hard_deadline": is_hard });
+        let task = node.submit(request).await;
+        let claim = node.claim().await.unwrap();
+        if child_asks {
+            let child = node.child_of(claim).await;
+            node.park(child, question.clone()).await;
+            node.park(claim, json!({ "tasks": [child.task] })).await;
+        } else {
+            node.park(claim, question.clone()).await;
+        }
+
+        node.advance(HOUR - 1).await;
+        assert_eq!(node.result(task).await, None);
+        node.advance(1).await;
+        let result = node.result(task).await;
+        let error_type = result.map(|result| result.unwrap_err()["type"].clone());
+        assert_eq!(error_type, is_hard.then(|| json!("deadline_exceeded")));
+    }
+
+    let without_deadline = node.try_submit(json!({ "hard_deadline": true })).await;
+    assert_eq!(
+        without_deadline.unwrap_err().code,
+        ErrorCode::InvalidPayload
+    );
+}
+
+#[tokio::test]
 async fn a_task_that_sleeps_for_days_wakes_on_time() {
     let node = TestNode::start().await;
     let task = node.submit(json!({})).await;

@@ -59,4 +59,6 @@ pub enum Feature {
     /// Returning messages to the mailbox when their handler is removed. An older node could not
     /// give such a message to a handler again, because the id of its first task is taken.
     ReturnedMessages,
+    /// The task option `hard_deadline`. An older node would pause such a deadline.
+    HardDeadlines,
 }

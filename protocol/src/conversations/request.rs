@@ -146,6 +146,7 @@ turn_request! {
     priority: Json,
     delay_ms: i64,
     deadline_ms: i64,
+    hard_deadline: bool,
     tries_max: i64,
     lease_ms: i64,
     quiet_ms: i64,

@@ -49,7 +49,7 @@ impl TriggeredTask<'_> {
             // not be repeated.
             explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
-                deadline: false,
+                ..ExplicitOptions::default()
             }),
             ..JobPolicy::default()
         };

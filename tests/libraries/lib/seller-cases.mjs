@@ -115,6 +115,21 @@ export const SELLER_CASES = {
     assertNoDeal(unnamed, /must name one of its capabilities/);
   },
 
+  async "a hard deadline ends an order whose seller waits for an answer, and the buyer goes on"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving({ task: "edit", price: "2" })]);
+    const options = { stream: true, deadline_ms: 3_000, hard_deadline: true };
+    const hire = trying(["call", negotiate(seller, "edit", "2"), doing(["approve", "In verse?", "owner"]), options]);
+    const task = await buyer.submit(["list", hire, ["receive", "go"]]);
+    const order = await buyer.childOf(task);
+    await buyer.sees(`/tasks/${order.id}`, ({ status }) => status === "failed");
+    await buyer.sees(`/tasks/${task.id}`, ({ questions }) => questions.length === 0);
+
+    await task.notify("go");
+    const [failure] = await resultOf(task);
+    assert.match(failure.error, /deadline has passed/);
+    assert.deepEqual(await buyer.money(), ["20", "0"]);
+  },
+
   async "a deal whose seller has left before it is used is NoDeal"(market) {
     const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving({ task: "edit", price: "2" })]);
     const [deal] = await buyer.run(negotiate(seller, "edit", "2"));

@@ -444,10 +444,18 @@ impl JobState {
     /// Returns the deadline, including any extensions. Returns `None` if the job has no deadline or
     /// the deadline is paused.
     pub(super) fn deadline_at(&self) -> Option<Timestamp> {
-        if self.waits.paused_at.is_some() {
+        if self.deadline_paused_at().is_some() {
             return None;
         }
-        Some(self.policy.deadline_at?.plus_ms(self.waits.paused_ms))
+        self.policy.deadline_after_pauses(self.waits.paused_ms)
+    }
+
+    /// Returns when the current pause of the deadline began. A hard deadline is never paused.
+    pub(super) fn deadline_paused_at(&self) -> Option<Timestamp> {
+        if self.policy.explicit_options().hard_deadline {
+            return None;
+        }
+        self.waits.paused_at
     }
 
     /// Returns whether the worker is waiting for a person, and is therefore allowed to be inactive.

@@ -42,6 +42,10 @@ impl QueueRecord {
             ..
         } = *request;
 
+        if request.has_hard_deadline() && deadline_ms.is_none() {
+            return Err(invalid_field("hard_deadline", "requires `deadline_ms`"));
+        }
+
         let has_named_provider = request.provider_agent_id.is_some();
         let priority = match request.priority.as_ref().map(normalized_keyword).as_deref() {
             Some("urgent") => Priority::Urgent,
@@ -102,6 +106,7 @@ impl QueueRecord {
             explicit_options: Some(ExplicitOptions {
                 tries: tries_max.is_some(),
                 deadline: deadline_ms.is_some(),
+                hard_deadline: request.has_hard_deadline(),
             }),
         };
 
@@ -140,6 +145,11 @@ impl QueueRecord {
 }
 
 impl TaskRequest {
+    #[must_use]
+    pub fn has_hard_deadline(&self) -> bool {
+        self.hard_deadline == Some(true)
+    }
+
     /// Returns whether only the agents of the client's owner may claim the task from a queue.
     #[must_use]
     pub fn is_for_own_agents(&self) -> bool {

@@ -59,6 +59,15 @@ impl JobPolicy {
         self.explicit_options.unwrap_or_default()
     }
 
+    /// Returns the deadline of a job whose pauses and extensions add up to `paused_ms`.
+    #[must_use]
+    pub fn deadline_after_pauses(&self, paused_ms: i64) -> Option<Timestamp> {
+        if self.explicit_options().hard_deadline {
+            return self.deadline_at;
+        }
+        Some(self.deadline_at?.plus_ms(paused_ms))
+    }
+
     /// Returns whether the client gives a worker less time than usual to show that it is alive.
     #[must_use]
     pub fn has_short_timeout(&self) -> bool {
@@ -73,8 +82,11 @@ impl JobPolicy {
     pub(crate) fn infer_explicit_options(&mut self, created_at: Timestamp) {
         let tries = self.tries_max != Self::default().tries_max;
         let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
-        self.explicit_options
-            .get_or_insert(ExplicitOptions { tries, deadline });
+        self.explicit_options.get_or_insert(ExplicitOptions {
+            tries,
+            deadline,
+            hard_deadline: false,
+        });
     }
 
     /// Returns whether the client sees the task return to `pending` when a worker loses or releases
@@ -97,4 +109,7 @@ pub struct ExplicitOptions {
     pub tries: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub deadline: bool,
+    /// Whether the deadline also runs while the task waits for an answer or for earlier tasks.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hard_deadline: bool,
 }

@@ -76,6 +76,9 @@ pub struct TaskRequest {
     /// The time from creation until an unfinished task fails. Defaults to 7 days after the delay. A task with a specified
     /// provider has no default deadline.
     pub deadline_ms: Option<i64>,
+    /// Whether `deadline_ms` keeps running while the task waits for an answer or for earlier tasks. By default, the
+    /// deadline is paused during those waits.
+    pub hard_deadline: Option<bool>,
     /// The maximum number of tries, from 1 to 20. Each failed or lost attempt uses one try. Defaults to 3.
     pub tries_max: Option<i64>,
     /// How long an HTTP claim lasts after each request for the task, from 5 s to 1 h. Defaults to one minute.

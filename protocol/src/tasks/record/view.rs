@@ -344,8 +344,8 @@ impl Task {
             audience: queue.map(|queue| queue.options.audience.api_name()),
             available_at: queue.map(|queue| queue.available_at),
             deadline_at: queue.and_then(|queue| {
-                let configured_deadline = queue.options.policy.deadline_at?;
-                Some(configured_deadline.plus_ms(queue.waits.paused_ms))
+                let policy = &queue.options.policy;
+                policy.deadline_after_pauses(queue.waits.paused_ms)
             }),
             input_needed: queue.map(|queue| queue.input_needed || !questions.is_empty()),
             expired_questions: queue.and_then(|queue| expired_among(queue, &questions)),

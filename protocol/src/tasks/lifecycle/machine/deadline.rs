@@ -1,6 +1,7 @@
 //! Pauses and extends a task's deadline, so that a task does not fail merely because it waited.
 //!
-//! The configured deadline never changes. Instead, `TaskWaits::paused_ms` is added to it.
+//! The configured deadline never changes. Instead, `TaskWaits::paused_ms` is added to it. A
+//! *hard* deadline ignores the pauses, which are still recorded because other timers depend on them.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::{DAY_MS, Timestamp};
@@ -78,8 +79,8 @@ pub(super) fn extend_for_sleeping_descendant(state: &mut JobState, now: Timestam
 
 /// Returns the time until the deadline, or `None` if the task has no deadline.
 fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
-    let deadline_at = state.policy.deadline_at?.plus_ms(state.waits.paused_ms);
-    Some(deadline_at.ms_since(state.waits.paused_at.unwrap_or(now)))
+    let deadline_at = state.policy.deadline_after_pauses(state.waits.paused_ms)?;
+    Some(deadline_at.ms_since(state.deadline_paused_at().unwrap_or(now)))
 }
 
 /// Pauses the deadline while the task waits for its client's answer or for an earlier task, and

@@ -49,7 +49,8 @@ class _Common(TypedDict, total=False):
     deadline_ms: int | None
     """The task fails if it has not ended this many milliseconds after its creation.
 
-    Time that the task spends waiting for an answer or for earlier turns does not count.
+    Time that the task spends waiting for an answer or for earlier turns does not count, unless you set
+    `hard_deadline`.
 
     The default deadline is 7 days plus `delay_ms`, and a long sleep extends it. A task that you send to a specific
     agent has no default deadline, unless the server sets `tasks.deadline_default_ms`.
@@ -58,6 +59,11 @@ class _Common(TypedDict, total=False):
     """The delay before the task can start, in milliseconds. The maximum is 30 days."""
     external_client: str | None
     """The id of the task's end user. `external_client` is the REST API's name for the library's `user` option."""
+    hard_deadline: bool | None
+    """Keeps `deadline_ms` running while the task waits for an answer or for earlier turns.
+
+    Use this option when you hire another owner's agent, and nobody may be there to answer its questions.
+    """
     if_spent: Literal["wait", "fail", "ask"] | None
     """Specifies whether the task waits, fails or asks for approval when its `budget` is spent.
 

@@ -41,6 +41,11 @@ interface CommonOptions {
    * A task that you send to a specific agent has no default deadline.
    */
   deadline_ms?: Maybe<number>;
+  /**
+   * Keeps `deadline_ms` running while the task waits for an answer or for earlier turns. Use this option when you hire
+   * another owner's agent, and nobody may be there to answer its questions.
+   */
+  hard_deadline?: Maybe<boolean>;
   /** The delay before the task can start, in milliseconds. The maximum is 30 days. */
   delay_ms?: Maybe<number>;
   /** The id of the task's end user. `external_client` is the REST API's name for the library's `user` option. */
@@ -159,6 +164,7 @@ const COMMON: Record<keyof CommonOptions, true> = {
   deadline_ms: true,
   delay_ms: true,
   external_client: true,
+  hard_deadline: true,
   key: true,
   lease_ms: true,
   max_price: true,
