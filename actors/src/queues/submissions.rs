@@ -45,6 +45,7 @@ pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
 /// A new task. If the task is a retry, the other fields hold the data that it inherits from the
 /// earlier task.
+#[derive(Clone)]
 pub(crate) struct Submission {
     pub task: Arc<Task>,
     pub inheritance: Option<Arc<InheritedRecords>>,
@@ -74,20 +75,34 @@ impl Submission {
         job
     }
 
-    /// See [`Task::without_escrow_after`].
-    pub fn without_escrow_after(&self, refusal: &Refusal) -> Option<Self> {
-        Some(Self {
-            task: Arc::new(self.task.without_escrow_after(refusal.code)?),
-            inheritance: self.inheritance.clone(),
-            steering: self.steering.clone(),
-        })
+    /// Stores the task with `store`. If another task has just spent the earnings that were meant to
+    /// pay for it, the task is replaced by a copy without escrow, and that copy is stored instead.
+    pub async fn store_with<T, F>(&mut self, store: impl Fn(Self) -> F) -> Result<T, Refusal>
+    where
+        F: Future<Output = Result<T, Refusal>>,
+    {
+        // A task without escrow has no further fallback, so this runs at most twice.
+        loop {
+            let refusal = match store(self.clone()).await {
+                Ok(stored) => return Ok(stored),
+                Err(refusal) => refusal,
+            };
+            let unpaid_task = self.task.without_escrow_after(refusal.code);
+            self.task = Arc::new(unpaid_task.ok_or(refusal)?);
+        }
     }
 }
 
 impl From<Task> for Submission {
     fn from(task: Task) -> Self {
+        Arc::new(task).into()
+    }
+}
+
+impl From<Arc<Task>> for Submission {
+    fn from(task: Arc<Task>) -> Self {
         Self {
-            task: Arc::new(task),
+            task,
             inheritance: None,
             steering: Vec::new(),
         }
@@ -171,15 +186,16 @@ impl Submissions {
     }
 
     /// Adds children to their parent, and returns a result for each child. A child whose
-    /// idempotency key is already in use is rejected.
+    /// idempotency key is already in use is rejected. A child may lose its escrow, as described in
+    /// [`Submission::store_with`].
     pub async fn submit_children(
         &self,
         parent: TaskId,
-        children: &[&Submission],
+        mut children: Vec<&mut Submission>,
     ) -> Vec<Result<(), Refusal>> {
         let mut pending = Vec::new();
-        for child in children {
-            let job = self.prepare_job(child);
+        for child in &mut children {
+            let mut job = Box::new(child.job());
             let task = &child.task;
             let delay_ms = task
                 .queue
@@ -192,6 +208,7 @@ impl Submissions {
                 delay_ms,
             };
             if may_join_batch(&job) {
+                self.streams.prepare_new_stream(&mut job);
                 let permit = self
                     .permits
                     .acquire(AgentId::from_bytes(position::owner_of(task)), 1)
@@ -205,18 +222,21 @@ impl Submissions {
                 ));
                 pending.push(SubmittedChild::InBatch(batch_result));
             } else {
-                let stored = self.add_child_alone(parent, event, job, None).await;
+                let add = |child| self.add_child_alone(parent, event.clone(), child, None);
+                let stored = Box::pin(child.store_with(add)).await;
                 pending.push(SubmittedChild::StoredAlone(stored));
             }
         }
 
         let mut results = Vec::new();
         for (child, submitted) in children.iter().zip(pending) {
-            let result = match submitted {
-                SubmittedChild::InBatch(batch_result) => batch_result.await.map(drop),
+            results.push(match submitted {
+                SubmittedChild::InBatch(batch_result) => batch_result
+                    .await
+                    .map(drop)
+                    .inspect_err(|_| self.streams.on_task_changed(child.task.id, None)),
                 SubmittedChild::StoredAlone(result) => result,
-            };
-            results.push(result.inspect_err(|_| self.streams.on_task_changed(child.task.id, None)));
+            });
         }
 
         results
@@ -227,18 +247,11 @@ impl Submissions {
     pub async fn submit_retried_child(
         &self,
         parent: TaskId,
-        retry: &Submission,
+        retry: &mut Submission,
     ) -> Result<(), Refusal> {
-        let id = retry.task.id;
-        let added = self
-            .add_child_alone(
-                parent,
-                JobEvent::AddRetriedChild(id),
-                self.prepare_job(retry),
-                None,
-            )
-            .await;
-        added.inspect_err(|_| self.streams.on_task_changed(id, None))
+        let event = JobEvent::AddRetriedChild(retry.task.id);
+        let add = |retry| self.add_child_alone(parent, event.clone(), retry, None);
+        Box::pin(retry.store_with(add)).await
     }
 
     /// Adds a child that hires an agent or hands work off to one. Fails if the idempotency key is
@@ -248,62 +261,52 @@ impl Submissions {
         child: Arc<Task>,
         origin: ChildOrigin,
     ) -> Result<(), Refusal> {
-        let id = child.id;
         let parent = child.parent().ok_or(ErrorCode::Internal)?;
         let event = JobEvent::AddChild {
-            child: id,
+            child: child.id,
             by: child.client,
             delay_ms: 0,
         };
 
-        let job = self.prepare_job(&Submission {
-            task: child,
-            inheritance: None,
-            steering: Vec::new(),
-        });
-        self.add_child_alone(parent, event, job, Some(origin))
+        self.add_child_alone(parent, event, child.into(), Some(origin))
             .await
-            .inspect_err(|_| self.streams.on_task_changed(id, None))
     }
 
     async fn add_child_alone(
         &self,
         parent: TaskId,
         event: JobEvent,
-        job: Box<Job>,
+        child: Submission,
         origin: Option<ChildOrigin>,
     ) -> Result<(), Refusal> {
         let batch = Batch {
             events: vec![(parent, event)],
-            new_jobs: vec![*job],
+            new_jobs: vec![*self.prepare_job(&child)],
             ..Batch::default()
         };
-        Box::pin(self.batches.apply_with_origin(batch, origin))
-            .await?
-            .event_results
-            .pop()
-            .transpose()
-            .map(drop)
+
+        let added = match Box::pin(self.batches.apply_with_origin(batch, origin)).await {
+            Ok(mut result) => result.event_results.pop().transpose().map(drop),
+            Err(error) => Err(error.into()),
+        };
+        added.inspect_err(|_| self.streams.on_task_changed(child.task.id, None))
     }
 
     /// Adds a turn to its conversation.
     pub async fn submit_turn(&self, turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
+        // Most turns are stored only once, and need not be copied.
         if !task.payment.is_escrow_optional {
             return Box::pin(self.store_turn(turn)).await;
         }
 
-        let refusal = match Box::pin(self.store_turn(turn.clone())).await {
-            Ok(added) => return Ok(added),
-            Err(refusal) => refusal,
+        let store = |submission: Submission| {
+            let mut turn = turn.clone();
+            turn.job.subject = JobSubject::Task(Box::new(Task::clone(&submission.task)));
+            turn.job.as_created = Some(submission.task);
+            Box::pin(self.store_turn(turn))
         };
-        let unpaid_task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
-        let job = Job {
-            as_created: Some(Arc::new(unpaid_task.clone())),
-            subject: JobSubject::Task(Box::new(unpaid_task)),
-            ..turn.job
-        };
-        Box::pin(self.store_turn(NewTurn { job, ..turn })).await
+        Submission::from(task).store_with(store).await
     }
 
     async fn store_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {

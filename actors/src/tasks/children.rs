@@ -85,7 +85,7 @@ enum PreparedChild {
 }
 
 impl PreparedChild {
-    const fn submission(&self) -> Option<&Submission> {
+    const fn submission(&mut self) -> Option<&mut Submission> {
         if let Self::New(new) = self {
             Some(new)
         } else {
@@ -208,14 +208,14 @@ impl ChildTasks {
             prepared.push(self.prepare_child(worker, &parent, child).await);
         }
 
-        let new: Vec<&Submission> = prepared
-            .iter()
+        let new: Vec<&mut Submission> = prepared
+            .iter_mut()
             .flatten()
             .filter_map(PreparedChild::submission)
             .collect();
         let mut results = self
             .submissions
-            .submit_children(parent.id, &new)
+            .submit_children(parent.id, new)
             .await
             .into_iter();
 
@@ -228,7 +228,7 @@ impl ChildTasks {
                 }),
                 Ok(PreparedChild::New(new)) => {
                     let stored = results.next().ok_or(ErrorCode::Internal)?;
-                    self.finish_creation(parent.id, new, key, stored).await
+                    self.finish_creation(new, key, stored).await
                 }
                 Err(refusal) => self.recover_from_refusal(key, None, refusal).await,
             });
@@ -237,23 +237,13 @@ impl ChildTasks {
         Ok(children)
     }
 
-    /// Interprets the result of storing a new child. If the child's siblings have spent the worker's
-    /// earnings, the child is stored without escrow.
+    /// Interprets the result of storing a new child.
     async fn finish_creation(
         &self,
-        parent: TaskId,
-        mut child: Submission,
+        child: Submission,
         key: Option<RequestHash>,
-        mut stored: Result<(), Refusal>,
+        stored: Result<(), Refusal>,
     ) -> Result<CreatedTask, Refusal> {
-        if let Err(refusal) = &stored
-            && let Some(unpaid_child) = child.without_escrow_after(refusal)
-        {
-            child = unpaid_child;
-            let mut results = Box::pin(self.submissions.submit_children(parent, &[&child])).await;
-            stored = results.pop().ok_or(ErrorCode::Internal)?;
-        }
-
         match stored {
             Ok(()) => Ok(CreatedTask {
                 task: Arc::unwrap_or_clone(child.task),

@@ -27,6 +27,7 @@ use crate::ports::store::{
     ChildOrigin, HiringFilter, PageRequest, ResultPage, StoreError, StoreResult,
 };
 use crate::presence::online::OnlineTracker;
+use crate::queues::Submission;
 
 /// How often to check whether an agent has reconnected.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -140,13 +141,11 @@ impl Hirings {
             updated_at: task.created_at,
         };
 
-        let earlier = match Box::pin(self.store_hiring(&hiring, &task)).await {
-            Ok(earlier) => earlier,
-            Err(refusal) => {
-                task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
-                Box::pin(self.store_hiring(&hiring, &task)).await?
-            }
-        };
+        let mut submission = Submission::from(task);
+        let earlier = submission
+            .store_with(|submission| Box::pin(self.store_hiring(&hiring, submission.task)))
+            .await?;
+        let task = Arc::unwrap_or_clone(submission.task);
 
         if let Some(existing_task) = earlier {
             let hiring = existing_task.hiring.ok_or(ErrorCode::Internal)?;
@@ -159,15 +158,23 @@ impl Hirings {
 
     /// Stores a new hiring with its task. Returns the earlier task instead, if a request with the
     /// same idempotency key has created one.
-    async fn store_hiring(&self, hiring: &Hiring, task: &Task) -> Result<Option<Task>, Refusal> {
+    async fn store_hiring(
+        &self,
+        hiring: &Hiring,
+        task: Arc<Task>,
+    ) -> Result<Option<Task>, Refusal> {
         if task.parent().is_some() {
             let origin = ChildOrigin::Hiring(hiring.clone());
-            return Box::pin(self.children.submit_adopted(task.clone(), origin)).await;
+            return Box::pin(self.children.submit_adopted(Task::clone(&task), origin)).await;
         }
 
         let store = &self.context.store;
-        let stored = store.create_task(task.clone(), Some(hiring.clone())).await;
-        self.submitter.existing_task_on_conflict(task, stored).await
+        let stored = store
+            .create_task(Task::clone(&task), Some(hiring.clone()))
+            .await;
+        self.submitter
+            .existing_task_on_conflict(&task, stored)
+            .await
     }
 
     /// Retries a failed or cancelled hiring with a new task that has the same content.
@@ -207,19 +214,22 @@ impl Hirings {
         self.admission.admit(&task).await?;
         self.fail_if_provider_offline(&mut task, may_queue);
 
-        let hiring = match self.store_retry(hiring.id, &task).await {
-            Ok(hiring) => hiring,
-            Err(refusal) => {
-                task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
-                self.store_retry(hiring.id, &task).await?
-            }
-        };
+        let mut submission = Submission::from(task);
+        let hiring = submission
+            .store_with(|submission| self.store_retry(hiring.id, submission.task))
+            .await?;
+        let task = Arc::unwrap_or_clone(submission.task);
         self.announcer.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
     }
 
-    async fn store_retry(&self, hiring: HiringId, task: &Task) -> Result<Hiring, Refusal> {
-        match self.context.store.retry_hiring(hiring, task.clone()).await {
+    async fn store_retry(&self, hiring: HiringId, task: Arc<Task>) -> Result<Hiring, Refusal> {
+        match self
+            .context
+            .store
+            .retry_hiring(hiring, Task::clone(&task))
+            .await
+        {
             Err(StoreError::Conflict) => Err(ErrorCode::HiringNotActive.into()),
             stored => Ok(stored?),
         }

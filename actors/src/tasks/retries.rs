@@ -334,13 +334,9 @@ impl TaskRetries {
     ) -> Result<Task, Refusal> {
         self.admission.admit(&submission.task).await?;
         let submissions = &self.submissions;
-        let mut result = submissions.submit_retried_child(parent, &submission).await;
-        if let Err(refusal) = &result
-            && let Some(unpaid_retry) = submission.without_escrow_after(refusal)
-        {
-            submission = unpaid_retry;
-            result = Box::pin(submissions.submit_retried_child(parent, &submission)).await;
-        }
+        let result = submissions
+            .submit_retried_child(parent, &mut submission)
+            .await;
 
         match (result, submission.task.payment.request_hash) {
             (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {

@@ -96,18 +96,14 @@ impl Submitter {
         // Check the storage quota, and attach the files that the input refers to.
         self.admission.admit(&submission.task).await?;
 
-        let earlier = match self.store_and_announce(&submission).await {
-            Ok(earlier) => earlier,
-            Err(refusal) => {
-                submission = submission.without_escrow_after(&refusal).ok_or(refusal)?;
-                Box::pin(self.store_and_announce(&submission)).await?
-            }
-        };
+        let earlier = submission
+            .store_with(|submission| self.store_and_announce(submission))
+            .await?;
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(submission.task)))
     }
 
     /// Returns the earlier task instead, if a request with the same idempotency key has created one.
-    async fn store_and_announce(&self, submission: &Submission) -> Result<Option<Task>, Refusal> {
+    async fn store_and_announce(&self, submission: Submission) -> Result<Option<Task>, Refusal> {
         let task = &submission.task;
         let notify = {
             let announcer = self.announcer.clone();
@@ -116,7 +112,7 @@ impl Submitter {
         };
 
         let stored = match task.queue {
-            Some(_) => self.submissions.submit(submission, notify).await,
+            Some(_) => self.submissions.submit(&submission, notify).await,
             None => self
                 .context
                 .store
