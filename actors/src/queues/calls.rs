@@ -25,6 +25,7 @@ use muster_protocol::tasks::lifecycle::event::{
 };
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
+use muster_protocol::tasks::record::private_error::PrivateError;
 
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
@@ -302,8 +303,11 @@ impl TaskCalls {
                 .await?;
             }
         }
-        if let WorkerAction::Fail { error, .. } | WorkerAction::GiveUp(error) = &mut action {
-            Box::pin(self.keep_details_private(caller, task_id, attempt, error)).await?;
+        if let WorkerAction::Fail { error, .. } | WorkerAction::GiveUp(error) = &mut action
+            && let Some(private_error) =
+                Box::pin(self.split_error(caller.agent, task_id, error)).await?
+        {
+            action = action.with_private_error(private_error);
         }
 
         if action.must_follow_stored_chunks() {
@@ -331,37 +335,14 @@ impl TaskCalls {
         Ok(JobEvent::WorkerCall(caller.into(), attempt, action))
     }
 
-    /// Removes the private details from a seller's error, and stores the whole error for the seller.
-    async fn keep_details_private(
+    /// If a seller's error has private details, removes them from `error` and returns the whole error.
+    pub(crate) async fn split_error(
         &self,
-        caller: ClaimCaller,
+        worker: AgentId,
         task_id: TaskId,
-        attempt: Option<u32>,
         error: &mut Json,
-    ) -> Result<(), Refusal> {
-        let context = &self.state.context;
-        let Some(private_error) =
-            sellers::split_error(context, caller.agent, task_id, error).await?
-        else {
-            return Ok(());
-        };
-
-        let renewal = WaitRequest {
-            private_error: Some(Box::new(private_error)),
-            ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))
-        };
-        let action = WorkerAction::Wait(Box::new(renewal));
-        match self
-            .apply(
-                task_id,
-                JobEvent::WorkerCall(caller.into(), attempt, action),
-            )
-            .await
-        {
-            Err(refusal) if refusal.code.retryable() => Err(refusal),
-            // If the claim has ended, the failure itself gets the proper response.
-            _ => Ok(()),
-        }
+    ) -> Result<Option<PrivateError>, Refusal> {
+        sellers::split_error(&self.state, &self.streams, worker, task_id, error).await
     }
 
     /// Applies a worker's action to its claim.

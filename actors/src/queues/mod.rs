@@ -38,7 +38,7 @@ mod hints;
 mod notifier;
 mod offers;
 mod quota;
-pub(crate) mod sellers;
+mod sellers;
 mod separate_batches;
 mod state;
 mod stats;

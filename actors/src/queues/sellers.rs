@@ -11,8 +11,10 @@ use muster_protocol::tasks::record::Side;
 use muster_protocol::tasks::record::private_error::{PrivateError, without_private_details};
 use muster_protocol::tasks::record::questions::TaskQuestion;
 
+use super::state::QueueState;
 use crate::context::Context;
 use crate::ports::store::{StoreResult, if_found};
+use crate::streams::StreamService;
 
 /// Adds the worker's owner to a request that has warnings or questions. If a seller asks the buyer's
 /// owner, this also adds a warning.
@@ -36,18 +38,27 @@ pub(super) async fn prepare_wait(
 }
 
 /// If a seller's error has private details, removes them from `error` and returns the whole error.
-pub(crate) async fn split_error(
-    context: &Context,
+pub(super) async fn split_error(
+    state: &QueueState,
+    streams: &StreamService,
     worker: AgentId,
     task: TaskId,
     error: &mut Json,
-) -> StoreResult<Option<PrivateError>> {
+) -> Result<Option<PrivateError>, Refusal> {
+    // Most failures come from the client's own workers, which this node can tell without the store.
+    let claim = state.workers.lock().claims.get(&task).copied();
+    if claim.is_some_and(|claim| claim.agent == worker && claim.is_own_worker) {
+        return Ok(None);
+    }
     let Some(public_error) = without_private_details(error) else {
         return Ok(None);
     };
+    let Some(parties) = streams.parties(task).await? else {
+        return Ok(None);
+    };
 
-    let seller = context.side_of(worker).await?;
-    if !sells(context, seller, task).await? {
+    let seller = state.context.side_of(worker).await?;
+    if parties.client_side().trusts(&seller.viewer()) {
         return Ok(None);
     }
     let error = std::mem::replace(error, public_error);

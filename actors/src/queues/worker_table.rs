@@ -31,6 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::lifecycle::state::{ClaimLiveness, JobClaim};
 use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::Lane;
 use tokio::sync::mpsc;
 
@@ -92,6 +93,8 @@ pub(super) struct LocalClaim {
     /// Whether the worker has asked to end the claim, in a batch that has not committed yet.
     pub is_ending: bool,
     pub input_bytes: usize,
+    /// Whether the task's audience shows that the worker has the same owner as the task's client.
+    pub is_own_worker: bool,
     /// Set if the job may have crashed an earlier worker. The value limits how many such jobs one
     /// worker may run at once.
     suspect_limit: Option<u32>,
@@ -634,6 +637,7 @@ impl WorkerTable {
                 registration.claimed_tasks.insert(job.id);
                 let local_claim = LocalClaim {
                     input_bytes: job.input_bytes,
+                    is_own_worker: job.task().is_some_and(Task::is_for_own_workers),
                     worker_id,
                     agent,
                     attempt,

@@ -21,7 +21,6 @@ use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use super::announcer::TaskAnnouncer;
 use crate::context::Context;
 use crate::files::attaching::attach_output;
-use crate::queues::sellers::split_error;
 use crate::queues::{Queues, into_task};
 use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
@@ -81,8 +80,8 @@ impl TaskCompletion {
             is_queued = Box::pin(self.queues.witnesses.queue_if_in_doubt(worker, task)).await?;
         }
 
+        let calls = &self.queues.calls;
         if is_queued {
-            let calls = &self.queues.calls;
             let applied = match provider {
                 Some(worker) if outcome.status != TaskStatus::Cancelled => {
                     calls
@@ -99,17 +98,16 @@ impl TaskCompletion {
             return into_task(applied);
         }
 
-        // A direct task has no queue record, so a seller's private details are not kept.
+        // Only a queue record can keep a seller's private details, so such a failure goes through the
+        // queue, which gives the task a record. The default options end the task without a retry.
         if outcome.status == TaskStatus::Failed
             && let Some(worker) = provider
+            && let Some(private_error) =
+                Box::pin(calls.split_error(worker, task, &mut outcome.document)).await?
         {
-            Box::pin(split_error(
-                &self.context,
-                worker,
-                task,
-                &mut outcome.document,
-            ))
-            .await?;
+            let failure = FinishOptions::default().into_action(outcome)?;
+            let action = failure.with_private_error(private_error);
+            return into_task(Box::pin(calls.call(worker.into(), task, None, action)).await?);
         }
 
         let task = self

@@ -151,9 +151,7 @@ pub fn may_see_secrets(reader: TaskReader, worker: Option<Side>) -> bool {
 /// `worker` is the side that has worked on the task last, if that is known.
 #[must_use]
 pub fn may_see_work(reader: TaskReader, task: &Task, worker: Option<Side>) -> bool {
-    let audience = task.queue.as_ref().map(|record| record.options.audience);
-    let stays_with_client = matches!(audience, Some(QueueAudience::Owner(_)));
-    may_see_secrets(reader, worker) || stays_with_client && reader.is_on(task.client_side())
+    may_see_secrets(reader, worker) || task.is_for_own_workers() && reader.is_on(task.client_side())
 }
 
 /// Returns whether a reader who may not see a task's work may still see this cleanup of the task.
@@ -203,11 +201,7 @@ pub fn may_list_all_children(roles: &[TaskRole], parent: &Task) -> bool {
 /// stream does not announce the child.
 #[must_use]
 pub fn may_follow_unannounced(viewer: &Viewer, child: &TaskParties) -> bool {
-    let childs_client = Side {
-        agent: child.client,
-        owner: child.client_owner,
-    };
-    childs_client.trusts(viewer)
+    child.client_side().trusts(viewer)
 }
 
 /// Returns whether this chunk of a parent's stream is a `task` part that names the child.

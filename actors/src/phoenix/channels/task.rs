@@ -195,11 +195,15 @@ impl TaskChannel {
             event::ERROR => {
                 self.joined.require_side(TaskSide::Provider)?;
                 let outcome = parse_error(payload.json()?.as_str())?;
-                let error = outcome.document.clone();
+                let mut error = outcome.document.clone();
                 let (reply, has_ended) = self
                     .finish(socket, outcome, TaskSide::Provider, payload)
                     .await?;
                 if has_ended {
+                    // The client gets the error as it was sent, so a seller's traceback is removed.
+                    let calls = &socket.core.queues.calls;
+                    Box::pin(calls.split_error(self.joined.agent, self.joined.task, &mut error))
+                        .await?;
                     socket.core.task_channels.relay(
                         self.joined.task,
                         TaskSide::Client,

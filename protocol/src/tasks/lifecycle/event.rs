@@ -95,7 +95,8 @@ pub enum WorkerAction {
 /// A worker's request to store data for its task, or to wait for something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitRequest {
-    /// What to do with the claim, which is either `Renew` or `Release`.
+    /// What to do with the claim, which is `Renew` or `Release`, or the failure that belongs to
+    /// `private_error`.
     pub action: WorkerAction,
     pub questions: Vec<TaskQuestion>,
     /// The time until the questions expire.
@@ -120,7 +121,7 @@ pub struct WaitRequest {
     pub warnings: Vec<NewWarning>,
     /// The owner of the worker's agent. It is set only if the request has warnings or questions.
     pub worker_owner: Option<UserId>,
-    /// The whole error of a seller that is about to fail the task.
+    /// The whole error of a seller whose `action` fails the task.
     pub private_error: Option<Box<PrivateError>>,
     pub cleanup: Option<Arc<CleanupChange>>,
 }
@@ -228,6 +229,27 @@ pub enum Signal {
 }
 
 impl WorkerAction {
+    /// Makes a seller's failure also store the whole error for the seller's side.
+    #[must_use]
+    pub fn with_private_error(self, error: PrivateError) -> Self {
+        Self::Wait(Box::new(WaitRequest {
+            private_error: Some(Box::new(error)),
+            ..WaitRequest::new(self)
+        }))
+    }
+
+    /// Returns whether this action completes or fails the job.
+    #[must_use]
+    pub fn reports_outcome(&self) -> bool {
+        match self {
+            Self::Wait(wait) => wait.action.reports_outcome(),
+            _ => matches!(
+                self,
+                Self::Complete(_) | Self::Fail { .. } | Self::GiveUp(_)
+            ),
+        }
+    }
+
     /// Returns whether the worker no longer has the job after this action.
     #[must_use]
     pub fn ends_claim(&self) -> bool {

@@ -41,6 +41,7 @@ mod task_sides;
 mod timeline;
 pub mod trigger;
 pub mod unpaid;
+mod unsplit_errors;
 mod view;
 pub mod waits;
 pub mod warnings;

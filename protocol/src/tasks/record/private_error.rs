@@ -24,20 +24,41 @@ type Fields = BTreeMap<String, Json>;
 #[must_use]
 pub fn without_private_details(error: &Json) -> Option<Json> {
     let mut fields: Fields = error.parse().ok()?;
-    let all_details = fields.remove("details")?;
 
-    // Oversized details were cut and stored as text, so they can no longer be taken apart.
-    if all_details.as_str().starts_with("\"{") {
-        return Some(Json::from_value(&fields));
+    // A JavaScript worker that serializes an `Error` puts `stack` beside `message`.
+    let mut has_changed = remove_private_fields(&mut fields);
+    if let Some(all_details) = fields.get("details") {
+        // Oversized details were cut and stored as text, so they can no longer be taken apart.
+        if all_details.as_str().starts_with("\"{") {
+            fields.remove("details");
+            has_changed = true;
+        } else if let Ok(mut details) = all_details.parse::<Fields>()
+            && remove_private_fields(&mut details)
+        {
+            fields.insert("details".into(), Json::from_value(&details));
+            has_changed = true;
+        }
     }
 
-    let mut details: Fields = all_details.parse().ok()?;
-    let count = details.len();
-    details.retain(|name, _| !PRIVATE_DETAILS.contains(&name.as_str()));
-    if details.len() == count {
-        return None;
-    }
+    has_changed.then(|| Json::from_value(&fields))
+}
 
+/// Returns whether there was a field to remove.
+fn remove_private_fields(fields: &mut Fields) -> bool {
+    let count = fields.len();
+    fields.retain(|name, _| !PRIVATE_DETAILS.contains(&name.as_str()));
+    fields.len() < count
+}
+
+/// Like [`without_private_details`], for the error of a task that has run out of tries or time. Such
+/// an error quotes the last error that a worker has reported.
+pub(super) fn dead_letter_without_private_details(error: &Json) -> Option<Json> {
+    let public_last_error = without_private_details(&underlying_error(error))?;
+    let mut fields: Fields = error.parse().ok()?;
+    let mut details: Fields = fields.get("details")?.parse().ok()?;
+
+    remove_private_fields(&mut details);
+    details.insert("last_error".into(), public_last_error);
     fields.insert("details".into(), Json::from_value(&details));
     Some(Json::from_value(&fields))
 }
@@ -104,6 +125,9 @@ mod tests {
         assert_eq!(public(&reported()), Some(for_buyer.clone()));
         assert_eq!(public(&for_buyer), None);
         assert_eq!(public(&json!({ "type": "odd", "details": [1] })), None);
+
+        let serialized = json!({ "type": "TypeError", "stack": "line 7" });
+        assert_eq!(public(&serialized), Some(json!({ "type": "TypeError" })));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use muster_protocol::rules::admission::RuleChanges;
 use muster_protocol::rules::counter_requests::CounterPurpose;
 use muster_protocol::rules::limit_counter::LimitCounterId;
 use muster_protocol::rules::rulebook::Rulebook;
-use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent, WorkerAction};
+use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
@@ -214,11 +214,7 @@ async fn warn_originals_of_cleanups(
 /// reputation.
 fn agents_ending_tasks(batch: &Batch) -> Vec<AgentId> {
     let agents = batch.events.iter().filter_map(|(_, event)| match event {
-        JobEvent::WorkerCall(
-            worker,
-            _,
-            WorkerAction::Complete(_) | WorkerAction::Fail { .. } | WorkerAction::GiveUp(_),
-        ) => Some(worker.agent),
+        JobEvent::WorkerCall(worker, _, action) if action.reports_outcome() => Some(worker.agent),
         _ => None,
     });
     agents.collect::<BTreeSet<_>>().into_iter().collect()
