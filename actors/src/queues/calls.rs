@@ -477,9 +477,8 @@ impl WorkClaims for TaskCalls {
     }
 
     fn wake_relaying_parent(&self, parent: TaskId) {
-        // This signal only wakes a task, and no budget has changed. If the signal is lost, the
-        // parent relays the output when the child ends.
-        let signal = JobEvent::Signal(Signal::BudgetRaised);
+        // If the signal is lost, the parent relays the output when the child ends.
+        let signal = JobEvent::Signal(Signal::RelayedChildActive);
         self.try_submit(parent, signal, Reply::NOBODY);
     }
 

@@ -165,8 +165,7 @@ impl BatchNotifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
         self.listener.task_changed(job, task, effect);
         match effect {
-            // The child has started, so wake its parent, which relays the child's output. The
-            // signal `BudgetRaised` is used only because it wakes a task. No budget has changed.
+            // The child has started, so wake its parent, which relays the child's output.
             //
             // This transaction did not lock the parent, so the signal is applied in a later one.
             // Losing the signal only delays the relayed output.
@@ -174,7 +173,7 @@ impl BatchNotifier {
                 if let Some(parent) = task.parent() {
                     self.state.send(DispatcherCommand::ApplyEvent(
                         parent,
-                        WorkEvent::Signal(Signal::BudgetRaised),
+                        WorkEvent::Signal(Signal::RelayedChildActive),
                         Reply::NOBODY,
                     ));
                 }

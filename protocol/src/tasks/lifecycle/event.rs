@@ -224,6 +224,8 @@ pub enum Signal {
     ExpireRuleQuestion,
     /// The budget that stopped this task has changed.
     BudgetRaised,
+    /// A child has started or written output, which this task relays to its own stream.
+    RelayedChildActive,
     /// An external event with this name has been stored for the task.
     ExternalEventStored(String),
 }

@@ -144,11 +144,11 @@ pub struct TaskWaits {
     pub rule: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub budget: BudgetState,
-    /// Whether the budget was raised during the current attempt. The worker may not know this yet,
-    /// and may ask to wait for the budget. The task must then wake immediately.
+    /// Whether the budget was raised, or a relayed child became active, during the current attempt.
+    /// The worker may not know this yet, and may ask to wait. The task must then wake immediately.
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "is_resumed")]
-    pub(crate) was_budget_raised: bool,
+    pub(crate) has_deferred_wakeup: bool,
     /// Whether a steering message arrived during the current attempt. The worker may not have seen
     /// the message yet, and may ask to wait for one. The task must then wake immediately.
     #[serde(skip_serializing_if = "is_default")]

@@ -12,12 +12,12 @@
 
 use std::slice;
 
-use super::{budget_grants, ending, parking, questions};
+use super::{budget_grants, ending, questions};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::lifecycle::state::{JobPhase, JobState};
+use crate::tasks::lifecycle::state::JobState;
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
@@ -73,15 +73,6 @@ pub(super) fn change_totals(
         questions::withdraw(state, effects, now, question_id, "the budget was changed");
     }
     budget_grants::resume_stopped_tasks(&mut state.waits.budget, effects);
-}
-
-/// Wakes a task because the budget that stopped it has been raised.
-pub(super) fn resume_task(state: &mut JobState, effects: &mut Vec<JobEffect>) {
-    // A worker that still has the task may not know about the increase yet. The worker would then
-    // park the task to wait for an increase that has already happened. This flag makes the task
-    // wake immediately in that case.
-    state.waits.was_budget_raised = state.phase == JobPhase::Claimed;
-    parking::wake(state, effects);
 }
 
 /// Asks whether to raise a rule's budget, replacing any earlier question about a rule's budget.

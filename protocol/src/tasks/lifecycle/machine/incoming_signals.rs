@@ -66,7 +66,7 @@ pub(super) fn apply(
         } => {
             budget::on_task_stopped(state, effects, now, *task, *grants, question.as_deref());
         }
-        Signal::BudgetRaised => budget::resume_task(state, effects),
+        Signal::BudgetRaised | Signal::RelayedChildActive => parking::wake_or_defer(state, effects),
         Signal::ChangeBudget(totals) => budget::change_totals(state, effects, now, totals),
         // `Job::apply` converts this signal to `ChangeBudget` if the refund affects the budget.
         Signal::Refunded(_) => {}

@@ -136,10 +136,10 @@ pub(super) fn park_until_any(
         && request.events.is_empty()
         && !waits.has_own_open_questions()
         && !request.wakes_on_steering;
-    // A budget increase or a steering message may have arrived during this attempt. It could not
+    // A wake-up or a steering message may have arrived during this attempt. It could not
     // wake the task, because the task was not parked yet. In that case, wake the task now.
     let has_missed_wakeup =
-        waits.was_budget_raised || request.wakes_on_steering && waits.has_new_steering;
+        waits.has_deferred_wakeup || request.wakes_on_steering && waits.has_new_steering;
     if has_wait_ended || waits_for_nothing || has_missed_wakeup || request.sleep_ms == Some(0) {
         wake(state, effects);
     }
@@ -157,6 +157,13 @@ pub(super) fn wake(state: &mut JobState, effects: &mut Vec<JobEffect>) {
     state.waits.sleeps_until = None;
     state.waits.wait_for_any = None;
     effects.push(JobEffect::Woken);
+}
+
+/// Wakes the task now if it is parked, or as soon as its running attempt parks it. That attempt's
+/// worker may not know yet that the thing it is about to wait for has already happened.
+pub(super) fn wake_or_defer(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    state.waits.has_deferred_wakeup = state.phase == JobPhase::Claimed;
+    wake(state, effects);
 }
 
 /// Handles a steering message, which is an extra instruction from the client to an open task.
