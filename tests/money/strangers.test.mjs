@@ -248,6 +248,27 @@ onStrangersNode("a recipient's storage and mailbox", LIMIT_SETTINGS, (world) => 
     await assertQuotaIsFree(recipient);
   });
 
+  test("a seller's children use the buyer's share, unless the order has money in escrow", async () => {
+    const [seller, buyer] = [await world.member(), await world.member({ credit: "1" })];
+    const fillUnpaidOrder = async () => {
+      const order = await world.order(buyer, seller, { deadline_ms: MINUTE_MS });
+      await world.ok("POST", `/tasks/${order.id}/claim`, seller, {});
+      const child = { parent_task_id: order.id, capability: "work", input: LARGE_TEXT };
+      return untilRejected(() => world.ask("POST", "/tasks", seller, child));
+    };
+
+    const unpaid = await fillUnpaidOrder();
+    assertRefused(unpaid.answer, 409, "QUOTA_EXCEEDED");
+    assert.ok(unpaid.accepted >= 4 && unpaid.accepted <= 5, `${unpaid.accepted} children fit`);
+    assert.equal((await fillUnpaidOrder()).accepted, 0, "a new order does not renew the share");
+    await assertQuotaIsFree(seller);
+
+    // A running task may exceed its owner's quota, so the quota that is now full does not stop this child.
+    const paid = await world.order(buyer, seller, { deadline_ms: MINUTE_MS, price: "1" });
+    await world.ok("POST", `/tasks/${paid.id}/claim`, seller, {});
+    await world.ok("POST", "/tasks", seller, { parent_task_id: paid.id, capability: "work", input: LARGE_TEXT });
+  });
+
   test("another owner's member leaves room in the quota of a team's owner", async () => {
     const [founder, guest] = [await world.member(), await world.member()];
     const team = await world.ok("POST", "/teams", founder, { name: "club", member_agent_ids: [guest.id] });

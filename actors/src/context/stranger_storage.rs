@@ -1,10 +1,11 @@
-//! Limits the storage of the tasks that handle other owners' messages, offers and votes.
+//! Limits the storage of the tasks that another owner can cause without paying: those that handle its
+//! messages, offers and votes, and a seller's children for an order that has no money in escrow.
 //!
-//! Such a task belongs to the recipient, who has not asked for it. So neither it nor its children
-//! count against the recipient's storage quota. Instead, each owner has a second *pool* of the same
-//! size for these tasks. A *stranger* (another owner) is rejected once its tasks take up as much as
-//! is still free in the pool. One stranger can therefore fill half of the pool, the next one a
-//! quarter, and so on, and there is always room for a newcomer.
+//! Such a task belongs to an owner who has not asked for it. So neither it nor its children count
+//! against that owner's storage quota. Instead, each owner has a second *pool* of the same size for
+//! these tasks. A *stranger* (another owner) is rejected once its tasks take up as much as is still
+//! free in the pool. One stranger can therefore fill half of the pool, the next one a quarter, and so
+//! on, and there is always room for a newcomer.
 //!
 //! As in [`super::quotas`], a node adds up what it admits, and corrects that estimate by counting
 //! the rows in the store. A count also finds what the handlers have stored, and what was deleted.
@@ -14,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limits::EstimatedTotal;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::trigger::Stranger;
 
 use super::quotas::Quotas;
@@ -38,58 +41,61 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The estimated use of one owner's pool.
 #[derive(Default)]
 struct PoolEstimate {
-    bytes_by_stranger: HashMap<Stranger, u64>,
-    total_bytes: u64,
-    /// What was admitted since the running count began, and may be missing from its result. It is
-    /// `None` while no count is running.
-    admitted_during_count: Option<HashMap<Stranger, u64>>,
-    next_count_ms: u64,
+    bytes_by_stranger: HashMap<Stranger, EstimatedTotal>,
+    /// The sum over all strangers. The next count is due when this estimate expires.
+    bytes: EstimatedTotal,
+    is_counting: bool,
 }
 
 impl PoolEstimate {
     /// Returns how much a stranger may have stored and still send something new.
     fn share_bytes(&self, pool_bytes: u64) -> u64 {
-        let free_bytes = pool_bytes.saturating_sub(self.total_bytes);
+        let free_bytes = pool_bytes.saturating_sub(self.bytes.total());
         free_bytes.max(pool_bytes.div_ceil(GUARANTEED_SHARES_PER_POOL))
     }
 
     /// Adds a stranger's bytes. Returns `false` and adds nothing if it has used `share_bytes`.
     fn try_add(&mut self, stranger: Stranger, bytes: u64, share_bytes: u64) -> bool {
         let used_bytes = self.bytes_by_stranger.entry(stranger).or_default();
-        if *used_bytes >= share_bytes {
+        if used_bytes.total() >= share_bytes {
             return false;
         }
 
-        *used_bytes += bytes;
-        self.total_bytes += bytes;
-        if let Some(admitted) = &mut self.admitted_during_count {
-            *admitted.entry(stranger).or_default() += bytes;
-        }
+        used_bytes.add(bytes);
+        self.bytes.add(bytes);
         true
     }
 
     /// Returns whether the caller must count the pool, and then call [`Self::finish_count`].
     fn begin_count_if_due(&mut self, now_ms: u64) -> bool {
-        let is_due = self.admitted_during_count.is_none() && now_ms >= self.next_count_ms;
-        if is_due {
-            self.admitted_during_count = Some(HashMap::new());
+        if self.is_counting || !self.bytes.is_expired(now_ms) {
+            return false;
         }
-        is_due
+
+        self.is_counting = true;
+        self.bytes.begin_count();
+        for bytes in self.bytes_by_stranger.values_mut() {
+            bytes.begin_count();
+        }
+        true
     }
 
     /// Replaces the estimate with a count. `counted` is `None` if the count has failed.
-    fn finish_count(&mut self, counted: Option<HashMap<Stranger, u64>>, next_count_ms: u64) {
-        self.next_count_ms = next_count_ms;
-        let admitted = self.admitted_during_count.take().unwrap_or_default();
-        let Some(mut counted) = counted else {
+    fn finish_count(&mut self, counted: Option<&HashMap<Stranger, u64>>, next_count_ms: u64) {
+        self.is_counting = false;
+        self.bytes.expires_at_ms = next_count_ms;
+        let Some(counted) = counted else {
             return;
         };
 
-        for (stranger, bytes) in admitted {
-            *counted.entry(stranger).or_default() += bytes;
+        self.bytes.finish_count(counted.values().sum());
+        for stranger in counted.keys() {
+            self.bytes_by_stranger.entry(*stranger).or_default();
         }
-        self.total_bytes = counted.values().sum();
-        self.bytes_by_stranger = counted;
+        self.bytes_by_stranger.retain(|stranger, bytes| {
+            bytes.finish_count(counted.get(stranger).copied().unwrap_or(0));
+            bytes.total() > 0
+        });
     }
 }
 
@@ -141,26 +147,40 @@ impl StrangerStorage {
         Err(Refusal::field(ErrorCode::LimitReached, "to_agent_id", message).with_limit(&limit))
     }
 
-    /// Records a child or a retry of a task that [`Self::admit`] has accepted. So that accepted work
-    /// can finish, these may take a stranger's use up to the size of the whole pool. Without any
-    /// limit, an owner could avoid its quota by working under a stranger's message.
+    /// Records a child or a retry that a stranger has caused.
+    ///
+    /// An unpaid order is stored by its buyer, so the seller's own children are the first tasks to
+    /// enter the pool, and must fit in the buyer's share. Any other task continues work that the pool
+    /// has accepted. So that such work can finish, it may take a stranger's use up to the size of the
+    /// whole pool. Without any limit, an owner could avoid its quota by working under a stranger's
+    /// message.
     pub(crate) async fn admit_further_task(
         self: &Arc<Self>,
         stranger: Stranger,
-        owner: QuotaOwner,
+        task: &Task,
         bytes: usize,
     ) -> Result<(), Refusal> {
-        let Some(limit) = self.quotas.limit_for(owner) else {
+        let Some(limit) = self.quotas.limit_for(task.client_owner) else {
             return Ok(());
         };
 
-        let try_add = |pool: &mut PoolEstimate| pool.try_add(stranger, bytes as u64, limit.value);
-        if self.reserve(owner, try_add).await {
+        let record = task.queue.as_ref();
+        let enters_pool = record.is_some_and(|record| record.links.has_foreign_parent());
+        let try_add = |pool: &mut PoolEstimate| {
+            let share_bytes = if enters_pool {
+                pool.share_bytes(limit.value)
+            } else {
+                limit.value
+            };
+            pool.try_add(stranger, bytes as u64, share_bytes)
+        };
+        if self.reserve(task.client_owner, try_add).await {
             return Ok(());
         }
 
-        let message = "the tasks that handle this sender's messages have reached the storage quota. \
-            Delete some that have finished, or ask the operator to raise the quota";
+        let message = "the tasks for another owner's messages and unpaid orders have filled that \
+            owner's share of the storage. Delete some that have finished, or ask the operator to \
+            raise the quota";
         Err(Refusal::with_message(ErrorCode::QuotaExceeded, message).with_limit(&limit))
     }
 
@@ -202,7 +222,7 @@ impl StrangerStorage {
             let ended_ms = storage.environment.monotonic_ms();
             let pause_ms = ((ended_ms - began_ms) * PAUSE_PER_COUNT).max(PAUSE_MS_MIN);
             storage.pools.with(&owner, |pool| {
-                pool.finish_count(counted.as_ref().ok().cloned(), ended_ms + pause_ms);
+                pool.finish_count(counted.as_ref().ok(), ended_ms + pause_ms);
             });
             FAILURES.record(counted.map(drop));
         }))
@@ -246,7 +266,7 @@ mod tests {
         assert!(pool.begin_count_if_due(0));
         assert!(!pool.begin_count_if_due(0), "a count is running");
         assert!(pool.try_add(stranger(2), 100, POOL_BYTES));
-        pool.finish_count(Some(HashMap::from([(stranger(1), 300)])), 1_000);
+        pool.finish_count(Some(&HashMap::from([(stranger(1), 300)])), 1_000);
 
         assert_eq!(fill(&mut pool, stranger(1)), 450);
         assert!(!pool.begin_count_if_due(999));

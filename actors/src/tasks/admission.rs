@@ -48,9 +48,7 @@ impl TaskAdmission {
         let bytes = RECORD_BYTES + task.input_bytes();
         if let Some(stranger) = task.stranger() {
             let storage = &self.context.stranger_storage;
-            return storage
-                .admit_further_task(stranger, task.client_owner, bytes)
-                .await;
+            return storage.admit_further_task(stranger, task, bytes).await;
         }
         if task.parent().is_some() {
             return self

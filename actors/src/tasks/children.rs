@@ -31,8 +31,9 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::TaskLinks;
-use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::trigger::Stranger;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::tasks::steps::children::{
     ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
@@ -561,6 +562,8 @@ impl ChildTasks {
         let budget_depth = depth.unwrap_or_default();
         let stranger = if has_same_owner {
             parent.stranger()
+        } else if parent.payment.escrow == EscrowState::None {
+            Stranger::between(parent.client_owner, worker.owner)
         } else {
             None
         };

@@ -41,7 +41,8 @@ pub struct TaskLinks {
     #[serde(skip_serializing_if = "is_default")]
     pub foreign_ancestor_count: usize,
     /// Set if this task, or an ancestor of the same owner, handles another owner's message, offer or
-    /// vote. The task then does not count against the storage quota of its client's owner.
+    /// vote, or is a seller's child for an unpaid order. The task then does not count against the
+    /// storage quota of its client's owner.
     #[serde(skip_serializing_if = "is_default")]
     pub stranger: Option<Stranger>,
     /// The tasks outside this task's tree whose `@paid` budgets cover its price. A cleanup has no
@@ -54,6 +55,12 @@ impl TaskLinks {
     #[must_use]
     pub fn parent(&self) -> Option<TaskId> {
         self.ancestors.last().copied()
+    }
+
+    /// Returns whether the parent's client has another owner than this task's client.
+    #[must_use]
+    pub const fn has_foreign_parent(&self) -> bool {
+        !self.ancestors.is_empty() && self.foreign_ancestor_count == self.ancestors.len()
     }
 
     /// Returns the topmost ancestor, or `None` if this task has no parent.

@@ -462,7 +462,7 @@ impl Task {
         self.queue.as_ref()?.trigger
     }
 
-    /// Returns the other owner whose message, offer or vote has caused this task.
+    /// Returns the other owner whose message, offer, vote or unpaid order has caused this task.
     #[must_use]
     pub fn stranger(&self) -> Option<Stranger> {
         self.queue.as_ref()?.links.stranger

@@ -2,8 +2,8 @@
 //
 // An order that a handler places may meet any of the terms that its seller has had since the action that led to the order.
 
-import { amountOf, BASE_PRICE } from "../market.mjs";
-import { costOf, leastAvailable } from "./accounts.mjs";
+import { amountOf, BASE_PRICE, lineageOf } from "../market.mjs";
+import { costOf, isUnpaid, leastAvailable } from "./accounts.mjs";
 import { wrong } from "./model.mjs";
 import { needsEscrow } from "./money.mjs";
 
@@ -79,10 +79,18 @@ function* judgeMessage(model, send) {
   }
 }
 
+/** A seller's work on an unpaid order uses the buyer's share of its storage, of which a flood leaves very little. */
+function mayLackShare(model, work) {
+  const purchase = lineageOf(work.op.outer).find(({ kind }) => kind === "order");
+  const isFlooded = model.since(-1, "flood").some(({ party }) => party === work.op.actor);
+  return isFlooded && purchase !== undefined && isUnpaid(model.work.get(purchase.id));
+}
+
 export function* refusals(model) {
   for (const work of model.work.values()) {
     if (work.refusedAt !== model.settled || wasOvertaken(model, work)) continue;
     const { raised } = work.lines;
+    if (raised?.code === "quota_exceeded" && mayLackShare(model, work)) continue;
     if (raised?.code === "quota_exceeded") yield wrong("M7 strangers have used up a party's quota", work.id);
     else if (work.op.kind === "order") yield* judgeRefusal(model, work);
     else if (work.op.kind === "send") yield* judgeMessage(model, work);

@@ -231,8 +231,8 @@ struct MeasuredTask {
     stranger: Option<Stranger>,
 }
 
-/// Adds up the SQL expression `bytes` over an owner's tasks. A task that handles a stranger's
-/// message, offer or vote is summed under that stranger, and all other tasks under `None`.
+/// Adds up the SQL expression `bytes` over an owner's tasks. A task that a stranger has caused
+/// without paying is summed under that stranger, and all other tasks under `None`.
 async fn sum_tasks_by_stranger(
     store: &SqlStore,
     owner: QuotaOwner,
