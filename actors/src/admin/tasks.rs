@@ -93,7 +93,8 @@ impl Admin {
             .await?;
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
 
-        let mut usage = self.core.usage.task_usage(task).await?;
+        let reader = TaskReader::administrator(user);
+        let usage = self.core.usage.task_usage(task, reader).await?;
         let mut awaited_events: Vec<String> = task
             .queue
             .iter()
@@ -101,11 +102,10 @@ impl Admin {
             .cloned()
             .collect();
         if !tasks.access.may_see_work(task, inspector).await? {
-            usage.steps.clear();
             awaited_events.retain(|name| !is_workers_event(name));
         }
 
-        let view = task.view_for(TaskReader::administrator(user));
+        let view = task.view_for(reader);
         let mut warnings = view.warnings;
         warnings.extend(self.explain_unclaimed(task).await?);
         Ok(TaskReport {

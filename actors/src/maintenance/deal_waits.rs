@@ -17,13 +17,14 @@ use muster_protocol::base::ids::{NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
 use crate::money::negotiations::Negotiations;
-use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
+use crate::ports::store::deals::{Deal, DealWait, DueDealWait, if_found};
 use crate::tasks::events::TaskEvents;
 use crate::teams::Teams;
 
@@ -160,7 +161,31 @@ impl DealWaits {
             .map(drop)
     }
 
+    /// Returns whether the client has reassigned the waiting task to an agent of another owner, which
+    /// must not learn the result of the former worker's deal.
+    async fn has_changed_sides(&self, wait: DealWait) -> Result<bool, Refusal> {
+        let task = if_found(self.context.store.task_without_input(wait.task).await)?;
+        let audience = match task.and_then(|task| task.queue) {
+            Some(record) => record.options.audience,
+            None => return Ok(false),
+        };
+        let QueueAudience::Provider(provider) = audience else {
+            return Ok(false);
+        };
+        if provider == wait.agent {
+            return Ok(false);
+        }
+
+        let former_worker = self.context.side_of(wait.agent).await?;
+        let new_worker = self.context.side_of(provider).await?;
+        Ok(!former_worker.trusts(&new_worker.viewer()))
+    }
+
     async fn wake(&self, due: &DueDealWait) -> Result<(), Refusal> {
+        if due.result.is_some() && self.has_changed_sides(due.wait).await? {
+            return Ok(());
+        }
+
         let event =
             NewEvent::from_deal_change(due.wait.deal.id(), due.revision, due.result.as_ref());
         match self.events.send_without_quota(due.wait.task, event).await {

@@ -465,7 +465,7 @@ impl TaskAccess {
         ))
     }
 
-    pub(crate) async fn reader_for(&self, inspector: TaskInspector) -> StoreResult<TaskReader> {
+    pub async fn reader_for(&self, inspector: TaskInspector) -> StoreResult<TaskReader> {
         Ok(match inspector {
             TaskInspector::Operator => TaskReader::Operator,
             TaskInspector::User(user) => TaskReader::administrator(Some(user)),

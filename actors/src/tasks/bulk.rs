@@ -10,7 +10,7 @@ use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
-use super::access::TaskRequester;
+use super::access::{TaskInspector, TaskRequester};
 use super::cancellation::TaskCancellation;
 use super::replies::TaskReplies;
 use super::retries::TaskRetries;
@@ -137,7 +137,13 @@ impl BulkActions {
             return Err(ErrorCode::AgentUnavailable.into());
         }
         self.retries
-            .retry(&client, task, &RetryRequest::default(), None)
+            .retry(
+                &client,
+                TaskInspector::Agent(client.id),
+                task,
+                &RetryRequest::default(),
+                None,
+            )
             .await
             .map(drop)
     }

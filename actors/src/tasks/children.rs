@@ -120,10 +120,14 @@ impl ChildTasks {
             step_number: None,
             may_continue: false,
         }];
-        Box::pin(self.create_all(worker, parent, specs))
-            .await?
-            .pop()
-            .ok_or(ErrorCode::Internal)?
+        let mut results = Box::pin(self.create_all(worker, parent, specs)).await?;
+        let mut created = results.pop().ok_or(ErrorCode::Internal)??;
+
+        // The key may belong to a child of another owner's worker, which had the parent before.
+        if !created.task.client_side().trusts(&worker.viewer()) {
+            created.task = created.task.into_outline();
+        }
+        Ok(created)
     }
 
     /// Creates several children in one transaction. A permanent error affects only its own child,

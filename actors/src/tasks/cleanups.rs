@@ -140,21 +140,14 @@ impl TaskCleanups {
         }
 
         let reader = self.access.reader_for(inspector).await?;
-        let sees_work = self.access.may_see_work(task, inspector).await?;
         let mut rows = Vec::new();
         for cleanup in self.context.store.cleanups(task.id).await? {
-            let task_status = if may_see_cleanup(reader, &cleanup) {
-                cleanup.task_status()
-            } else if sees_work && !cleanup.is_private {
-                // A seller's cleanup stays private even after the task has gone to another worker.
-                cleanup.shared_task_status(task)
-            } else {
-                continue;
-            };
-            rows.push(CleanupRow {
-                task_status,
-                cleanup: cleanup.view,
-            });
+            if may_see_cleanup(reader, &cleanup) {
+                rows.push(CleanupRow {
+                    task_status: cleanup.task_status(),
+                    cleanup: cleanup.view,
+                });
+            }
         }
         Ok(rows)
     }

@@ -25,7 +25,9 @@ use muster_protocol::tasks::record::hold::Hold;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
-use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, error_type, underlying_error};
+use muster_protocol::tasks::record::{
+    NOBODY, Task, TaskReader, TaskStatus, error_type, underlying_error,
+};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::{TaskAccess, TaskInspector};
@@ -41,10 +43,6 @@ use crate::queues::{Submission, Submissions};
 /// Replaces the reasons why a retry needs `from`, because they name a seller's steps and cleanups.
 const CANNOT_CONTINUE_HIDDEN_WORK: &str = "is required for this retry, because the provider cannot continue \
     where it stopped. Set `from` to \"start\" to run the whole task again, which may repeat its effects";
-
-/// Replaces the reasons why `from` is rejected, because they describe a seller's steps.
-const CANNOT_RESTART_HIDDEN_WORK: &str = "must be a point at which the provider can continue. Set `from` \
-    to 0 to run the whole task again, which may repeat its effects";
 
 const fn may_be_retried(task: &Task) -> bool {
     matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
@@ -70,12 +68,15 @@ impl TaskRetries {
     /// request returns the existing retry instead. If that retry has failed too, the request
     /// creates a retry of the failed retry.
     ///
+    /// `inspector` is whoever asks for the retry. Only somebody who may see the steps can choose one.
+    ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
     /// steps, or for the same reasons as `Submitter::create`.
     pub async fn retry(
         &self,
         client: &Agent,
+        inspector: TaskInspector,
         original: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
@@ -87,18 +88,10 @@ impl TaskRetries {
             ));
         }
 
-        let inspector = TaskInspector::Agent(client.id);
         if request.from.is_some() {
-            let sees_work = self.access.may_see_work(&original, inspector).await?;
-            let refusal = match Box::pin(self.create(client, original, request, key)).await {
+            let created = self.retry_from(client, inspector, original, request, key);
+            let refusal = match Box::pin(created).await {
                 Ok(created) => return Ok(created),
-                Err(refusal) if !sees_work && refusal.field.as_deref() == Some("from") => {
-                    Refusal::field(
-                        ErrorCode::InvalidPayload,
-                        "from",
-                        CANNOT_RESTART_HIDDEN_WORK,
-                    )
-                }
                 Err(refusal) => refusal,
             };
             let task = Box::pin(self.admission.earlier_task_or(key, refusal)).await?;
@@ -148,6 +141,23 @@ impl TaskRetries {
             }
             refusal
         })
+    }
+
+    /// Creates a retry whose request has a `from`.
+    async fn retry_from(
+        &self,
+        client: &Agent,
+        inspector: TaskInspector,
+        original: Task,
+        request: &RetryRequest,
+        key: Option<RequestHash>,
+    ) -> Result<CreatedTask, Refusal> {
+        let request = if self.access.may_see_work(&original, inspector).await? {
+            request.clone()
+        } else {
+            request.for_hidden_steps()?
+        };
+        Box::pin(self.create(client, original, &request, key)).await
     }
 
     /// Returns the task's newest retry, or the task itself if it has none.
@@ -321,7 +331,7 @@ impl TaskRetries {
         let used = self
             .context
             .store
-            .task_usage(budget_task.id, true)
+            .task_usage(budget_task.id, true, TaskReader::Operator)
             .await?
             .tree;
         Ok(budget.is_spent(&used, waits).then(|| budget.clone()))

@@ -13,7 +13,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::{TraceParent, span_id};
 use muster_protocol::step_records::record::StepRecord;
 use muster_protocol::tasks::lifecycle::periods::periods;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::tasks::steps::view::StepView;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -174,7 +174,12 @@ impl TaskTraces {
             StepView::from_record(record, ended, Some(task.ended_at), task.ended_at)
         };
 
-        let usage = self.context.store.task_usage(task.id, false).await?.own;
+        let usage = self
+            .context
+            .store
+            .task_usage(task.id, false, TaskReader::Operator)
+            .await?
+            .own;
         exporter.export(
             task,
             &periods(&timeline),

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::tasks::access::is_seller;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::position::owner_of_client;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::budget::BudgetChange;
+use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::{RELEASE_WAIT_MS, UsageReport, UsageResponse, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
@@ -191,21 +190,21 @@ impl UsageService {
             .apply_and_sync_stream(task.id, JobEvent::Signal(signal))
             .await?;
         let root = into_task(applied)?;
-        let mut usage = self.task_usage(&root).await?;
-        if let Some(worker) = root.last_working_agent()
-            && is_seller(self.context.side_of(worker).await?, &root)
-        {
-            usage.steps.clear();
-        }
-        Ok(usage)
+        let client = TaskReader::Account(root.client_viewer());
+        Ok(self.task_usage(&root, client).await?)
     }
 
-    pub async fn task_usage(&self, task: &Task) -> StoreResult<TaskUsage> {
+    /// Returns a task's usage. The reader gets the usage by step only for its own side's steps.
+    pub async fn task_usage(&self, task: &Task, reader: TaskReader) -> StoreResult<TaskUsage> {
         let has_children = task
             .queue
             .as_ref()
             .is_some_and(|record| record.links.has_children);
-        let usage = self.context.store.task_usage(task.id, has_children).await?;
+        let usage = self
+            .context
+            .store
+            .task_usage(task.id, has_children, reader)
+            .await?;
         Ok(TaskUsage {
             budget: task.budget().map(|(budget, waits)| budget.total(waits)),
             ..usage

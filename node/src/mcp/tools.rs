@@ -53,7 +53,7 @@ use crate::http::api_response::{ApiRejection, encode_cursor};
 use crate::panic_guard::catch_panic;
 use crate::rest::common::extract::PageParams;
 use crate::rest::streams::chunk::emit;
-use crate::rest::tasks::{acting_provider, task_details_for, visible_task};
+use crate::rest::tasks::{acting_provider, task_details_for, task_view_for, visible_task};
 
 /// The MCP handler. There is one for each session, or for each request if the client uses no
 /// sessions.
@@ -418,7 +418,11 @@ impl AgentTools {
             .await?;
 
         let page = self.app.core.tasks.queries.with_inputs(page).await?;
-        let tasks = page.items.iter().map(|task| task.view()).collect();
+        let tasks = page
+            .items
+            .iter()
+            .map(|task| task_view_for(caller, task))
+            .collect();
         Ok(Json::from_value(&McpTaskPage {
             tasks,
             total: page.total,
@@ -468,7 +472,7 @@ impl AgentTools {
             .completion
             .finish_attempt(task, outcome, caller.principal.agent, provider, options)
             .await?;
-        Ok(Json::from_value(&task.view()))
+        Ok(Json::from_value(&task_view_for(caller, &task)))
     }
 
     async fn hiring_task(&self, arguments: &str) -> Result<TaskId, ApiRejection> {

@@ -22,7 +22,7 @@ use muster_protocol::protocol_endpoints::openai::OPENAI;
 use muster_protocol::protocol_endpoints::openai::encoder::CompletionEncoder;
 use muster_protocol::protocol_endpoints::openai::request::CompletionRequest;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
-use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
+use muster_protocol::tasks::record::{TaskOutcome, TaskReader, TaskStatus};
 
 use super::client::{EndpointClient, ResponseStart, is_too_late};
 use super::files::BodyWithFiles;
@@ -112,7 +112,8 @@ pub async fn load_usage(
 ) -> Result<(), Refusal> {
     if output.ending().is_some() && encoder.needs_usage(output.parts()) {
         let ended = client.get_task(task).await?;
-        let usage = Box::pin(client.app.core.usage.task_usage(&ended)).await?;
+        let reader = TaskReader::Account(ended.client_viewer());
+        let usage = Box::pin(client.app.core.usage.task_usage(&ended, reader)).await?;
         // `tree` is the usage (such as tokens) of the task together with all tasks that it started.
         encoder.set_usage(&ended, &usage.tree);
     }

@@ -33,7 +33,7 @@ use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::generation::start_over_payload;
 use muster_protocol::streams::part::StreamPart;
 use muster_protocol::streams::replaced::are_replaced;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::wire::topic::task_stream_topic;
 
 use super::client::{EndpointClient, ResponseStart};
@@ -238,7 +238,8 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
                             .needs_usage(self.follower.output.parts())
                     {
                         let task = Box::pin(self.client.get_task(self.task_id)).await?;
-                        let usage = Box::pin(app.core.usage.task_usage(&task)).await?;
+                        let reader = TaskReader::Account(task.client_viewer());
+                        let usage = Box::pin(app.core.usage.task_usage(&task, reader)).await?;
                         self.follower.encoder.set_usage(&task, &usage.tree);
                     }
 

@@ -11,7 +11,8 @@
 //! | | Buyer | Seller | Rule |
 //! | --- | --- | --- | --- |
 //! | Status, stream, result, error type and message | yes | yes | [`roles`] |
-//! | Steps, usage by step, deals, cleanups | no | yes | [`may_see_work`], [`may_see_cleanup`] |
+//! | Steps and deals, and a retry from a chosen step | no | yes | [`may_see_work`] |
+//! | Usage by step, cleanups | only its own | only its own | [`is_on_side`], [`may_see_cleanup`] |
 //! | Logs | no | yes | [`may_read_log`] |
 //! | Tracebacks, questions for the provider | no | yes | [`Task::view_for`] |
 //! | The seller's children | no | yes | [`roles`], [`may_list_all_children`] |
@@ -154,15 +155,23 @@ pub fn may_see_work(reader: TaskReader, task: &Task, worker: Option<Side>) -> bo
     may_see_secrets(reader, worker) || task.is_for_own_workers() && reader.is_on(task.client_side())
 }
 
-/// Returns whether a reader who may not see a task's work may still see this cleanup of the task.
+/// Returns whether the reader is on the side that a stored row names. `side_id` is the id of an owner,
+/// or of an agent that had no owner.
 #[must_use]
-pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup) -> bool {
+pub fn is_on_side(reader: TaskReader, side_id: [u8; 16]) -> bool {
     let TaskReader::Account(viewer) = reader else {
         return true;
     };
     let owner = viewer.owner.map(|owner| *owner.as_bytes());
     let agent = viewer.agent.map(|agent| *agent.as_bytes());
-    owner.or(agent) == Some(cleanup.owner)
+    [owner, agent].contains(&Some(side_id))
+}
+
+/// Returns whether the reader may see a cleanup. It stays with the side that has registered it, even
+/// after the task has gone to another owner's worker.
+#[must_use]
+pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup) -> bool {
+    is_on_side(reader, cleanup.owner)
 }
 
 /// Returns whether an event with this name is part of the worker's work. Such an event reports on one

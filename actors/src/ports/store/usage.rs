@@ -8,8 +8,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::{UsageReport, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
@@ -42,8 +42,13 @@ pub trait UsageStore: Send + Sync + 'static {
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if
-    /// `with_tree` is set.
-    async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;
+    /// `with_tree` is set. `steps` has only the steps that the reader's side has reported.
+    async fn task_usage(
+        &self,
+        task: TaskId,
+        with_tree: bool,
+        reader: TaskReader,
+    ) -> StoreResult<TaskUsage>;
 
     /// Returns the combined usage of the tasks with this tag id and their descendants.
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts>;

@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use axum::Extension;
 use muster_actors::ports::store::PageRequest;
-use muster_protocol::agents::account::CredentialOwner;
+use muster_actors::tasks::access::TaskInspector;
+use muster_protocol::agents::account::{CredentialOwner, OPERATOR_CREDENTIAL};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
@@ -286,11 +287,17 @@ pub async fn retry(
         return Err(ErrorCode::AgentUnavailable.into());
     }
 
+    // The operator gets here through `/admin`, and sees both sides.
+    let inspector = if caller.principal.credential == OPERATOR_CREDENTIAL {
+        TaskInspector::Operator
+    } else {
+        TaskInspector::Agent(client.id)
+    };
     let retry = app
         .core
         .tasks
         .retries
-        .retry(&client, original_task, &request, key)
+        .retry(&client, inspector, original_task, &request, key)
         .await?;
     ApiResponse::created(&NewTask::new(&app, &retry).await?)
 }

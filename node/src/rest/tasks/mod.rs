@@ -29,10 +29,8 @@ use muster_protocol::queues::view::QueueOutlook;
 use muster_protocol::tasks::access::{self as policy, Actor};
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
-use muster_protocol::tasks::record::payment::Payment;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestions};
-use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{
     Task, TaskMessage, TaskReader, TaskRequest, TaskStatus, TaskView, TimelineEntry,
 };
@@ -389,15 +387,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
 
         // The caller submitted the parent, but has no role in this child. Show the child without
         // its input, metadata, tags and payment.
-        let outline = Task {
-            input: Json::null(),
-            input_omitted: true,
-            metadata: None,
-            tags: Tags::default(),
-            payment: Payment::default(),
-            ..task.clone()
-        };
-
+        let outline = task.clone().into_outline();
         Json::from_value(&TaskView {
             held_by: None,
             warnings: Vec::new(),

@@ -56,12 +56,9 @@ pub async fn report_usage(
     responses((status = 200, body = Envelope<TaskUsage>), ErrorResponses))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = inspectable_task(&app, &caller, id).await?;
-    let mut usage = app.core.usage.task_usage(&task).await?;
     let inspector = TaskInspector::from_principal(&caller.principal);
-    if !app.core.tasks.access.may_see_work(&task, inspector).await? {
-        usage.steps.clear();
-    }
-    ApiResponse::ok(&usage)
+    let reader = app.core.tasks.access.reader_for(inspector).await?;
+    ApiResponse::ok(&app.core.usage.task_usage(&task, reader).await?)
 }
 
 /// Changes the budget of an open task.

@@ -2,7 +2,7 @@
 //! task. A cleanup is a task that runs after another task has ended, and an *undo* is a cleanup that
 //! reverses one step.
 
-use super::{CleanupStatus, CleanupView, shares_status};
+use super::{CleanupStatus, CleanupView};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
@@ -29,18 +29,10 @@ pub struct StoredCleanup {
 }
 
 impl StoredCleanup {
-    /// Returns the status of the cleanup's newest task, whoever asks.
+    /// Returns the status of the cleanup's newest task.
     #[must_use]
     pub fn task_status(&self) -> Option<TaskStatus> {
         self.newest_task.map(|(_, status)| status)
-    }
-
-    /// Returns the status of the cleanup's newest task, if another owner's worker may see that status.
-    /// `task` registered the cleanup.
-    #[must_use]
-    pub fn shared_task_status(&self, task: &Task) -> Option<TaskStatus> {
-        let is_shared = shares_status(task, self.owner, self.undone_step.is_some());
-        self.task_status().filter(|_| is_shared)
     }
 
     const fn is_submitted(&self) -> bool {

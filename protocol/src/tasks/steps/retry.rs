@@ -185,6 +185,25 @@ fn ancestors_of(records: &[StepRecord], inner: &StepRecord) -> HashSet<u32> {
 }
 
 impl RetryRequest {
+    /// Returns the request of a buyer that has set `from`. A buyer can only start over, because a
+    /// seller's steps are not the buyer's to choose from. `"start"` becomes 0, so that the response
+    /// does not depend on whether the seller has a step of that name.
+    pub fn for_hidden_steps(&self) -> Result<Self, Refusal> {
+        let no_records = [];
+        if let Some(from) = &self.from
+            && means_beginning(&no_records, from)?
+        {
+            return Ok(Self {
+                from: Some(Json::from_value(&0)),
+            });
+        }
+
+        Err(invalid_from(format!(
+            "cannot name a step of another owner's worker. Omit `from` to continue the task. To run the \
+             whole task again, which may repeat its effects, set `from` to \"{START}\""
+        )))
+    }
+
     /// Decides which records the retry inherits. `records` must be sorted by number. Returns `None`
     /// if the retry inherits no record. `undone` has the numbers of the steps that were undone, in
     /// the order in which those steps began.

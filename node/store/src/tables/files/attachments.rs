@@ -41,11 +41,32 @@ async fn is_file_owner(
     })
 }
 
+/// Returns the SQL condition that the client of the task `t` is on the side of an account. `account` is
+/// the placeholder for the id of an agent or a user.
+fn is_submitted_by_side_of(account: &str) -> String {
+    format!(
+        "{} IN ({account}, (SELECT owner FROM agents WHERE id = {account}))",
+        boundary::side("t")
+    )
+}
+
 /// Returns whether the file is attached to a task in `scope`, to a child of such a task, or to a
-/// task in the scope's conversation.
-async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<bool, SqlFailure> {
+/// task in the scope's conversation. Of the conversation's other children, only those of the party's
+/// own side count.
+async fn is_in_scope(
+    sql: &Sql<'_>,
+    file: FileId,
+    party: &FileParty,
+    scope: &TaskScope,
+) -> Result<bool, SqlFailure> {
+    let account: Value<'_> = match party {
+        FileParty::Agent(agent) | FileParty::EndUser(agent, _) => (*agent).into(),
+        FileParty::User(user) => (*user).into(),
+    };
     let query = format!(
-        "{ATTACHED_TASKS_WHERE} (t.id = ANY(?2) OR t.parent = ANY(?2) OR t.conversation = ?3) LIMIT 1"
+        "{ATTACHED_TASKS_WHERE} (t.id = ANY(?2) OR t.parent = ANY(?2)
+            OR t.conversation = ?3 AND (t.parent IS NULL OR {})) LIMIT 1",
+        is_submitted_by_side_of("?4")
     );
     sql.exists(
         &query,
@@ -53,14 +74,15 @@ async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<b
             file.into(),
             Value::ids(scope.tasks.iter().copied()),
             scope.conversation.into(),
+            account,
         ],
     )
     .await
 }
 
 /// Returns whether `party` is the client or the provider of a task to which the file is attached.
-/// Taking part in that task's parent or root task is enough too, unless the attached task is a
-/// seller's child. Its files are for the seller only.
+/// Taking part in that task's parent or root task is enough too, if the party's own side has submitted
+/// the attached task.
 async fn takes_part_in_attached_task(
     sql: &Sql<'_>,
     file: FileId,
@@ -78,14 +100,10 @@ async fn takes_part_in_attached_task(
         ),
     };
 
-    let is_seller = match party {
-        FileParty::Agent(_) => "a.id = t.parent AND a.provider = ?2",
-        FileParty::User(_) | FileParty::EndUser(..) => "false",
-    };
     let query = format!(
         "{ATTACHED_TASKS_WHERE} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root)
-            AND {condition} AND ({} OR {is_seller})) LIMIT 1",
-        boundary::same_side("a", "t")
+            AND {condition} AND (a.id = t.id OR {})) LIMIT 1",
+        is_submitted_by_side_of("?2")
     );
     sql.exists(&query, &params).await
 }
@@ -107,7 +125,8 @@ pub async fn may_read(
 
     let belongs_to_other_end_user =
         file.external_client.is_some() && file.external_client != scope.external_client;
-    Ok(is_owner && !belongs_to_other_end_user || is_in_scope(sql, file.id, scope).await?)
+    Ok(is_owner && !belongs_to_other_end_user
+        || is_in_scope(sql, file.id, &reader.party, scope).await?)
 }
 
 /// Attaches files to a task. If the reader may not read one of the files, changes nothing and

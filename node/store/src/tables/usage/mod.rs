@@ -18,8 +18,8 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, TaskUsageReport, UsageStore};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::UsageVerdict;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
@@ -64,11 +64,17 @@ impl UsageStore for SqlStore {
         .await
     }
 
-    async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {
-        self.read(transaction!(
-            |sql| sums::task_totals(sql, task, with_tree).await
-        ))
-        .await
+    async fn task_usage(
+        &self,
+        task: TaskId,
+        with_tree: bool,
+        reader: TaskReader,
+    ) -> StoreResult<TaskUsage> {
+        self.read(transaction!(|sql| sums::task_totals(
+            sql, task, with_tree, reader
+        )
+        .await))
+            .await
     }
 
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts> {

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::access::is_on_side;
+use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, MeterAmounts};
 use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::CommonTaskFilters;
@@ -15,7 +17,7 @@ use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 use super::pages::{UsagePage, UsageScope};
 use crate::SqlStore;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::tasks::selection;
+use crate::tables::tasks::{boundary, selection};
 
 const SUMS_MAX: usize = 100_000;
 /// Sums the amounts in two columns, one for the whole units and one for the millionths. A single
@@ -33,15 +35,16 @@ pub async fn task_totals(
     sql: &Sql<'_>,
     task: TaskId,
     with_tree: bool,
+    reader: TaskReader,
 ) -> Result<TaskUsage, SqlFailure> {
-    let query =
-        format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
+    let query = format!(
+        "SELECT owner, step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY owner, step, meter"
+    );
     let read = |row: &mut Row<'_>| {
-        Ok((
-            row.take::<Option<String>>()?,
-            row.take::<String>()?,
-            read_sum(row)?,
-        ))
+        let is_visible = is_on_side(reader, row.take()?);
+        let step: Option<String> = row.take()?;
+        let visible_step = if is_visible { step } else { None };
+        Ok((visible_step, row.take::<String>()?, read_sum(row)?))
     };
 
     let mut usage = TaskUsage::default();
@@ -71,11 +74,13 @@ pub async fn tree_totals(
 ) -> Result<MeterAmounts, SqlFailure> {
     let query = format!(
         "WITH RECURSIVE tree (id, owner, price) AS (
-            SELECT id, coalesce(client_owner, client), 0::bigint FROM tasks WHERE {roots}
+            SELECT id, {}, 0::bigint FROM tasks WHERE {roots}
             UNION ALL SELECT t.id, tree.owner, t.price FROM tree JOIN tasks t ON t.parent = tree.id
-                WHERE coalesce(t.client_owner, t.client) = tree.owner)
+                WHERE {} = tree.owner)
         SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree))
-            AND (owner IN (SELECT owner FROM tree) OR task NOT IN (SELECT id FROM tree WHERE price > 0)) GROUP BY meter"
+            AND (owner IN (SELECT owner FROM tree) OR task NOT IN (SELECT id FROM tree WHERE price > 0)) GROUP BY meter",
+        boundary::side("tasks"),
+        boundary::side("t")
     );
 
     let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
