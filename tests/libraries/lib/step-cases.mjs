@@ -176,6 +176,7 @@ export const STEP_CASES = {
     assert.ok(Date.parse((await project.record(task)).deadline_at) > Date.now() + days);
     const refused = await project.submit([["sleep", days]], { deadline_ms: 600_000 });
     assert.match((await failureOf(refused)).message, /after the deadline/);
+    assert.equal((await project.record(refused)).error.details.client_fault, true);
   },
 
   async "a retry continues at the failed step, with the earlier output and the same idempotency key"(projects) {

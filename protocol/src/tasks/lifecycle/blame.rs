@@ -32,13 +32,13 @@ const EXCUSED_ERROR_TYPES: &[&str] = &[
     "store_restored",
 ];
 
-/// The libraries fail a task with this text if a sleep does not fit before the client's deadline.
-/// The error has no type of its own, but every release uses this text, because replays depend on
-/// it.
-const SLEEP_PAST_DEADLINE: &str = "would end after the deadline that the task's caller has set";
-/// Earlier releases of the libraries reject a task that pays too little with this text, and do not
-/// set `client_fault`.
-const PRICE_NOT_MET: &str = ", or negotiate a deal";
+/// Earlier releases of the libraries do not set `client_fault`, so two of their errors are recognised
+/// by the end of the message: a sleep that does not fit before the client's deadline, and a task that
+/// pays too little.
+const RELEASED_CLIENT_FAULTS: [&str; 2] = [
+    "would end after the deadline that the task's caller has set",
+    ", or negotiate a deal",
+];
 
 /// The fields of a task's error that decide the blame. Workers may send any JSON as `details`.
 #[derive(Default, Deserialize)]
@@ -107,8 +107,9 @@ fn names_client(error: &ErrorFields) -> bool {
     EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
         || details.client_fault
         || details.warning.as_deref() == Some("price_unpaid")
-        || message.ends_with(SLEEP_PAST_DEADLINE)
-        || message.ends_with(PRICE_NOT_MET)
+        || RELEASED_CLIENT_FAULTS
+            .iter()
+            .any(|ending| message.ends_with(ending))
 }
 
 /// Returns whether a failure can lower the provider's reputation even if the client has another
@@ -159,7 +160,8 @@ mod tests {
 
     #[test]
     fn an_error_that_names_the_client_is_excused_even_after_retries() {
-        let late_sleep = format!("a sleep of 9 ms {SLEEP_PAST_DEADLINE}");
+        let late_sleep =
+            "a sleep of 9 ms would end after the deadline that the task's caller has set";
         let low_price = "submit the task with a price of 4, or negotiate a deal";
         for (error, is_excused) in [
             (json!({"type": "Fatal", "message": low_price}), true),

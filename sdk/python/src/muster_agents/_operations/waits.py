@@ -103,7 +103,8 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
                 # Do not reword this message. A handler may pass it to a step or a call, and a replay with
                 # different text would not match that record.
                 error = Fatal(
-                    f"a sleep of {ms} ms would end after the deadline that the task's caller has set"
+                    f"a sleep of {ms} ms would end after the deadline that the task's caller has set",
+                    client_fault=True,
                 )
                 record_rejection(attempt, scope, error, {})
                 raise error

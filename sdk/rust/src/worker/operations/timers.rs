@@ -102,7 +102,7 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
             // Do not reword this error message. A handler may catch the error and pass its text to
             // a step or a child task. After an upgrade, a replay with different text would not
             // match the saved record.
-            let error = Error::fatal(format!(
+            let error = Error::client_fault(format!(
                 "a sleep of {ms} ms would end after the deadline that the task's caller has set"
             ));
             let rejection = record_rejection(&operation, error, RejectedRequest::default());

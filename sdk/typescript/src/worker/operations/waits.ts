@@ -92,7 +92,9 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
           // Do not reword this message. A task that is still waiting may have used the message in the input of a child
           // task. When the waiting task is replayed, it must build the same input again.
-          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
+          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`, {
+            clientFault: true,
+          });
         }
         await attempt.commitWaiting(scope, { state: { until } });
       } else if (record) {
