@@ -24,7 +24,8 @@ use serde_json::json;
 use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
 use crate::money::negotiations::Negotiations;
-use crate::ports::store::deals::{Deal, DealWait, DueDealWait, if_found};
+use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
+use crate::ports::store::if_found;
 use crate::tasks::events::TaskEvents;
 use crate::teams::Teams;
 

@@ -22,11 +22,6 @@ pub fn side(table: &str) -> String {
     format!("coalesce({table}.client_owner, {table}.client)")
 }
 
-/// Returns the SQL condition that the clients of two rows of `tasks` are on the same side.
-pub fn same_side(table: &str, other_table: &str) -> String {
-    format!("{} = {}", side(table), side(other_table))
-}
-
 /// Returns the SQL condition that a row of `tasks` has a root whose client is on another side.
 pub fn has_foreign_root() -> String {
     format!(
