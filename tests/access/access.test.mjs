@@ -6,6 +6,7 @@ import { after, before, describe, test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 import WebSocket from "ws";
 import { Cast, PUSHES, REQUESTS, TOOLS, TOPICS } from "./lib/access.mjs";
+import { OTHER_WAYS, tool } from "./lib/other-ways.mjs";
 import { PRIVATE, Trade } from "./lib/purchases.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { Poller } from "../harness/longpoll.mjs";
@@ -18,19 +19,14 @@ const SCOPES = ["connect", "read", "write"];
 const KINDS = ["operator", "owner", "party", "other", "stranger", "revoked", "expired", "suspended", ...SCOPES, "none"];
 /** Where nobody gets in without `connect`, the other scopes show only together with it. */
 const WITH_CONNECT = ["connect read", "connect write"];
+const BUYER_AND_SELLER = ["child", "cleanup", "purchase"].flatMap((task) => [`buyer, ${task}`, `seller, ${task}`]);
 const COLUMNS = {
   Endpoints: [...KINDS, "end user", "other end user"],
   Topics: [...KINDS, "end user"],
   Pushes: ["owner", "party", "other", "connect", ...WITH_CONNECT],
   Tools: [...KINDS, ...WITH_CONNECT, "end user"],
-  "Between owners": [
-    "buyer, child",
-    "seller, child",
-    "buyer, cleanup",
-    "seller, cleanup",
-    "buyer, purchase",
-    "seller, purchase",
-  ],
+  "Between owners": BUYER_AND_SELLER,
+  "Between owners, in other ways": BUYER_AND_SELLER,
 };
 /** Where these are refused, it is for their credential and changes nothing, so they can ask about the same thing. */
 const SHARING = ["revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
@@ -295,6 +291,29 @@ describe("who is let in", () => {
         const seen = answer.text + owners.text;
         if (seen.includes(PRIVATE) || (subject === "purchase" && seen.includes(tasks.child)))
           wrong.push(`${name}, ${column}: sees ${seen}`);
+      }
+    });
+    if (wrong.length > 0) assert.fail(`not as access.md has it:\n${wrong.sort().join("\n")}`);
+  });
+
+  test("a buyer and a seller reach the same tasks through lists, files, topics, tools and other protocols", async () => {
+    const { tools } = (await modern(server, cast.client, "tools/list")).message.result;
+    const toolsOfOneTask = tools.filter(({ inputSchema }) => inputSchema.required?.includes("task_id"));
+    const topicsOfOneTask = rows.topics.filter(({ name }) => name.includes("{task_id}"));
+    const all = table("Between owners, in other ways");
+    assertWhole(all, [...Object.keys(OTHER_WAYS), ...[...toolsOfOneTask, ...topicsOfOneTask].map(({ name }) => name)]);
+
+    const wrong = [];
+    await each(all, async ({ name, expected }) => {
+      const reach = OTHER_WAYS[name] ?? tool(name, await make(name, cast));
+      const trade = await Trade.between(cast);
+      const tasks = await trade.tasks();
+      for (const [column, cell] of Object.entries(expected)) {
+        const [side, subject] = column.split(", ");
+        const asking = { server, who: trade[side], seller: trade.seller, subject, id: tasks[subject] };
+        const { isReached, text } = await reach(asking);
+        if (isReached !== (cell === "yes")) wrong.push(`${name}, ${column}: not ${cell}, but ${text.slice(0, 200)}`);
+        if (side === "buyer" && text.includes(PRIVATE)) wrong.push(`${name}, ${column}: sees ${text}`);
       }
     });
     if (wrong.length > 0) assert.fail(`not as access.md has it:\n${wrong.sort().join("\n")}`);

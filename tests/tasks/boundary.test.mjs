@@ -7,9 +7,10 @@ import { muster } from "../harness/cli.mjs";
 import { act, answers, appFor, Chat, chunksOf, delegate, idsOf, write } from "../harness/conversations.mjs";
 import { Files } from "../harness/files.mjs";
 import { onQueues } from "../harness/queues.mjs";
-import { restAt } from "../harness/rest.mjs";
+import { credentialOf, restAt } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
 import { commit, record } from "../harness/step-records.mjs";
+import { idIn, query } from "../harness/stored.mjs";
 
 const SECRET = "house-style";
 const ERROR = { type: "Fatal", message: "no", details: { traceback: `at ${SECRET}`, step: SECRET, field: "topic" } };
@@ -30,8 +31,8 @@ describe("between a buyer and a seller", () => {
     const claim = await worker.next();
 
     /** Creates a child that the same worker runs, and returns its claim. */
-    const childOf = async (parent) => {
-      await delegate(worker, parent, { input: SECRET });
+    const childOf = async (parent, more) => {
+      await delegate(worker, parent, { input: SECRET, ...more });
       return worker.next();
     };
     const atSeller = ({ task: { id } }) => seller.ok(worker.agent, `GET /${id}`);
@@ -82,11 +83,52 @@ describe("between a buyer and a seller", () => {
     assert.deepEqual([shown.error.type, shown.error.details.last_error], ["tries_exhausted", PUBLIC_ERROR]);
     assertKeptPrivate(shown, await buyer.ok(buyer.client, `GET /${task.id}/timeline`));
     assert.deepEqual((await atSeller(claim)).error.details.last_error, ERROR);
+  });
+
+  for (const hasStarted of [false, true]) {
+    test(`the traceback of a direct task stays with the seller (${hasStarted ? "running" : "pending"})`, async () => {
+      const [buyer, seller] = [await world.fleet(), await world.fleet()];
+      const plain = await seller.agent();
+      const task = await buyer.give({ capability: seller.capability, provider_agent_id: plain.id });
+      const topic = `task:${task.id}`;
+      const [buyersLine, sellersLine] = [
+        await buyer.line(buyer.client, { topic }),
+        await seller.line(plain, { topic }),
+      ];
+      const stream = await buyer.line(buyer.client, { topic: `task_stream:${task.id}`, mount: "/socket/agent" });
+      if (hasStarted) await seller.ok(plain, `POST /${task.id}/chunk`, { content: "draft" });
+
+      // A direct task is never tried again, whatever its provider asks for.
+      const error = { ...ERROR, stack: SECRET };
+      assert.equal((await sellersLine.push("error", { error, retry: true })).task.status, "failed");
+      assert.deepEqual(await buyersLine.next("error"), PUBLIC_ERROR);
+      assertKeptPrivate(await buyersLine.next("task_failed"), await stream.next("stream.error"));
+      assert.deepEqual((await buyer.show(task)).error, PUBLIC_ERROR);
+      assert.deepEqual((await seller.ok(plain, `GET /${task.id}`)).error, error);
+      assert.equal((await sellersLine.push("error", { error })).reason, "task_not_active");
+    });
+  }
+
+  test("a hiring fails without its traceback, and one that the seller makes is hidden like any child", async () => {
+    const { buyer, seller, worker, task } = await purchase();
+    const supplier = await buyer.agent({ owner: await world.server.user() });
+    const order = { queue: true, parent_task_id: task.id };
+    const { hiring } = await rest.ok("POST", `/agents/${supplier.id}/hire`, worker.agent, order);
+    for (const who of [buyer.client, buyer.owner]) {
+      assert.deepEqual(await rest.ok("GET", "/hirings", who), []);
+      for (const route of ["GET ", "GET /messages", "POST /cancel", "POST /retry"]) {
+        const [method, path] = route.split(" ");
+        const request = { ...credentialOf(who), body: method === "POST" ? {} : undefined };
+        const { status } = await world.server.request(method, `/api/v1/hirings/${hiring.id}${path}`, request);
+        assert.equal(status, 404, route);
+      }
+    }
 
     const plain = await seller.agent();
-    const direct = await buyer.give({ capability: seller.capability, provider_agent_id: plain.id });
-    await seller.ok(plain, `PUT /${direct.id}/fail`, { error: ERROR });
-    assert.deepEqual((await buyer.show(direct)).error, PUBLIC_ERROR);
+    const direct = await rest.ok("POST", `/agents/${plain.id}/hire`, buyer.client, { queue: true });
+    await rest.ok("POST", `/hirings/${direct.hiring.id}/failure`, plain, { error: ERROR });
+    const shown = await rest.ok("GET", `/hirings/${direct.hiring.id}`, buyer.client);
+    assert.deepEqual([shown.hiring.status, shown.task.error], ["failed", PUBLIC_ERROR]);
   });
 
   test("the buyer finds no child, and reads a child's stream only once it is announced", async () => {
@@ -131,6 +173,27 @@ describe("between a buyer and a seller", () => {
 
     await act(worker, "complete", claim, { output: file });
     assert.equal(String(await buyersFiles.read(file, { task_id: task.id })), "draft");
+  });
+
+  test("a conversation gives neither side the files of the other side's children", async () => {
+    const [buyer, seller] = [await world.fleet(), await world.fleet()];
+    const chat = new Chat(buyer);
+    const takeTurn = async (fleet) => {
+      const worker = await fleet.worker({ slots: 2 });
+      await chat.send("Hello", { capability: fleet.capability, provider_agent_id: worker.agent.id });
+      const turn = await worker.next();
+      await delegate(worker, turn);
+      const child = await worker.next();
+      const files = new Files(world.server, worker.agent);
+      const file = await files.upload("draft", { task_id: child.task.id });
+      await act(worker, "complete", child);
+      await act(worker, "complete", turn);
+      return { file, statusOf: (some) => files.status(some, { task_id: turn.task.id }) };
+    };
+
+    const [own, bought, ownAgain] = [await takeTurn(buyer), await takeTurn(seller), await takeTurn(buyer)];
+    assert.deepEqual([await own.statusOf(bought.file), await bought.statusOf(own.file)], [404, 404]);
+    assert.deepEqual([await ownAgain.statusOf(own.file), await bought.statusOf(bought.file)], [200, 200]);
   });
 
   test("cancelling an open purchase stops the seller's children, but cancelling a completed one does not", async () => {
@@ -205,7 +268,7 @@ describe("between a buyer and a seller", () => {
   test("the buyer's agent that takes over a shared task gets none of the seller's children", async () => {
     const terms = { provider_agent_id: undefined, audience: "anybody" };
     const { buyer, seller, worker, task, claim, childOf } = await purchase(terms);
-    const child = await childOf(claim);
+    const child = await childOf(claim, { key: "cost" });
     await act(worker, "complete", child);
     const listChildren = `GET ?parent_task_id=${task.id}`;
     assert.deepEqual(idsOf(await seller.ok(worker.agent, listChildren)), [child.task.id]);
@@ -217,29 +280,59 @@ describe("between a buyer and a seller", () => {
     assert.deepEqual(await buyer.ok(successor, listChildren), []);
     assert.equal(await buyer.refusal(successor, `GET /${child.task.id}`), "NOT_FOUND");
     assert.equal(await buyer.refusal(successor, `GET /${child.task.id}/stream?after=0`), "NOT_FOUND");
+
+    const repeat = { capability: seller.capability, parent_task_id: task.id, key: "cost" };
+    const { id, input } = await buyer.ok(successor, "POST", repeat);
+    assert.deepEqual([id, input], [child.task.id, null]);
   });
 
-  test("reassigning a purchase does not reveal the seller's cleanups", async () => {
-    const { buyer, seller, worker, task, claim } = await purchase();
-    await seller.ok(worker.agent, `POST /${task.id}/cleanups`, { attempt: 1, step: SECRET, capability: "unserved" });
-    await act(worker, "release", claim, { questions: [{ id: "go", kind: "approval" }] });
-    const successor = await buyer.agent({ capabilities: [seller.capability] });
-    await buyer.ok(buyer.client, `POST /${task.id}/reassign`, { provider_agent_id: successor.id });
+  test("reassigning a task shows neither side the other's cleanups, usage by step or vote", async () => {
+    const [buyer, seller] = [await world.fleet("reassigned"), await world.fleet("reassigned")];
+    const [own, foreign] = [await buyer.agent(), await seller.agent()];
+    for (const [former, successor] of [
+      [foreign, own],
+      [own, foreign],
+    ]) {
+      const task = await buyer.give({ provider_agent_id: former.id });
+      const { attempt } = await buyer.ok(former, `POST /${task.id}/claim`);
+      await buyer.ok(former, `POST /${task.id}/cleanups`, { attempt, step: SECRET, capability: "unserved" });
+      await buyer.ok(former, `POST /${task.id}/usage`, { id: "1", step: SECRET, amounts: { tokens: 1 } });
+      const team = await rest.ok("POST", "/teams", former, { name: "Staff" });
+      const vote = { question: "Which?", options: [SECRET, "plain"], waiting_task_id: task.id };
+      const { vote_id } = await rest.ok("POST", `/teams/${team.id}/votes`, former, vote);
+      await buyer.ok(former, `POST /${task.id}/release`, { attempt, questions: [{ id: "go", kind: "approval" }] });
 
-    for (const reader of [buyer.client, buyer.owner, successor])
-      assert.deepEqual(await buyer.ok(reader, `GET /${task.id}/cleanups`), { cleanups: [] });
+      await buyer.ok(buyer.client, `POST /${task.id}/reassign`, { provider_agent_id: successor.id });
+      await rest.ok("POST", `/teams/${team.id}/votes/${vote_id}/ballot`, former, { option: SECRET });
+      const countWaits = `SELECT count(*) FROM deal_waits WHERE task = ${idIn(world.server, task)}`;
+      await until("the vote's result is handled", async () => Number(await query(world.server, countWaits)) === 0);
+
+      for (const path of ["cleanups", "usage", "events"])
+        assertKeptPrivate(await buyer.ok(successor, `GET /${task.id}/${path}`));
+      assert.deepEqual(await buyer.ok(successor, `GET /${task.id}/events`), []);
+    }
   });
 
-  test("the rejection of a retry's `from` says nothing about the seller's steps", async () => {
+  test("a buyer can start a purchase over, but only the operator can choose the seller's step", async () => {
     const { buyer, worker, task, claim } = await purchase();
-    await commit(worker, claim, [record(1, SECRET), record(2, SECRET), record(3, "start")]);
+    await commit(worker, claim, [record(1, "draft"), record(2, SECRET), record(3, "start")]);
     await act(worker, "fail", claim, { error: "no", retry: false });
     const retry = (from) => buyer.ask(buyer.client, `POST /${task.id}/retry`, { from });
 
     const { field, message } = (await retry("unknown")).error;
     assert.equal(field, "from");
-    for (const from of [SECRET, "start"]) assert.equal((await retry(from)).error.message, message);
-    assert.equal((await retry(0)).status, 201);
+    for (const from of [SECRET, 2]) assert.equal((await retry(from)).error.message, message);
+    const asOwner = await world.server.request("POST", `/api/v1/admin/tasks/${task.id}/retry`, {
+      token: buyer.owner.token,
+      body: { from: 2 },
+    });
+    assert.equal(asOwner.error.message, message);
+
+    const inheritedSteps = async () => (await worker.next()).records?.records.map(({ name }) => name) ?? [];
+    assert.equal((await retry("start")).status, 201);
+    assert.deepEqual(await inheritedSteps(), []);
+    await rest.ok("POST", `/admin/tasks/${task.id}/retry`, { token: world.server.adminToken }, { from: 2 });
+    assert.deepEqual(await inheritedSteps(), ["draft"]);
   });
 
   const forProvider = (id) => ({ id, kind: "approval", prompt: SECRET, to: "provider" });

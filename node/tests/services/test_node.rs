@@ -11,7 +11,7 @@ use muster_actors::ports::store::Store;
 use muster_actors::queues::Queues;
 use muster_actors::schedules::Declarer;
 use muster_actors::services::Core;
-use muster_actors::tasks::access::TurnSender;
+use muster_actors::tasks::access::{TaskInspector, TurnSender};
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -220,12 +220,13 @@ impl TestNode {
     pub async fn try_retry(&self, task: TaskId, request: Value) -> Result<TaskId, Refusal> {
         let task = self.task(task).await;
         let client = self.store.agent(task.client).await.unwrap();
-        Ok(Box::pin(
-            self.core
-                .tasks
-                .retries
-                .retry(&client, task, &parse(&request), None),
-        )
+        Ok(Box::pin(self.core.tasks.retries.retry(
+            &client,
+            TaskInspector::Agent(client.id),
+            task,
+            &parse(&request),
+            None,
+        ))
         .await?
         .task
         .id)
