@@ -75,7 +75,7 @@ describe("between a buyer and a seller", () => {
   });
 
   test("the error of a task that ran out of tries, or never had a queue entry, names no step either", async () => {
-    const { buyer, seller, worker, task, claim, atSeller } = await purchase({ tries_max: 2 });
+    const { buyer, worker, task, claim, atSeller } = await purchase({ tries_max: 2 });
     await act(worker, "fail", claim, { error: ERROR, retry: true, retry_in_ms: 0 });
     await act(worker, "fail", await worker.next(), { error: ERROR, retry: true });
 

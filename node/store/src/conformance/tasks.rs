@@ -9,7 +9,6 @@ use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
-use serde_json::json;
 
 use super::{add_agent, append, append_of, at, entropy, hiring, note, task, user};
 
@@ -53,8 +52,9 @@ pub async fn a_sellers_stored_traceback_is_not_read_back(store: &dyn Store) {
     let colleague = add_agent(store, 2, Some(owner.id)).await;
     let seller = add_agent(store, 3, None).await;
 
-    let whole_error = Json::from_value(&json!({ "details": { "traceback": "line 7" } }));
-    let public_error = Json::from_value(&json!({ "details": {} }));
+    let whole_error =
+        Json::from_value(&serde_json::json!({ "details": { "traceback": "line 7" } }));
+    let public_error = Json::from_value(&serde_json::json!({ "details": {} }));
     for (number, provider, expected) in [(1, &colleague, &whole_error), (2, &seller, &public_error)]
     {
         let order = task(number, &client, provider);

@@ -18,11 +18,21 @@ use crate::step_records::record::failed_step;
 /// The details that describe the worker's code. A worker writes all other details for its client.
 const PRIVATE_DETAILS: [&str; 3] = ["stack", "step", "traceback"];
 
+/// The details in which an error quotes another error. A library's `strict_stop` has a `cause`, and
+/// the error of a task that has run out of tries or time has a `last_error`.
+const QUOTED_ERRORS: [&str; 2] = ["cause", "last_error"];
+/// Each level of quotation is parsed again, so the depth is bounded. Muster's own errors need two.
+const QUOTATION_DEPTH_MAX: usize = 4;
+
 type Fields = BTreeMap<String, Json>;
 
 /// Returns the error without its private details, or `None` if the error has none.
 #[must_use]
 pub fn without_private_details(error: &Json) -> Option<Json> {
+    public_error_at_depth(error, 0)
+}
+
+fn public_error_at_depth(error: &Json, depth: usize) -> Option<Json> {
     let mut fields: Fields = error.parse().ok()?;
 
     // A JavaScript worker that serializes an `Error` puts `stack` beside `message`.
@@ -33,7 +43,7 @@ pub fn without_private_details(error: &Json) -> Option<Json> {
             fields.remove("details");
             has_changed = true;
         } else if let Ok(mut details) = all_details.parse::<Fields>()
-            && remove_private_fields(&mut details)
+            && remove_private_details(&mut details, depth)
         {
             fields.insert("details".into(), Json::from_value(&details));
             has_changed = true;
@@ -50,17 +60,22 @@ fn remove_private_fields(fields: &mut Fields) -> bool {
     fields.len() < count
 }
 
-/// Like [`without_private_details`], for the error of a task that has run out of tries or time. Such
-/// an error quotes the last error that a worker has reported.
-pub(super) fn dead_letter_without_private_details(error: &Json) -> Option<Json> {
-    let public_last_error = without_private_details(&underlying_error(error))?;
-    let mut fields: Fields = error.parse().ok()?;
-    let mut details: Fields = fields.get("details")?.parse().ok()?;
+/// Like [`remove_private_fields`], but also looks into the errors that the details quote.
+fn remove_private_details(details: &mut Fields, depth: usize) -> bool {
+    let mut has_changed = remove_private_fields(details);
+    if depth == QUOTATION_DEPTH_MAX {
+        return has_changed;
+    }
 
-    remove_private_fields(&mut details);
-    details.insert("last_error".into(), public_last_error);
-    fields.insert("details".into(), Json::from_value(&details));
-    Some(Json::from_value(&fields))
+    for name in QUOTED_ERRORS {
+        if let Some(quoted) = details.get_mut(name)
+            && let Some(public_error) = public_error_at_depth(quoted, depth + 1)
+        {
+            *quoted = public_error;
+            has_changed = true;
+        }
+    }
+    has_changed
 }
 
 /// An error with its private details. While the task is open, this is the last error that a seller
@@ -128,6 +143,14 @@ mod tests {
 
         let serialized = json!({ "type": "TypeError", "stack": "line 7" });
         assert_eq!(public(&serialized), Some(json!({ "type": "TypeError" })));
+    }
+
+    #[test]
+    fn the_traceback_of_a_quoted_error_is_private() {
+        let strict_stop = |cause| json!({ "type": "strict_stop", "details": { "cause": cause } });
+
+        let for_buyer = strict_stop(public(&reported()).unwrap());
+        assert_eq!(public(&strict_stop(reported())), Some(for_buyer));
     }
 
     #[test]

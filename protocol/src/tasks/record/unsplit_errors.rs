@@ -4,9 +4,7 @@
 
 use serde::Deserialize;
 
-use super::private_error::{
-    PrivateError, dead_letter_without_private_details, without_private_details,
-};
+use super::private_error::{PrivateError, without_private_details};
 use super::side::Side;
 use super::status::TaskStatus;
 use super::task::Task;
@@ -44,12 +42,13 @@ impl Task {
         }
 
         let error = self.error.as_ref()?;
-        let author = if self.has_dead_letter_error() {
+        let record = self.queue.as_ref();
+        let author = if record.is_some_and(|record| record.is_dead_letter) {
             last_failing_agent(error)?
         } else {
             self.last_working_agent()?
         };
-        (author != self.client && self.public_error().is_some()).then_some(author)
+        (author != self.client && without_private_details(error).is_some()).then_some(author)
     }
 
     /// Keeps the private details of the task's error for `author`, if that side is a seller. A direct
@@ -58,7 +57,7 @@ impl Task {
         if self.client_side().trusts(&author.viewer()) {
             return;
         }
-        let Some(public_error) = self.public_error() else {
+        let Some(public_error) = self.error.as_ref().and_then(without_private_details) else {
             return;
         };
 
@@ -68,20 +67,6 @@ impl Task {
                 seller: author,
                 error,
             }));
-        }
-    }
-
-    fn has_dead_letter_error(&self) -> bool {
-        let record = self.queue.as_ref();
-        record.is_some_and(|record| record.is_dead_letter)
-    }
-
-    fn public_error(&self) -> Option<Json> {
-        let error = self.error.as_ref()?;
-        if self.has_dead_letter_error() {
-            dead_letter_without_private_details(error)
-        } else {
-            without_private_details(error)
         }
     }
 }
