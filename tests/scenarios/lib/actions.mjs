@@ -121,6 +121,13 @@ async function answer(run, task, { id, kind, prompt }) {
 
 const ownQuestions = (task) => (task.questions ?? []).filter(({ task_id = task.id }) => task_id === task.id);
 
+/** A task that was retried passes an event on to its retry, so the event has no recipient if that retry was cancelled. */
+function getsTaggedEvents(run, task) {
+  const mayContinue = isOpen(task) || [task, parentOf(run, task)].some((one) => one?.status === "failed");
+  const retries = run.tasks.filter(({ retry_of }) => retry_of === task.id);
+  return mayContinue && (retries.length === 0 || retries.some((retry) => getsTaggedEvents(run, retry)));
+}
+
 async function sendEvent(run, task, op, byTags) {
   const event = { name: op.id, body: `event${run.log.length}` };
   const note = (tasks) => run.note("sent", { op: op.id, to: tasks.map(({ id }) => id), value: event.body });
@@ -131,8 +138,7 @@ async function sendEvent(run, task, op, byTags) {
     const { status } = await run.world.node.request("POST", new URL(url.value).pathname, { body: event.body });
     Object.assign(entry, { ok: status < 300, status });
   } else if (byTags && task.tags?.org) {
-    const isMeant = (one) => isOpen(one) || [one, parentOf(run, one)].some((it) => it?.status === "failed");
-    const entry = note(tasksOf(run, op.handler).filter(isMeant));
+    const entry = note(tasksOf(run, op.handler).filter((one) => getsTaggedEvents(run, one)));
     entry.ok = (await run.request("POST /events", { ...event, tags: TAGS })).ok;
   } else {
     const entry = note([task]);

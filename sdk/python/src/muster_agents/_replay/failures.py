@@ -76,11 +76,14 @@ def _search_causes(cause: BaseException | None, failures: list[_Failure]) -> lis
         if not isinstance(error, BaseException):
             continue
 
-        found = [failure for failure in by_error[id(error)] if not within or within in failure.scope.path]
-        if found:
-            # Unrelated operations may have raised the very same object. Only the last of them is the cause.
-            within = found[-1].scope
-            causing += [failure for failure in found if within in failure.scope.path]
+        # An operation fails after those inside it, so this loop descends to where the error began. Unrelated
+        # operations may have raised the very same object. At each level, only the last of them is the cause.
+        found: list[_Failure] = []
+        for failure in reversed(by_error[id(error)]):
+            if not within or within in failure.scope.path:
+                within = failure.scope
+                found.append(failure)
+        causing += reversed(found)
 
         context = error.__context__ if found else None
         members = inspect.getattr_static(error, "exceptions", None) and getattr(error, "exceptions", ())

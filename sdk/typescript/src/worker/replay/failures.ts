@@ -31,10 +31,17 @@ function failuresBehind(cause: unknown, outer: Scope, failures: Failure[]): Fail
     const next = queue[index];
     if (!next) break;
 
-    // Unrelated operations may throw the same value. An operation fails after those inside it, so it comes last.
-    const throwers = failures.filter(({ error, scope }) => error === next.error && scope.path.includes(next.within));
-    const within = throwers.at(-1)?.scope ?? next.within;
-    found.push(...throwers.filter(({ scope }) => scope.path.includes(within)));
+    // An operation fails after those inside it, so this loop descends to where the error began. Unrelated operations may
+    // throw the same value. At each level, only the last of them is the cause.
+    const throwers: Failure[] = [];
+    let { within } = next;
+    for (const failure of failures.filter(({ error }) => error === next.error).reverse()) {
+      if (!failure.scope.path.includes(within)) continue;
+      within = failure.scope;
+      throwers.unshift(failure);
+    }
+
+    found.push(...throwers);
     for (const error of directCausesOf(next.error)) queue.push({ error, within });
   }
   return found;
