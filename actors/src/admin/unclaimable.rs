@@ -181,6 +181,7 @@ impl Admin {
         let online_ids: Vec<AgentId> = core
             .online
             .find(&query, &viewer, &HashSet::new(), usize::MAX)
+            .best
             .iter()
             .map(|agent| agent.id)
             .collect();

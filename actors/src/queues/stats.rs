@@ -142,9 +142,10 @@ impl QueueStats {
             capability: Some(task.capability.clone()),
             ..DiscoveryQuery::default()
         };
-        let mut online_agents =
-            self.online
-                .find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
+        let mut online_agents = self
+            .online
+            .find(&query, viewer, &HashSet::from([task.client]), usize::MAX)
+            .best;
         if let Some(version) = task.queue.as_ref().and_then(|record| record.version()) {
             let pubsub = &self.state.context.pubsub;
             online_agents.retain(|agent| {
