@@ -178,12 +178,12 @@ impl Admin {
             ..DiscoveryQuery::default()
         };
         let viewer = task.client_viewer();
-        let matches = core
+        let online_ids: Vec<AgentId> = core
             .online
-            .find(&query, &viewer, &HashSet::new(), usize::MAX);
-        // An agent without a connected worker for the capability may still poll for it.
-        let mut online_ids: Vec<AgentId> = matches.best.iter().map(|agent| agent.id).collect();
-        online_ids.extend(matches.without_worker);
+            .find(&query, &viewer, &HashSet::new(), usize::MAX)
+            .iter()
+            .map(|agent| agent.id)
+            .collect();
         let online_count = online_ids.len();
 
         let mut member_ids = if audience == QueueAudience::Anybody || online_ids.is_empty() {

@@ -384,13 +384,27 @@ impl OnlineTracker {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Finds the connected agents that match `query` and are visible to `viewer`, and ranks the best
-    /// `limit`. The query's availability filter uses the availability that each agent has reported
-    /// itself.
+    /// Returns the online agents that match `query` and are visible to `viewer`, best match first.
+    /// The query's availability filter uses the availability that each agent has reported itself.
     #[must_use]
     pub fn find(
         &self,
         query: &DiscoveryQuery,
+        viewer: &Viewer,
+        excluded: &HashSet<AgentId>,
+        limit: usize,
+    ) -> Vec<DiscoveredAgent> {
+        self.find_with_worker(query, None, viewer, excluded, limit)
+            .best
+    }
+
+    /// Like [`Self::find`], but sets apart the agents that have no connected worker for
+    /// `worker_capability`.
+    #[must_use]
+    pub fn find_with_worker(
+        &self,
+        query: &DiscoveryQuery,
+        worker_capability: Option<&str>,
         viewer: &Viewer,
         excluded: &HashSet<AgentId>,
         limit: usize,
@@ -400,10 +414,13 @@ impl OnlineTracker {
 
         // If an agent is connected both here and to another node, the local record is used.
         let should_skip = |agent: AgentId| agents.contains_key(&agent) || excluded.contains(&agent);
-        let mut found = self
-            .presence
-            .remote_agents()
-            .find(query, viewer, should_skip, limit);
+        let mut found = self.presence.remote_agents().find(
+            query,
+            worker_capability,
+            viewer,
+            should_skip,
+            limit,
+        );
 
         let mut matches = Vec::new();
         for entry in agents.values() {
@@ -411,7 +428,7 @@ impl OnlineTracker {
                 && !excluded.contains(&entry.agent.id)
                 && entry.agent.is_visible_to(viewer)
             {
-                if let Some(capability) = &query.capability
+                if let Some(capability) = worker_capability
                     && self.lacks_worker(entry, capability)
                 {
                     found.without_worker.insert(entry.agent.id);

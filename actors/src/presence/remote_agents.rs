@@ -133,9 +133,11 @@ impl RemoteAgents {
     }
 
     /// Finds the agents that match `query` and are visible to `viewer`, and ranks the best `limit`.
+    /// The agents that have no worker for `worker_capability` are set apart.
     pub fn find(
         &self,
         query: &DiscoveryQuery,
+        worker_capability: Option<&str>,
         viewer: &Viewer,
         is_excluded: impl Fn(AgentId) -> bool,
         limit: usize,
@@ -161,7 +163,7 @@ impl RemoteAgents {
                 let roles = connections
                     .iter()
                     .map(|connection| &connection.meta.attributes.role);
-                if let Some(capability) = &query.capability
+                if let Some(capability) = worker_capability
                     && lacks_worker(&meta.attributes.capabilities, roles, capability)
                 {
                     found.without_worker.insert(*agent);

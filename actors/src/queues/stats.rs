@@ -142,10 +142,9 @@ impl QueueStats {
             capability: Some(task.capability.clone()),
             ..DiscoveryQuery::default()
         };
-        let mut online_agents = self
-            .online
-            .find(&query, viewer, &HashSet::from([task.client]), usize::MAX)
-            .best;
+        let mut online_agents =
+            self.online
+                .find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
         if let Some(version) = task.queue.as_ref().and_then(|record| record.version()) {
             let pubsub = &self.state.context.pubsub;
             online_agents.retain(|agent| {

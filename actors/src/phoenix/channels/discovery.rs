@@ -146,7 +146,13 @@ pub async fn find(
     let OnlineMatches {
         best: mut found,
         without_worker,
-    } = core.online.find(query, &viewer, &excluded, limit);
+    } = core.online.find_with_worker(
+        query,
+        query.capability.as_deref(),
+        &viewer,
+        &excluded,
+        limit,
+    );
 
     let includes_offline = matches!(
         query.availability(),

@@ -386,15 +386,12 @@ fn being_online_is_a_matter_of_all_nodes() {
         assert!(node.online.contains(seen.id) && node.online.contains(unpublished.id));
         assert_eq!(node.online.ids(), HashSet::from([seen.id, unpublished.id]));
         let query = |text: &str| DiscoveryQuery::parse(text).unwrap();
-        let found = node
-            .online
-            .find(
-                &query(r#"{"capability":"c1"}"#),
-                &Viewer::default(),
-                &HashSet::new(),
-                10,
-            )
-            .best;
+        let found = node.online.find(
+            &query(r#"{"capability":"c1"}"#),
+            &Viewer::default(),
+            &HashSet::new(),
+            10,
+        );
         assert_eq!(
             found.iter().map(|found| found.id).collect::<Vec<_>>(),
             [seen.id],
@@ -410,15 +407,12 @@ fn being_online_is_a_matter_of_all_nodes() {
             ("Agent 1", "did:x:1", true)
         );
 
-        let found = node
-            .online
-            .find(
-                &query(r#"{"filters":{"max_price":"0.5"}}"#),
-                &Viewer::default(),
-                &HashSet::new(),
-                10,
-            )
-            .best;
+        let found = node.online.find(
+            &query(r#"{"filters":{"max_price":"0.5"}}"#),
+            &Viewer::default(),
+            &HashSet::new(),
+            10,
+        );
         assert!(found.is_empty());
         assert!(
             node.online
@@ -428,7 +422,6 @@ fn being_online_is_a_matter_of_all_nodes() {
                     &HashSet::from([seen.id]),
                     10
                 )
-                .best
                 .is_empty(),
             "nor who is not published"
         );
@@ -449,15 +442,12 @@ fn being_online_is_a_matter_of_all_nodes() {
     fleet.settle();
     assert!(a.online.contains(seen.id));
     assert!(a.online.take_offline_agents(0).is_empty());
-    let found = a
-        .online
-        .find(
-            &DiscoveryQuery::default(),
-            &Viewer::default(),
-            &HashSet::new(),
-            10,
-        )
-        .best;
+    let found = a.online.find(
+        &DiscoveryQuery::default(),
+        &Viewer::default(),
+        &HashSet::new(),
+        10,
+    );
     assert_eq!(found.len(), 1, "found by what the other node says");
     drop(there);
     drop(draft);
@@ -493,9 +483,13 @@ fn a_search_counts_the_workers_on_all_nodes() {
     let assert_is_served = |is_served: bool| {
         fleet.settle();
         for node in &fleet.nodes {
-            let found = node
-                .online
-                .find(&query, &Viewer::default(), &HashSet::new(), 10);
+            let found = node.online.find_with_worker(
+                &query,
+                Some("code"),
+                &Viewer::default(),
+                &HashSet::new(),
+                10,
+            );
             assert_eq!(found.best.len(), usize::from(is_served));
             assert_eq!(found.without_worker.contains(&seller.id), !is_served);
         }
@@ -608,15 +602,12 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     b.refresh(&Arc::new(before.clone()));
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
-    let found = fleet.nodes[0]
-        .online
-        .find(
-            &DiscoveryQuery::default(),
-            &Viewer::default(),
-            &HashSet::new(),
-            10,
-        )
-        .best;
+    let found = fleet.nodes[0].online.find(
+        &DiscoveryQuery::default(),
+        &Viewer::default(),
+        &HashSet::new(),
+        10,
+    );
     assert_eq!((found.len(), found[0].name.as_str()), (1, "New"));
     drop(appearance);
 }
