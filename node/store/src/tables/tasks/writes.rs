@@ -20,7 +20,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
 use super::{idempotency_keys, stream_output};
-use crate::sql::{Sql, SqlFailure, values};
+use crate::sql::{Sql, SqlFailure};
 use crate::tables::webhooks;
 
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.

@@ -48,7 +48,7 @@ pub async fn task_totals(
     };
 
     let mut usage = TaskUsage::default();
-    for (step, meter, amount) in sql.many(&query, &values![task], read).await? {
+    for (step, meter, amount) in sql.many_with(&query, &values![task], read).await? {
         usage.own.add(meter.clone(), amount);
         if let Some(step) = step {
             usage.steps.entry(step).or_default().add(meter, amount);
