@@ -74,7 +74,7 @@ describe("between a buyer and a seller", () => {
     assert.match(await consolePage(seller.owner, `tasks/${task.id}`), new RegExp(`at ${SECRET}`));
   });
 
-  test("the error of a task that ran out of tries, or never had a queue entry, names no step either", async () => {
+  test("the error of a task that ran out of tries names no step either", async () => {
     const { buyer, worker, task, claim, atSeller } = await purchase({ tries_max: 2 });
     await act(worker, "fail", claim, { error: ERROR, retry: true, retry_in_ms: 0 });
     await act(worker, "fail", await worker.next(), { error: ERROR, retry: true });
@@ -182,7 +182,7 @@ describe("between a buyer and a seller", () => {
       const worker = await fleet.worker({ slots: 2 });
       await chat.send("Hello", { capability: fleet.capability, provider_agent_id: worker.agent.id });
       const turn = await worker.next();
-      await delegate(worker, turn);
+      await delegate(worker, turn, { provider_agent_id: worker.agent.id });
       const child = await worker.next();
       const files = new Files(world.server, worker.agent);
       const file = await files.upload("draft", { task_id: child.task.id });

@@ -15,7 +15,7 @@ const request = ({ server, who }, method, path, body) =>
 /** The task is reached if its id is in the list. */
 const list = (pathOf) => async (asking) => {
   const { text } = await request(asking, "GET", pathOf(asking));
-  return { isReached: text.includes(`id":"${asking.id}"`), text };
+  return { isReached: new RegExp(`"(task_)?id":"${asking.id}"`).test(text), text };
 };
 
 /** Like `list`, after the seller has given up on the task. */
