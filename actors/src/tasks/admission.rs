@@ -14,6 +14,7 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::{Agent, require_capabilities};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::require_not_removed;
@@ -83,18 +84,14 @@ impl TaskAdmission {
             return Err(refusal);
         };
 
-        let store = &self.context.store;
-        let Some(earlier) = if_found(store.task_of_request(key).await)? else {
-            return Err(refusal);
-        };
-
-        let provider = if_found(store.agent(earlier.provider).await)?;
-        let provider_owner = provider.and_then(|provider| provider.owner);
-        if earlier.holds_key(provider_owner, self.context.environment.now()) {
-            Ok(earlier)
-        } else {
-            Err(refusal)
-        }
+        let now = self.context.environment.now();
+        let earlier = if_found(self.context.store.task_of_request(key).await)?;
+        // The key of a child never expires.
+        earlier
+            .filter(|task| {
+                task.parent().is_some() || now.ms_since(task.created_at) <= KEY_RETENTION_MS
+            })
+            .ok_or(refusal)
     }
 
     /// Loads the provider and checks that this client may give it tasks.

@@ -13,7 +13,6 @@ mod departures;
 mod endings;
 mod fixtures;
 mod guarantees;
-mod keys;
 mod limits;
 mod queues;
 mod retries;

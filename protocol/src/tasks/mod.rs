@@ -20,7 +20,6 @@ pub mod finish_requests;
 #[doc(hidden)]
 pub mod fixture;
 pub mod hiring;
-mod key_lifetime;
 pub mod lifecycle;
 pub mod notifications;
 pub mod position;

@@ -243,7 +243,9 @@ export const ACTIONS = {
   },
   /** Sends an order again with its key, as a client does that has lost the response. */
   repeat: onOrder("buyer", async (run, { order }, task, buyer) => {
-    if (!run.placed.has(order)) return;
+    // A key expires after a day, so any skip ends it.
+    const latest = run.log.findLast(({ type, op }) => type === "skip" || (type === "placed" && op === order));
+    if (latest?.type !== "placed") return;
     const { data, code } = await run.request("POST /tasks", run.placed.get(order).body, buyer.asTrader);
     run.note("repeat", { op: order, isSame: data?.id === task.id, code });
   }),

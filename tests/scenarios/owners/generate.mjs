@@ -24,9 +24,8 @@ const THEMES = [
   ["pry", "pry", "cancel"],
   ["skip", "cancel", "back"],
 ];
-/** These actions are refused, or prove little, unless others have come before them. They mostly get those, but not always. */
+/** These actions are refused unless others have come before them. They mostly get those, but not always. */
 const PREREQUISITES = {
-  repeat: ["skip"],
   accept: ["deliver"],
   refund: ["deliver"],
   dispute: ["deliver"],

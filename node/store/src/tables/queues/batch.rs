@@ -31,7 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, workers};
+use super::{blocked, idempotency_keys, workers};
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
@@ -40,7 +40,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, events, holds, idempotency_keys, steps, waits};
+use crate::tables::tasks::{cleanups, events, holds, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.
@@ -234,16 +234,11 @@ async fn decide(
         .copied()
         .filter(|agent| !batch.claim_counts.contains_key(agent))
         .collect();
-    let keys: Vec<_> = batch
-        .new_jobs
-        .iter()
-        .filter_map(|job| job.task()?.payment.request_hash)
-        .collect();
     let (mut jobs, candidates, claims, used_keys) = try_join4(
         locks::lock_for_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, agents_without_claim_count),
-        idempotency_keys::find_used(sql, &keys, batch.now),
+        idempotency_keys::find_used(sql, batch),
     )
     .await?;
 

@@ -12,6 +12,7 @@ mod batch;
 mod blocked;
 mod consumer_groups;
 mod firings;
+mod idempotency_keys;
 mod reads;
 mod workers;
 

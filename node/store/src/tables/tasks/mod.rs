@@ -16,7 +16,6 @@ pub(crate) mod damaged;
 pub(crate) mod events;
 pub(crate) mod hirings;
 pub(crate) mod holds;
-pub(crate) mod idempotency_keys;
 pub(crate) mod jobs;
 pub(crate) mod lists;
 pub(crate) mod missed_changes;

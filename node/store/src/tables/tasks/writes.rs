@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
 use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage;
@@ -19,18 +20,22 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
-use super::{idempotency_keys, stream_output};
-use crate::sql::{Sql, SqlFailure};
+use super::stream_output;
+use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
 
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.
 /// `floor` is a lower bound on the positions in that queue.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    let keys = task.payment.request_hash.as_slice();
-    let used_keys = idempotency_keys::find_used(sql, keys, task.created_at).await?;
-    if !used_keys.is_empty() {
-        return Err(StoreError::AlreadyExists.into());
+    if let Some(request) = &task.payment.request_hash {
+        // An expired idempotency key can be reused.
+        let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
+        sql.execute(
+            release_key,
+            &values![request, task.created_at.plus_ms(-KEY_RETENTION_MS)],
+        )
+        .await?;
     }
 
     // A queue interleaves the tasks of different fairness groups, usually one group per client.
