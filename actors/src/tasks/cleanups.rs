@@ -140,9 +140,10 @@ impl TaskCleanups {
         }
 
         let reader = self.access.reader_for(inspector).await?;
+        let sees_work = self.access.may_see_work(task, inspector).await?;
         let mut rows = Vec::new();
         for cleanup in self.context.store.cleanups(task.id).await? {
-            if may_see_cleanup(reader, &cleanup) {
+            if may_see_cleanup(reader, &cleanup, sees_work) {
                 rows.push(CleanupRow {
                     task_status: cleanup.task_status(),
                     cleanup: cleanup.view,

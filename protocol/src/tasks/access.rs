@@ -168,10 +168,11 @@ pub fn is_on_side(reader: TaskReader, side_id: [u8; 16]) -> bool {
 }
 
 /// Returns whether the reader may see a cleanup. It stays with the side that has registered it, even
-/// after the task has gone to another owner's worker.
+/// after the task has gone to another owner's worker. The cleanup of an erased agent has no side, and
+/// is shown to a reader who sees the task's work.
 #[must_use]
-pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup) -> bool {
-    is_on_side(reader, cleanup.owner)
+pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup, sees_work: bool) -> bool {
+    is_on_side(reader, cleanup.owner) || cleanup.is_anonymous() && sees_work
 }
 
 /// Returns whether an event with this name is part of the worker's work. Such an event reports on one

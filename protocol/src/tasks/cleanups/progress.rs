@@ -4,12 +4,16 @@
 
 use super::{CleanupStatus, CleanupView};
 use crate::base::error_code::Refusal;
-use crate::base::ids::TaskId;
+use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
 use crate::tasks::record::hold::{AwaitedCleanup, CleanupProgress};
 use crate::tasks::record::options::invalid_field;
 use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Task, TaskStatus};
+
+/// Replaces the erased agent of a stored cleanup. Unlike `NOBODY`, this id has no row in `agents`, so
+/// no release ever submits such a cleanup.
+pub const ERASED_AGENT: AgentId = AgentId::from_bytes([0xff; 16]);
 
 /// A cleanup, with the state of the task that carries it out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +33,12 @@ pub struct StoredCleanup {
 }
 
 impl StoredCleanup {
+    /// Returns whether the registering agent has been erased, so that its owner is no longer known.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.owner == *ERASED_AGENT.as_bytes()
+    }
+
     /// Returns the status of the cleanup's newest task.
     #[must_use]
     pub fn task_status(&self) -> Option<TaskStatus> {

@@ -14,10 +14,10 @@
 use std::collections::HashSet;
 
 use muster_actors::ports::store::erasure::AccountId;
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::cleanups::progress::StoredCleanup;
+use muster_protocol::tasks::cleanups::progress::{ERASED_AGENT, StoredCleanup};
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
@@ -36,10 +36,6 @@ use crate::sql::row::{Cell, damaged_row_error};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input, undoes";
-
-/// Replaces an erased agent in `cleanups`. Unlike `NOBODY`, this id has no row in `agents`, so no
-/// release ever submits such a cleanup.
-const ERASED_AGENT: AgentId = AgentId::from_bytes([0xff; 16]);
 
 /// Returns the SQL condition that a row of `cleanups` still needs the results of its task. It does
 /// while the cleanup's task or a retry of that task is open. An undo also does while it can be
