@@ -305,9 +305,11 @@ export const ACTIONS = {
     run.search = { good, maxPrice, online };
     run.note("search");
   },
-  /** The entry comes first, because workers react as soon as the clock has moved. */
+  /**
+   * The entry is written just before the clock moves. A cleanup may still run while the other markets catch up, and
+   * workers react as soon as the clock has moved.
+   */
   skip(run) {
-    // A cleanup may still run while the other markets catch up, so the log must say when the clock really moved.
     return run.world.skip(() => run.note("skip"));
   },
 };
