@@ -5,6 +5,8 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { toDecimal, toMicros } from "../typescript/dist/client/agents/amounts.js";
 import { buyerMove, currentPrice, sellerMove } from "../typescript/dist/worker/deals/bargaining.js";
+import { digest, digestOfArguments } from "../typescript/dist/worker/replay/digests.js";
+import { decodeResult, encodeResult } from "../typescript/dist/worker/replay/encoding.js";
 import { Outbox } from "../typescript/dist/worker/replay/outbox.js";
 import { SigningKey } from "../typescript/dist/client/agents/signing.js";
 import {
@@ -20,6 +22,24 @@ const SEEDS = { A: 1, B: 2, "the server": 3 };
 
 const range = (last) => Array.from({ length: Number(last) + 1 }, (_, number) => BigInt(number));
 const pairs = (last) => range(last).flatMap((high) => range(high).map((low) => [low, high]));
+
+test("a recorded deal gives its amount as a number, and identifies later steps as it did without the number", () => {
+  const recorded = ["100", "90.25"].map((amount) => ({
+    agreementId: "a",
+    providerAgentId: "p",
+    capability: null,
+    amount,
+  }));
+  const deals = decodeResult({ result: { quotes: recorded } }).quotes;
+
+  assert.deepEqual(
+    deals.map((deal) => deal.numericAmount),
+    [100, 90.25],
+  );
+  assert.equal(digest(deals), digest(recorded));
+  assert.equal(digestOfArguments(deals), digestOfArguments(recorded));
+  assert.equal(decodeResult(encodeResult("a map", new Map([["best", deals[1]]]))).get("best").numericAmount, 90.25);
+});
 
 test("amounts are exact, and are never rounded", () => {
   const given = ["0", "100", "2.50", 0.1, "0.000001", "1.0000000", "9223372036854.775807"];

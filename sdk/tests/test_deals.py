@@ -4,10 +4,11 @@ import base64
 import random
 import re
 import unittest
+from dataclasses import asdict
 from decimal import Decimal
 from pathlib import Path
 
-from muster_agents import Fatal, MusterError
+from muster_agents import Deal, Fatal, MusterError
 from muster_agents._deals.bargaining import Accept, Counter, Offers, Reject, buyer_move, seller_move
 from muster_agents._deals.signing import SigningKey
 from muster_agents._deals.statements import accept_statement, canonical_json, offer_statement
@@ -30,6 +31,12 @@ class Amounts(unittest.TestCase):
         given = [3 * 0.1, 100.1 - 100, 0.3 - 0.1 - 0.2, 1000.0000000001588, 1e8 * 1.1]
         written = ["0.3", "0.1", "0", "1000", "110000000"]
         self.assertEqual([format_amount(micros_of(amount)) for amount in given], written)
+
+    def test_a_deal_gives_its_amount_as_a_number_that_is_not_recorded(self):
+        recorded = {"agreement_id": "a", "provider_agent_id": "p", "capability": None, "amount": "90.1"}
+        deal = Deal(**recorded)
+        self.assertEqual(deal.numeric_amount, Decimal("90.1"))
+        self.assertEqual(asdict(deal), recorded)
 
     def test_nothing_else_is_rounded(self):
         for amount in (

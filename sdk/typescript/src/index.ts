@@ -10,6 +10,7 @@ export {
 } from "./hosted/callable.js";
 export { StreamingResponse } from "./hosted/calls.js";
 export * from "./client/index.js";
+export type { NegotiatedDeal } from "./client/tasks/targets.js";
 export { Connection, type ConnectionContext } from "./hosted/connection.js";
 export { getCurrentAgent } from "./hosted/context.js";
 export type { WSMessage } from "./hosted/encoding.js";

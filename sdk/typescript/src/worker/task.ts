@@ -11,7 +11,7 @@ import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
 import type { ScheduleTerms, ScheduleView } from "../client/tasks/schedules.js";
 import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
-import type { AgentTarget, Deal, Target } from "../client/tasks/targets.js";
+import type { AgentTarget, NegotiatedDeal, Target } from "../client/tasks/targets.js";
 import type { TaskType } from "../client/typed/task-type.js";
 import type { FileData, FileUrlOptions, UploadOptions } from "../client/files/transfers.js";
 import { asText, type Dispute, type Fields, isFields, type Json, type Part } from "../client/values.js";
@@ -529,7 +529,7 @@ export interface WorkerTask<Input = Json> {
    * });
    * ```
    */
-  negotiate: (agent: AgentTarget, options: NegotiateOptions) => Promise<Deal>;
+  negotiate: (agent: AgentTarget, options: NegotiateOptions) => Promise<NegotiatedDeal>;
   /**
    * Asks a team to vote, and returns the option with the most votes. Returns null if there is a tie or nobody votes.
    *

@@ -5,7 +5,8 @@ import type { TestServer } from "muster-agents/testing";
 
 const worker = new Worker().task("plan", { price: "4", floor: 2.5 }, async (task) => {
   const [writer] = await task.discover("write", { online: true, maxPrice: "5" });
-  await task.call(await task.negotiate(writer, { offer: "2" }), task.text, { stream: true });
+  const deal = await task.negotiate(writer, { offer: "2" });
+  if (deal.numericAmount < 3) await task.call(deal, task.text, { stream: true });
   await task.call(writer, null, { capability: "draw", up_to: "1" });
   // @ts-expect-error
   task.map(writer, [], { stream: true });

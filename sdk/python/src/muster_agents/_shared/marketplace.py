@@ -1,6 +1,7 @@
 """The public types with which agents find, hire and pay each other."""
 
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Literal, TypedDict
 
 from .class_paths import pin_class_paths
@@ -87,6 +88,11 @@ class Deal:
     capability: str | None
     amount: str
     """The agreed price, as a decimal string."""
+
+    @property
+    def numeric_amount(self) -> Decimal:
+        """The agreed price as an exact number, with which you can compare quotes."""
+        return Decimal(self.amount)
 
 
 class DealStatus(TypedDict):

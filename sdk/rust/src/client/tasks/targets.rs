@@ -5,6 +5,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::amount::Amount;
 use crate::client::transport::api::{Api, percent_encoded};
 use crate::client::transport::responses::parse_id;
 use crate::error::{Error, Result};
@@ -31,18 +32,48 @@ pub(crate) struct TaskRequestView<'a> {
 /// A signed price agreement that is valid for one task. Pass the deal as the [`Target`] of a task
 /// to hire the agent at the agreed price.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "SerializedDeal")]
 #[non_exhaustive]
 pub struct Deal {
     /// The id of the signed agreement.
-    #[serde(alias = "agreementId")]
     pub agreement_id: String,
     /// The id of the agent that does the work.
-    #[serde(alias = "providerAgentId")]
     pub provider_agent_id: String,
     /// The capability that the agreement is limited to.
     pub capability: Option<String>,
     /// The agreed price, as a decimal string.
     pub amount: String,
+    /// The agreed price in millionths, with which you can compare quotes exactly. It is not part of
+    /// the deal's JSON.
+    // A replay finds a step by the JSON of its arguments, so the released JSON must not change.
+    #[serde(skip_serializing)]
+    pub amount_micros: i128,
+}
+
+/// The JSON form of a [`Deal`]. The TypeScript library writes the names in camel case.
+#[derive(Deserialize)]
+struct SerializedDeal {
+    #[serde(alias = "agreementId")]
+    agreement_id: String,
+    #[serde(alias = "providerAgentId")]
+    provider_agent_id: String,
+    capability: Option<String>,
+    amount: String,
+}
+
+impl TryFrom<SerializedDeal> for Deal {
+    type Error = Error;
+
+    fn try_from(deal: SerializedDeal) -> Result<Self> {
+        let Amount(amount_micros) = Amount::parse("a deal's amount", &deal.amount)?;
+        Ok(Self {
+            agreement_id: deal.agreement_id,
+            provider_agent_id: deal.provider_agent_id,
+            capability: deal.capability,
+            amount: deal.amount,
+            amount_micros,
+        })
+    }
 }
 
 /// The recipient of a task. You can convert a capability name, an agent id, a DID, a
@@ -156,4 +187,25 @@ pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
         request["provider_agent_id"] = agent_id(api, provider).await?.into();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_recorded_deal_gives_its_amount_as_a_number_and_keeps_its_json() {
+        let recorded = json!({
+            "agreement_id": "a",
+            "provider_agent_id": "p",
+            "capability": null,
+            "amount": "90.25",
+        });
+
+        let deal: Deal = serde_json::from_value(recorded.clone()).unwrap();
+        assert_eq!(deal.amount_micros, 90_250_000);
+        assert_eq!(json!(deal), recorded);
+    }
 }

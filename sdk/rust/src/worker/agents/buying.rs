@@ -306,6 +306,7 @@ impl Negotiate {
                     provider_agent_id,
                     capability,
                     amount: price.into(),
+                    amount_micros: price.0,
                 })
             }
             _ if status == "open" => NegotiationProgress::Open {

@@ -23,6 +23,28 @@ export interface Deal {
   amount: string;
 }
 
+/** A deal that `task.negotiate` has returned. */
+export interface NegotiatedDeal extends Deal {
+  /**
+   * The agreed price as a number, with which you can compare quotes. Amounts below a billion compare exactly.
+   *
+   * The property is not enumerable, so a copy that you make with `JSON.stringify` or `{ ...deal }` has only `amount`.
+   */
+  readonly numericAmount: number;
+}
+
+/**
+ * Adds `numericAmount` to a value that is a deal, and returns the value. A replay finds a step by the enumerable
+ * properties of its arguments, so an enumerable property would hide the steps that an earlier release has recorded.
+ */
+export function withNumericAmount(value: unknown): unknown {
+  const isDeal = isFields(value) && "agreementId" in value && "providerAgentId" in value;
+  if (isDeal && typeof value.amount === "string" && !("numericAmount" in value)) {
+    Object.defineProperty(value, "numericAmount", { value: Number(value.amount), writable: true, configurable: true });
+  }
+  return value;
+}
+
 /** An agent id, a decentralized identifier (DID), or an agent returned by `discover`. */
 export type AgentTarget = string | { id: string; capability?: string | undefined };
 

@@ -5,7 +5,7 @@ import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { MusterError } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import type { Amount } from "../../client/tasks/options.js";
-import { agentId, agentName, type AgentTarget, type Deal } from "../../client/tasks/targets.js";
+import { agentId, agentName, type AgentTarget, type Deal, type NegotiatedDeal } from "../../client/tasks/targets.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { optionIgnored } from "../attempt/warnings.js";
@@ -148,7 +148,11 @@ async function respondToSeller(attempt: Attempt, id: string, limit: bigint): Pro
   return move.kind === "counter" ? { status: "open" } : progressOf(await readNegotiation(attempt.api, id), limit);
 }
 
-export async function negotiate(attempt: Attempt, agent: AgentTarget, options: NegotiateOptions): Promise<Deal> {
+export async function negotiate(
+  attempt: Attempt,
+  agent: AgentTarget,
+  options: NegotiateOptions,
+): Promise<NegotiatedDeal> {
   const offer = checkedAmount("`offer`", options?.offer);
   const limit = checkedAmount("`limit`", options.limit ?? options.offer);
   if (offer > limit) {
@@ -191,7 +195,8 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
       });
     } while (progress.status === "open");
 
-    if (progress.status === "agreed") return progress.deal;
+    // The deal is a step's result, to which `decodeResult` has added `numericAmount`.
+    if (progress.status === "agreed") return progress.deal as NegotiatedDeal;
     if (progress.status === "failed") throw new NoDeal(`no deal with ${seller}: ${progress.why}`);
   }
 }

@@ -2,6 +2,7 @@
 // from which a replay restores types such as `Map` and `Uint8Array`.
 
 import { toMicros } from "../../client/agents/amounts.js";
+import { withNumericAmount } from "../../client/tasks/targets.js";
 import { Fatal, throwFatalIfPermanent } from "../errors.js";
 import type { RecordState } from "./records.js";
 
@@ -161,12 +162,14 @@ export function encodeResult(what: string, value: unknown): EncodedResult {
 export function decodeResult({ result, state = {} }: EncodedResult): unknown {
   if (!state.as_text && (typeof result !== "object" || result === null)) return result;
   const revive = (_: string, item: { [TAG]?: string; value: never } | null): unknown => {
-    const reviver = REVIVERS[item?.[TAG] ?? ""];
-    return reviver && item ? reviver(item.value) : item;
+    const reviver = state.tagged ? REVIVERS[item?.[TAG] ?? ""] : undefined;
+    return reviver && item ? reviver(item.value) : withNumericAmount(item);
   };
 
   const text = state.as_text ? (result as string) : JSON.stringify(result);
-  return JSON.parse(text, state.tagged ? revive : undefined);
+  // Parsing with a reviver is slow, so it is left out for a result that can contain neither a tag nor a deal.
+  const needsReviver = state.tagged || text.includes('"agreementId"');
+  return JSON.parse(text, needsReviver ? revive : undefined);
 }
 
 /** Returns the amount in millionths. */
