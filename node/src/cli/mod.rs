@@ -56,9 +56,18 @@ enum CliCommand {
         after_help = "The node stores its data in ./.muster. The command creates a user, two agents and an app."
     )]
     Dev(ConfigArguments),
-    /// Set up a running node for a project, and write keys to ./.env.
-    #[command(after_help = "The command creates a client agent, a worker agent and an app.")]
-    Init(ServerArguments),
+    /// Set up a project or one agent, and write its keys to a .env file.
+    #[command(
+        after_help = "Without NAME, the command creates a client agent, a worker agent and an app, and writes ./.env.\n\
+            It is safe to run the command again.\n\n\
+            Example: muster init writer --owner studio --open-to everybody --balance 20"
+    )]
+    Init {
+        #[command(flatten)]
+        agent: project::init_agent::AgentSetupArguments,
+        #[command(flatten)]
+        server: ServerArguments,
+    },
     /// Submit a task, stream its output and answer its questions.
     Run(tasks::run::RunArguments),
     /// Run a worker, and restart it when its source files change.
@@ -291,9 +300,9 @@ impl ServerArguments {
     /// Returns a client that fails immediately if the node is not reachable.
     fn client_without_waiting(&self) -> Result<HttpClient, RunError> {
         let token = self.token.as_deref().and_then(config::clean_value);
-        // Without a token, fall back to the token that `muster dev` saved in this folder. That
-        // token is used only for the development node's own URL, so that it is never sent to
-        // another node.
+        // Without a token, fall back to the token that `muster dev` saved in this folder or above
+        // it. That token is used only for the development node's own URL, so that it is never sent
+        // to another node.
         if let Some((url, dev_token)) = project::dev::saved_url_and_token()
             && token.is_none()
             && self
@@ -380,8 +389,12 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
     match command {
         CliCommand::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
         CliCommand::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
-        CliCommand::Init(server) => {
+        CliCommand::Init { agent, server } => {
             let client = server.client()?;
+            if let Some(name) = &agent.name {
+                return Box::pin(project::init_agent::run(&client, name, &agent)).await;
+            }
+
             let report = Box::pin(project::init::set_up(
                 &client,
                 project::init::KeyRetention::OwnKeys,

@@ -40,6 +40,13 @@ impl PublicKey {
         Self::from_bytes(bytes).ok_or_else(|| refuse("is not a usable Ed25519 key"))
     }
 
+    /// Returns the public key of a private key, which is 32 bytes in base64, base64url or hex.
+    #[must_use]
+    pub fn of_private_key(text: &str) -> Option<Self> {
+        let seed: [u8; 32] = decode(text)?;
+        Some(Self(SigningKey::from_bytes(&seed).verifying_key()))
+    }
+
     /// Builds a key from stored bytes. Returns `None` if they are not a usable key.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {

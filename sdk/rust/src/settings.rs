@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
 
 use crate::charset;
 use crate::error::{Error, Result};
@@ -11,7 +12,12 @@ pub const ENV_FILE: &str = ".env";
 /// Returns the content of `./.env` without a byte order mark. UTF-16 is converted to UTF-8, and a
 /// missing file counts as empty.
 pub fn read_env_file() -> io::Result<Vec<u8>> {
-    let bytes = match std::fs::read(ENV_FILE) {
+    read_env_file_at(Path::new(ENV_FILE))
+}
+
+/// Works like [`read_env_file`], for the file at `path`.
+pub fn read_env_file_at(path: &Path) -> io::Result<Vec<u8>> {
+    let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };

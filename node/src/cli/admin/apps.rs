@@ -7,9 +7,11 @@
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use http::Method;
+use muster_protocol::base::ids::AppId;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
+use super::lists;
 use crate::cli::common::output;
 use crate::cli::{
     RunError, ServerArguments, encode_path_segment, non_empty_items, parse_restriction,
@@ -33,14 +35,14 @@ pub(crate) enum AppCommand {
     },
     /// Remove an app and its keys, and close their connections.
     Remove {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         #[command(flatten)]
         server: ServerArguments,
     },
     /// Create an app key. The key's secret is shown only once, unless the key is publishable.
     Key {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         /// Create a key that is safe to embed in web pages.
         #[arg(long)]
@@ -64,7 +66,7 @@ pub(crate) enum AppCommand {
     },
     /// List the keys of an app, without their secrets.
     Keys {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         #[command(flatten)]
         server: ServerArguments,
@@ -72,7 +74,7 @@ pub(crate) enum AppCommand {
     /// Set which of the owner's agents can use an app's channels. This replaces the current list. Pass no ids to unbind
     /// all agents.
     Bind {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         /// The ids of the agents.
         agent: Vec<String>,
@@ -82,7 +84,7 @@ pub(crate) enum AppCommand {
     /// Configure history and consumer groups for the channels whose names start with a prefix. Features that you omit
     /// are turned off.
     Namespace {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         /// The prefix of the channel names.
         #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -101,14 +103,14 @@ pub(crate) enum AppCommand {
     },
     /// List the namespaces of an app.
     Namespaces {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         #[command(flatten)]
         server: ServerArguments,
     },
     /// Revoke an app key. This closes all connections that use the key or a token signed with the key.
     Revoke {
-        /// The id of the app.
+        /// The id or name of the app.
         app: String,
         /// The id of the key.
         key: String,
@@ -117,8 +119,27 @@ pub(crate) enum AppCommand {
     },
 }
 
-fn app_path(app: &str) -> String {
-    format!("/api/v1/apps/{}", encode_path_segment(app))
+/// Returns the path of the app with this id or name. Apps' names are not unique, so a name must
+/// match only one of the apps that the token can see.
+async fn app_path(server: &ServerArguments, id_or_name: &str) -> Result<String, RunError> {
+    let id_or_name = id_or_name.trim();
+    let mut ids = Vec::new();
+    if id_or_name.parse::<AppId>().is_err() {
+        let apps = lists::fetch_list(&server.client()?, "/api/v1/apps", "", usize::MAX).await?;
+        for app in apps.rows.iter().filter(|app| app["name"] == id_or_name) {
+            ids.push(output::format_value(&app["id"]));
+        }
+    }
+
+    if ids.len() > 1 {
+        return Err(format!(
+            "several apps are named {id_or_name}. Pass one of their ids: {}",
+            ids.join(", ")
+        )
+        .into());
+    }
+    let id = ids.first().map_or(id_or_name, String::as_str);
+    Ok(format!("/api/v1/apps/{}", encode_path_segment(id)))
 }
 
 pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
@@ -134,7 +155,8 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
         }
         AppCommand::List { server } => print_all_pages(&server, "/api/v1/apps").await,
         AppCommand::Remove { app, server } => {
-            request_and_print(&server, Method::DELETE, &app_path(&app), None).await
+            let path = app_path(&server, &app).await?;
+            request_and_print(&server, Method::DELETE, &path, None).await
         }
         AppCommand::Key {
             app,
@@ -153,26 +175,17 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
                 "allowed_origins": parse_restriction("--origin", &origin)?,
             });
 
-            request_and_print(
-                &server,
-                Method::POST,
-                &format!("{}/keys", app_path(&app)),
-                Some(body),
-            )
-            .await
+            let path = app_path(&server, &app).await? + "/keys";
+            request_and_print(&server, Method::POST, &path, Some(body)).await
         }
         AppCommand::Keys { app, server } => {
-            request_and_print(
-                &server,
-                Method::GET,
-                &format!("{}/keys", app_path(&app)),
-                None,
-            )
-            .await
+            let path = app_path(&server, &app).await? + "/keys";
+            request_and_print(&server, Method::GET, &path, None).await
         }
         AppCommand::Bind { app, agent, server } => {
             let body = json!({ "agents": non_empty_items(&agent) });
-            request_and_print(&server, Method::PATCH, &app_path(&app), Some(body)).await
+            let path = app_path(&server, &app).await?;
+            request_and_print(&server, Method::PATCH, &path, Some(body)).await
         }
         AppCommand::Namespace {
             app,
@@ -192,26 +205,25 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
 
             let path = format!(
                 "{}/namespaces/{}",
-                app_path(&app),
+                app_path(&server, &app).await?,
                 utf8_percent_encode(&prefix, NON_ALPHANUMERIC)
             );
             let body = json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
             request_and_print(&server, Method::PUT, &path, Some(body)).await
         }
         AppCommand::Namespaces { app, server } => {
-            request_and_print(
-                &server,
-                Method::GET,
-                &format!("{}/namespaces", app_path(&app)),
-                None,
-            )
-            .await
+            let path = app_path(&server, &app).await? + "/namespaces";
+            request_and_print(&server, Method::GET, &path, None).await
         }
         AppCommand::Revoke { app, key, server } => {
             request_and_print(
                 &server,
                 Method::DELETE,
-                &format!("{}/keys/{}", app_path(&app), encode_path_segment(&key)),
+                &format!(
+                    "{}/keys/{}",
+                    app_path(&server, &app).await?,
+                    encode_path_segment(&key)
+                ),
                 None,
             )
             .await

@@ -1,6 +1,7 @@
 //! `muster dev`: runs a development node for the project in the current folder, and writes the
 //! project's keys to `./.env`. By default, this node does not allow registration without a token.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use muster_agents::http_client::HttpClient;
@@ -84,10 +85,33 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
     Ok(())
 }
 
-/// Returns the URL and operator token that `muster dev` saved in the current folder, if any.
+/// Returns the URL and operator token that `muster dev` saved in the current folder, or else in the
+/// nearest folder above it.
 pub(crate) fn saved_url_and_token() -> Option<(String, String)> {
-    let folder = Path::new(DEV_DATA_DIR);
-    std::fs::read_to_string(folder.join(URL_FILE))
+    load_url_and_token(Path::new(DEV_DATA_DIR)).or_else(saved_in_parent_folder)
+}
+
+fn saved_in_parent_folder() -> Option<(String, String)> {
+    let current_folder = std::env::current_dir().ok()?;
+    let data_dir = current_folder
+        .ancestors()
+        .map(|folder| folder.join(DEV_DATA_DIR))
+        .find(|data_dir| data_dir.join(URL_FILE).exists())?;
+
+    // Anyone can write to a folder such as `/tmp`, and could lead commands to their own server.
+    if data_dir.symlink_metadata().ok()?.uid() != rustix::process::geteuid().as_raw() {
+        return None;
+    }
+
+    // A listen address in the environment says more about which node is meant than a parent folder.
+    let (url, token) = load_url_and_token(&data_dir)?;
+    let configured_url = config::local_url();
+    let is_default = configured_url == format!("http://{}", Config::default().http.listen);
+    (is_default || configured_url == url).then_some((url, token))
+}
+
+fn load_url_and_token(data_dir: &Path) -> Option<(String, String)> {
+    std::fs::read_to_string(data_dir.join(URL_FILE))
         .ok()
-        .zip(operator_token::load(folder))
+        .zip(operator_token::load(data_dir))
 }

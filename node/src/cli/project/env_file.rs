@@ -1,4 +1,4 @@
-//! Sets variables in `./.env`, and preserves the rest of the file.
+//! Sets variables in a folder's `.env` file, and preserves the rest of the file.
 //!
 //! The file is modified in place, because a replacement file would not have the same owner, mode,
 //! access control list and hard links. Also, a file that is mounted into a container cannot be
@@ -6,28 +6,47 @@
 
 mod assignments;
 
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
 
-use muster_agents::settings::{ENV_FILE, read_env_file, value_in};
+use muster_agents::settings::{ENV_FILE, read_env_file_at, value_in};
 
 use self::assignments::with_variable;
+use crate::cli::RunError;
+use crate::cli::common::output;
+use crate::config;
+
+pub(super) const URL_VARIABLE: &str = "MUSTER_URL";
+pub(super) const KEY_VARIABLE: &str = "MUSTER_KEY";
+pub(super) const CLIENT_KEY_VARIABLE: &str = "MUSTER_CLIENT_KEY";
+pub(super) const SIGNING_KEY_VARIABLE: &str = "MUSTER_SIGNING_KEY";
 
 const OWNER_ONLY: u32 = 0o600;
 const OTHERS_MAY_READ: u32 = 0o004;
 
 pub(crate) struct EnvFile {
+    path: PathBuf,
     /// The bytes on disk.
     stored_bytes: Vec<u8>,
     /// The file's text without a byte order mark. UTF-16 is converted to UTF-8.
     content: Vec<u8>,
 }
 
+impl fmt::Display for EnvFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.path.display())
+    }
+}
+
 impl EnvFile {
-    /// Reads `./.env`. A missing file is treated as empty.
-    pub(crate) fn read() -> io::Result<Self> {
-        if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
+    /// Reads the `.env` file in `folder`. A missing file is treated as empty.
+    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
+        let path = folder.join(ENV_FILE);
+        let with_file_name = |error: io::Error| with_path(&path, &error);
+        if fs::metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(with_file_name(io::Error::other(
                 "is a folder, but Muster needs to save its keys in a file with that name. Rename the \
                  folder. If the folder is a Python virtual environment, recreate the environment with \
@@ -36,18 +55,18 @@ impl EnvFile {
         }
 
         // Reading a named pipe could block forever.
-        if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
+        if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(with_file_name(io::Error::other(
                 "is not a regular file, so Muster cannot save its keys there. Run this command in \
                  another folder.",
             )));
         }
 
-        let stored = match fs::read(ENV_FILE) {
+        let stored = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(with_file_name)?,
         };
-        let content = read_env_file().map_err(with_file_name)?;
+        let content = read_env_file_at(&path).map_err(with_file_name)?;
 
         // Check that encoding the text again reproduces the original bytes. If it does not, saving
         // an edit would corrupt the file.
@@ -57,6 +76,7 @@ impl EnvFile {
             )));
         }
         Ok(Self {
+            path,
             stored_bytes: stored,
             content,
         })
@@ -73,31 +93,58 @@ impl EnvFile {
 
         let new_bytes = encode_like(&self.stored_bytes, &self.content);
         if new_bytes != self.stored_bytes {
-            open_for_writing()
+            open_for_writing(&self.path)
                 .and_then(|file| overwrite(&file, &new_bytes))
-                .map_err(with_file_name)?;
+                .map_err(|error| with_path(&self.path, &error))?;
             self.stored_bytes = new_bytes;
+        }
+
+        Ok(())
+    }
+
+    /// Fails if the file exists but is not writable. Callers check this before they create a key,
+    /// because a key that cannot be saved is lost.
+    pub(crate) fn require_writable(&self) -> io::Result<()> {
+        match OpenOptions::new().write(true).open(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(with_path(&self.path, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn warn_if_readable_by_all(&self) {
+        if fs::metadata(&self.path).is_ok_and(|metadata| metadata.mode() & OTHERS_MAY_READ != 0) {
+            let short_path = self.path.strip_prefix(".").unwrap_or(&self.path);
+            output::print_to_stderr(&format!(
+                "Every user of this machine can read the keys in {self}: run `chmod o-r {}`.",
+                short_path.display()
+            ));
+        }
+    }
+
+    /// Warns about variables in the shell's environment that override the values in the file.
+    pub(crate) fn warn_about_overrides(&self) -> Result<(), RunError> {
+        for (name, exported) in config::environment()? {
+            let is_written = [URL_VARIABLE, KEY_VARIABLE, CLIENT_KEY_VARIABLE]
+                .contains(&name.as_str())
+                || name == SIGNING_KEY_VARIABLE && self.value(SIGNING_KEY_VARIABLE).is_some();
+            if is_written
+                && !exported.is_empty()
+                && self.value(&name) != config::clean_value(&exported)
+            {
+                output::print_to_stderr(&format!(
+                    "{name} has another value in this shell, which overrides {self}. Unset the variable."
+                ));
+            }
         }
 
         Ok(())
     }
 }
 
-/// Fails if the file exists but is not writable. Callers check this before they create a key,
-/// because a key that cannot be saved is lost.
-pub(crate) fn require_writable() -> io::Result<()> {
-    match OpenOptions::new().write(true).open(ENV_FILE) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_file_name(error)),
-        _ => Ok(()),
-    }
-}
-
-pub(crate) fn is_readable_by_all() -> bool {
-    fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.mode() & OTHERS_MAY_READ != 0)
-}
-
-fn with_file_name(error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("./{ENV_FILE}: {error}"))
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// Encodes `content` with the same encoding and byte order mark as `stored`.
@@ -118,18 +165,18 @@ fn encode_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
 ///
 /// A new file is readable only by its owner, because it contains keys. When running as root, this
 /// function gives a new file to the folder's owner, so that this user's programs can read it.
-fn open_for_writing() -> io::Result<File> {
-    let is_new = fs::symlink_metadata(ENV_FILE).is_err();
+fn open_for_writing(path: &Path) -> io::Result<File> {
+    let is_new = fs::symlink_metadata(path).is_err();
     let file = OpenOptions::new()
         .write(true)
         .create(true)
         .create_new(is_new)
         .truncate(false)
         .mode(OWNER_ONLY)
-        .open(ENV_FILE)?;
+        .open(path)?;
 
     if is_new && rustix::process::geteuid().is_root() {
-        let folder = fs::metadata(".")?;
+        let folder = fs::metadata(path.with_file_name("."))?;
         // An error is ignored, because some mounts have a fixed owner for all files.
         let _ = fchown(&file, Some(folder.uid()), Some(folder.gid()));
     }

@@ -1,11 +1,13 @@
 //! `muster init`: creates the user, app and two agents that a project needs on a node, and writes
 //! their keys to `./.env`. Anything that already exists is reused, so the command is safe to
-//! repeat.
+//! repeat. With a name, the command sets up one agent of a fleet instead (`init_agent`).
 //!
 //! A user is a developer's account, and an agent is the account of a program. An app holds the
 //! settings for a product's end users and its publish/subscribe channels. A *DID* is an agent's
 //! unique public name. An agent can also have a *signing key*, with which it signs its offers in
 //! price negotiations.
+
+use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +16,10 @@ use muster_agents::http_client::{HttpClient, RequestError};
 use muster_platform::system_clock;
 use serde_json::{Value, json};
 
-use super::env_file::{self, EnvFile};
+use super::env_file::{
+    CLIENT_KEY_VARIABLE, EnvFile, KEY_VARIABLE, SIGNING_KEY_VARIABLE, URL_VARIABLE,
+};
+use super::owner::{TemporaryToken, USERS_PATH};
 use crate::cli::admin::lists;
 use crate::cli::common::output;
 use crate::cli::common::output::format_value;
@@ -22,19 +27,12 @@ use crate::cli::{RunError, clean_pasted_token};
 use crate::config;
 
 /// The name of the user and of the app.
-const DEFAULT_NAME: &str = "dev";
-const USERS_PATH: &str = "/api/v1/admin/users";
-const AGENTS_PATH: &str = "/api/v1/agents";
-const APPS_PATH: &str = "/api/v1/apps";
-const URL_VARIABLE: &str = "MUSTER_URL";
-const WORKERS_KEY_VARIABLE: &str = "MUSTER_KEY";
-const SIGNING_KEY_VARIABLE: &str = "MUSTER_SIGNING_KEY";
+pub(super) const DEFAULT_NAME: &str = "dev";
+pub(super) const AGENTS_PATH: &str = "/api/v1/agents";
+pub(super) const APPS_PATH: &str = "/api/v1/apps";
 /// Each pair is a variable that holds an agent's key, and the role of that agent. The `workers`
 /// agent runs tasks, and the `callers` agent submits them.
-const KEY_ROLES: [(&str, &str); 2] = [
-    (WORKERS_KEY_VARIABLE, "workers"),
-    ("MUSTER_CLIENT_KEY", "callers"),
-];
+const KEY_ROLES: [(&str, &str); 2] = [(KEY_VARIABLE, "workers"), (CLIENT_KEY_VARIABLE, "callers")];
 
 /// `./.env` may already contain valid keys. This enum says which of those keys `muster init` keeps.
 /// All other keys are replaced with new ones.
@@ -85,7 +83,8 @@ impl SavedKey {
 /// user token.
 pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<String, RunError> {
     let account = identify_account(client).await?;
-    let mut file = EnvFile::read()?;
+    let folder = Path::new(".");
+    let mut file = EnvFile::read(folder)?;
     let url_outcome = match file.value(URL_VARIABLE) {
         None => "new",
         Some(old) if old == client.url() => "kept",
@@ -107,18 +106,18 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
 
     let mut variables = vec![(URL_VARIABLE, client.url().to_owned())];
     if !missing_keys.is_empty() {
-        env_file::require_writable()?;
+        file.require_writable()?;
         let keys = issue_keys(client, &account, &missing_keys).await?;
         variables.extend(missing_keys.iter().map(|(variable, _)| *variable).zip(keys));
     }
 
     // The file is read again, because the user may have edited it while the keys were being
     // created.
-    file = EnvFile::read()?;
+    file = EnvFile::read(folder)?;
     file.set(&variables)?;
 
     let key = file
-        .value(WORKERS_KEY_VARIABLE)
+        .value(KEY_VARIABLE)
         .and_then(clean_pasted_token)
         .unwrap_or_default();
     let workers_agent = client
@@ -135,7 +134,7 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
         ));
     }
 
-    file = EnvFile::read()?;
+    file = EnvFile::read(folder)?;
     let skip_reason = reason_to_skip_signing_key(&file, &workers_agent)?;
     if skip_reason.is_none() {
         file.set(&[(
@@ -148,12 +147,10 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
         "{SIGNING_KEY_VARIABLE}: {}",
         skip_reason.unwrap_or("new")
     ));
-    warn_about_overrides(&file)?;
+    file.warn_about_overrides()?;
     let wrote_secrets = !missing_keys.is_empty() || skip_reason.is_none();
-    if wrote_secrets && env_file::is_readable_by_all() {
-        output::print_to_stderr(
-            "Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.",
-        );
+    if wrote_secrets {
+        file.warn_if_readable_by_all();
     }
 
     report.push("These variables are in ./.env. Keep that file out of git.".to_owned());
@@ -179,7 +176,7 @@ fn reason_to_skip_signing_key(
             "not written, because the workers' agent already has a public key; to negotiate, add the \
              matching private key",
         )
-    } else if env_file::require_writable().is_err() {
+    } else if file.require_writable().is_err() {
         Some("not written, because ./.env is read-only")
     } else {
         None
@@ -223,23 +220,6 @@ async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), R
 
 fn agent_did(role: &str, owner: &str) -> String {
     format!("did:muster:{role}-{owner}")
-}
-
-/// Warns about variables in the shell's environment that override the values in `./.env`.
-fn warn_about_overrides(file: &EnvFile) -> Result<(), RunError> {
-    for (name, exported) in config::environment()? {
-        let is_written = name == URL_VARIABLE
-            || name == SIGNING_KEY_VARIABLE && file.value(SIGNING_KEY_VARIABLE).is_some()
-            || KEY_ROLES.iter().any(|(variable, _)| *variable == name);
-        if is_written && !exported.is_empty() && file.value(&name) != config::clean_value(&exported)
-        {
-            output::print_to_stderr(&format!(
-                "{name} has another value in this shell, which overrides ./.env. Unset the variable."
-            ));
-        }
-    }
-
-    Ok(())
 }
 
 /// Finds out whose token `client` has. Fails unless it is the operator token or a user token.
@@ -306,21 +286,9 @@ async fn issue_keys(
     }
 
     let user = find_or_create(client, USERS_PATH).await?;
-    let tokens_path = format!("{USERS_PATH}/{}/tokens", format_value(&user["id"]));
-    let token = post(client, &tokens_path, json!({ "label": "muster init" })).await?;
-
-    let keys = issue_as_user(
-        &client.with_token(&format_value(&token["token"])),
-        missing_keys,
-    )
-    .await;
-    client
-        .send(
-            Method::DELETE,
-            &format!("{tokens_path}/{}", format_value(&token["credential"]["id"])),
-            None,
-        )
-        .await?;
+    let token = TemporaryToken::create(client, &format_value(&user["id"])).await?;
+    let keys = issue_as_user(&token.user, missing_keys).await;
+    token.revoke(client).await?;
     keys
 }
 
