@@ -13,6 +13,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
+use muster_platform::private_files;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -139,7 +140,7 @@ pub(crate) async fn run(
         arguments.replace_signing_key,
     ))
     .await?;
-    std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    create_folder(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
 
     let owner = if is_operator {
         choose_owner(client, arguments.owner_name(), existing.as_ref()).await?
@@ -182,6 +183,19 @@ fn lock_current_folder() -> Option<File> {
     let folder = File::open(".").ok()?;
     folder.lock().ok()?;
     Some(folder)
+}
+
+/// If the command runs as root, as it does in a container, the new folder is given to the owner of
+/// the folder above it, so that this user's programs can read the keys.
+fn create_folder(folder: &Path) -> std::io::Result<()> {
+    if folder.is_dir() {
+        return Ok(());
+    }
+
+    std::fs::create_dir_all(folder)?;
+    // An error is ignored, because some mounts have a fixed owner for all files.
+    let _ = private_files::give_to_owner_of_folder(&folder.canonicalize()?);
+    Ok(())
 }
 
 const fn new_or_kept(is_new: bool) -> &'static str {
