@@ -413,6 +413,16 @@ impl Node {
         )
     }
 
+    /// Like [`Self::console_link`], but opens the map of the fleet.
+    #[must_use]
+    pub fn map_link(&self, token: Secret) -> String {
+        format!(
+            "{}/map?{}",
+            self.console_url(),
+            ConsoleSession::new(&self.app, token).link_query(&self.app)
+        )
+    }
+
     /// Waits until the node has failed and cannot continue.
     pub async fn failed(&self) {
         match &self.app.nodes {

@@ -16,6 +16,7 @@ mod content;
 mod forms;
 mod inputs;
 pub mod live;
+mod map;
 mod pages;
 mod refunds;
 mod rules;
@@ -55,7 +56,10 @@ use crate::rest::tasks;
 const SCRIPT: &str = include_str!("assets/console.js");
 const TRY_SCRIPT: &str = include_str!("assets/try.js");
 const TAIL_SCRIPT: &str = include_str!("assets/tail.js");
+const MAP_SCRIPT: &str = include_str!("assets/map.js");
+const MAP_LAYOUT_SCRIPT: &str = include_str!("assets/map-layout.js");
 const STYLE: &str = include_str!("assets/console.css");
+const MAP_STYLE: &str = include_str!("assets/map.css");
 
 pub fn routes(routes: Routes) -> Routes {
     let asset = |kind: &'static str, text: &'static str| {
@@ -86,6 +90,18 @@ pub fn routes(routes: Routes) -> Routes {
         (
             "/console/console.css",
             asset("text/css; charset=utf-8", STYLE),
+        ),
+        (
+            "/console/map.js",
+            asset("text/javascript; charset=utf-8", MAP_SCRIPT),
+        ),
+        (
+            "/console/map-layout.js",
+            asset("text/javascript; charset=utf-8", MAP_LAYOUT_SCRIPT),
+        ),
+        (
+            "/console/map.css",
+            asset("text/css; charset=utf-8", MAP_STYLE),
         ),
         ("/console/tasks/{id}/stream", get(boxed(stream))),
         ("/console", get(boxed(page))),
@@ -134,7 +150,10 @@ async fn page(app: State, origin: RequestOrigin, head: Parts) -> Response {
     if let Some(cookie) = ConsoleSession::from_link(&app, &head)
         .and_then(|session| session.cookie(&app, &head.headers))
     {
-        return ([(header::SET_COOKIE, cookie)], Redirect::to("/console")).into_response();
+        // The redirect removes the session from the address bar. The path is under `/console`,
+        // because the router has matched it.
+        let same_page = Redirect::to(head.uri.path());
+        return ([(header::SET_COOKIE, cookie)], same_page).into_response();
     }
 
     let address = head

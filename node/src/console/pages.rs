@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use super::charts::charts;
 use super::content::format_json;
 use super::forms::FormFields;
+use super::map::{self, MapPage};
 use super::{bulk, chat, rules, steps, task, usage};
 use crate::app::App;
 use crate::config::OPEN_REGISTRATION_WARNING;
@@ -56,6 +57,7 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageRe
         ["try"] => json!({ "view": "try", "title": "Try it" }),
         ["bulk"] => Box::pin(bulk::page(app, administrator, uri)).await?,
         ["usage"] => Box::pin(usage::page(app, administrator, uri)).await?,
+        ["map"] => Box::pin(pages.map(uri)).await?,
         ["balances"] => Box::pin(pages.balances(&query)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
@@ -311,6 +313,22 @@ impl PageLoader<'_> {
         Ok(
             json!({ "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "charts": charts, "sections": sections }),
         )
+    }
+
+    async fn map(&self, uri: &Uri) -> PageResult {
+        let MapPage {
+            mut page,
+            selection,
+        } = map::load(self.app, self.administrator, uri).await?;
+
+        let mut sections = Vec::new();
+        if let Some(query) = selection {
+            for listing in [&admin::TASKS, &admin::MESSAGES, &admin::PAYMENTS] {
+                sections.push(self.excerpt(listing, query.clone()).await?);
+            }
+        }
+        page["sections"] = sections.into();
+        Ok(page)
     }
 
     /// Lists the balances. Stranded money is rare, so it has no place in the menu and appears here.

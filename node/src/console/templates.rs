@@ -18,6 +18,8 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("forms.html", include_str!("templates/forms.html"))?;
     templates.add_template("bulk.html", include_str!("templates/bulk.html"))?;
     templates.add_template("usage.html", include_str!("templates/usage.html"))?;
+    templates.add_template("map.html", include_str!("templates/map.html"))?;
+    templates.add_template("map-filter.html", include_str!("templates/map-filter.html"))?;
     templates.add_template("try.html", include_str!("templates/try.html"))?;
     templates.add_template("live.html", include_str!("templates/live.html"))?;
     templates.add_template("table.html", include_str!("templates/table.html"))?;

@@ -54,6 +54,10 @@ pub async fn run(node: &Node, operator_token: &str, exit: bool) -> Result<(), Ru
         ));
 
         print_line(&format!(
+            "Watch the agents on the map: {}/map",
+            node.console_url()
+        ));
+        print_line(&format!(
             "To monitor the node in a terminal, run: muster top --url {} --token {operator_token}",
             node.url
         ));

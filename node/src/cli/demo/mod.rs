@@ -96,12 +96,14 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
             return fleet::run(&node, &operator_token, arguments.exit).await;
         }
 
+        let secret =
+            || Secret::parse(&operator_token).ok_or("the demo's operator token is invalid");
+        print_line(&format!("Console: {}", node.console_link(secret()?)));
         print_line(&format!(
-            "Console: {}\n",
-            node.console_link(
-                Secret::parse(&operator_token).ok_or("the demo's operator token is invalid")?
-            )
+            "Watch the agents on the map: {}\n",
+            node.map_link(secret()?)
         ));
+
         let admin = HttpClient::new(
             &node.url,
             Some(operator_token.clone()),

@@ -130,7 +130,7 @@ pub async fn run(admin: &HttpClient, operator_token: &str, exit: bool) -> Result
     print_line(&format!(
         "You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."
     ));
-    print_line("The article is scripted. The processes, signatures and ledger are real.\n");
+    print_line("The article is scripted. The processes, signatures and ledger are real.");
 
     let task = user_client.submit(PLAN_CAPABILITY, REQUEST).await?;
     let answers = if exit {
@@ -151,7 +151,9 @@ pub async fn run(admin: &HttpClient, operator_token: &str, exit: bool) -> Result
     Box::pin(narrator.follow_stream(admin)).await?;
 
     if answers == AnswerSource::Terminal {
-        print_line("Open the console link to see each task's timeline, or run this command:");
+        print_line(
+            "The map shows who paid whom, and the console has each task's timeline. Or run:",
+        );
         print_line(&format!(
             "{INDENT}muster top --url {} --token {operator_token}\n{KEEPS_RUNNING_MESSAGE}",
             admin.url()

@@ -69,7 +69,10 @@ function patch(existing, updated) {
     existing.nodeValue = updated.nodeValue;
   } else {
     if (existing instanceof HTMLDetailsElement) updated.toggleAttribute("open", existing.open);
-    for (const name of existing.getAttributeNames()) if (!updated.hasAttribute(name)) existing.removeAttribute(name);
+    for (const name of existing.getAttributeNames()) {
+      // The server never sends a style, so a style is a position that the map's script has set.
+      if (name !== "style" && !updated.hasAttribute(name)) existing.removeAttribute(name);
+    }
     for (const { name, value } of updated.attributes) existing.setAttribute(name, value);
     patchChildren(existing, updated);
   }
@@ -127,6 +130,7 @@ function followPage(stopped, onRendered) {
     template.innerHTML = data;
     showAges(template.content);
     patchChildren(element("live"), template.content);
+    element("live").dispatchEvent(new Event("rendered"));
     onRendered();
     showStatus("Live");
   };

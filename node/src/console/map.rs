@@ -1,0 +1,191 @@
+//! Builds the console's map of the fleet, which shows who hired, messaged and paid whom.
+//!
+//! A *line* is everything that went from one agent to another in the chosen period. The visitor can
+//! select an agent or a line, and the page then also lists those tasks, messages and payments. This
+//! module decides what the map shows, and `assets/map.js` arranges it in the browser.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use http::Uri;
+use muster_protocol::admin::map::{
+    FleetMap, MAP_PERIODS, MapAgent, MapLine, MapQuery, RawMapQuery,
+};
+use muster_protocol::base::ids::AgentId;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::http::api_response::ApiRejection;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::admin::lists::ListQuery;
+use crate::rest::common::extract::read_query;
+use crate::rest::common::operator::path_id;
+
+/// A picture with more agents or lines than these is no longer readable.
+const AGENTS_MAX: usize = 16;
+const LINES_MAX: usize = 20;
+
+#[derive(Deserialize)]
+struct MapParams {
+    period: Option<String>,
+    q: Option<String>,
+    agent_id: Option<String>,
+    from_agent_id: Option<String>,
+    to_agent_id: Option<String>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+struct SelectedLine {
+    from_agent_id: AgentId,
+    to_agent_id: AgentId,
+}
+
+/// The agents that share a box on the map.
+#[derive(Serialize)]
+struct OwnerGroup<'a> {
+    key: String,
+    title: &'a str,
+    /// Whether the title is the name of a user.
+    is_named: bool,
+    agents: Vec<&'a MapAgent>,
+}
+
+pub struct MapPage {
+    pub page: Value,
+    /// Finds the tasks, messages and payments of the selected agent or line.
+    pub selection: Option<ListQuery>,
+}
+
+pub async fn load(
+    app: &App,
+    administrator: &Administrator,
+    uri: &Uri,
+) -> Result<MapPage, ApiRejection> {
+    let params: MapParams = read_query(uri)?;
+    let selected_line = match (&params.from_agent_id, &params.to_agent_id) {
+        (Some(from), Some(to)) => Some(SelectedLine {
+            from_agent_id: path_id(from)?,
+            to_agent_id: path_id(to)?,
+        }),
+        _ => None,
+    };
+
+    let limit = AGENTS_MAX.to_string();
+    let raw_query = RawMapQuery {
+        period: params.period.as_deref(),
+        q: params.q.as_deref(),
+        agent_id: params.agent_id.as_deref(),
+        limit: Some(&limit),
+    };
+    let query = MapQuery::parse(administrator.user(), raw_query)?;
+    let mut map = app.admin.fleet_map(query).await?;
+
+    let mut names = BTreeMap::new();
+    for agent in &map.agents {
+        names.insert(agent.id.to_string(), agent.name.clone());
+    }
+
+    let line_count = map.lines.len() as u64 + map.omitted.lines;
+    match selected_line {
+        Some(selected) => keep_only_line(&mut map, selected),
+        None => map.lines = lines_to_draw(std::mem::take(&mut map.lines)),
+    }
+    sort_by_name(&mut map);
+
+    let page = json!({
+        "view": "map", "title": "Map", "periods": MAP_PERIODS, "currency": app.config.ledger.currency,
+        "scope": { "period": map.period, "q": params.q, "agent_id": params.agent_id },
+        "selected_line": selected_line, "omitted_lines": line_count - map.lines.len() as u64,
+        "names": names, "owners": group_by_owner(&map.agents), "map": map,
+    });
+    let selection = selection_query(params, &map);
+    Ok(MapPage { page, selection })
+}
+
+fn selection_query(params: MapParams, map: &FleetMap) -> Option<ListQuery> {
+    let period = ListQuery {
+        since: Some(map.from.to_string()),
+        until: Some(map.to.to_string()),
+        ..ListQuery::default()
+    };
+
+    if params.from_agent_id.is_some() && params.to_agent_id.is_some() {
+        return Some(ListQuery {
+            from_agent_id: params.from_agent_id,
+            to_agent_id: params.to_agent_id,
+            ..period
+        });
+    }
+
+    let agent_id = params.agent_id.filter(|id| !id.is_empty())?;
+    Some(ListQuery {
+        agent_id: Some(agent_id),
+        ..period
+    })
+}
+
+fn keep_only_line(map: &mut FleetMap, selected: SelectedLine) {
+    let ends = [selected.from_agent_id, selected.to_agent_id];
+    map.lines.retain(|line| [line.from, line.to] == ends);
+
+    let has_line = !map.lines.is_empty();
+    map.agents
+        .retain(|agent| has_line && ends.contains(&agent.id));
+}
+
+/// Chooses among lines that are sorted busiest first. Every agent keeps its busiest line, because
+/// an agent without a line would look idle.
+fn lines_to_draw(lines: Vec<MapLine>) -> Vec<MapLine> {
+    let mut agents_with_line = HashSet::new();
+    let mut chosen_lines = Vec::new();
+    let mut other_lines = Vec::new();
+    for line in lines {
+        let is_first_of_sender = agents_with_line.insert(line.from);
+        let is_first_of_recipient = agents_with_line.insert(line.to);
+        if is_first_of_sender || is_first_of_recipient {
+            chosen_lines.push(line);
+        } else {
+            other_lines.push(line);
+        }
+    }
+
+    chosen_lines.append(&mut other_lines);
+    chosen_lines.truncate(LINES_MAX);
+    chosen_lines
+}
+
+/// Sorts the agents and lines by name. If they were sorted by traffic, they would change places
+/// under the visitor's pointer while the fleet works.
+fn sort_by_name(map: &mut FleetMap) {
+    map.agents
+        .sort_by_cached_key(|agent| (agent.name.as_deref().map(str::to_lowercase), agent.id));
+
+    let mut positions = HashMap::new();
+    for (position, agent) in map.agents.iter().enumerate() {
+        positions.insert(agent.id, position);
+    }
+    map.lines
+        .sort_by_key(|line| (positions.get(&line.from), positions.get(&line.to)));
+}
+
+fn group_by_owner(agents: &[MapAgent]) -> Vec<OwnerGroup<'_>> {
+    let mut groups = BTreeMap::new();
+    for agent in agents {
+        let (key, title) = match &agent.owner {
+            Some(owner) => (owner.id.to_string(), owner.name.as_str()),
+            None if agent.own && agent.name.is_some() => ("none".to_owned(), "No owner"),
+            None => ("others".to_owned(), "Other owners"),
+        };
+
+        let group = groups
+            .entry((title, key.clone()))
+            .or_insert_with(|| OwnerGroup {
+                key,
+                title,
+                is_named: agent.owner.is_some(),
+                agents: Vec::new(),
+            });
+        group.agents.push(agent);
+    }
+    groups.into_values().collect()
+}
