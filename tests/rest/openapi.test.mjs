@@ -486,7 +486,7 @@ describe("the OpenAPI document", () => {
     await v1("GET /apps", { token, query: { limit: 1 } });
     await v1("GET /apps/{id}", { token, id });
     await v1("PATCH /apps/{id}", { token, id, body: { limits: { connections_max: null, messages_per_second: 50 } } });
-    const { id: own } = await server.agent({ owner: { token } });
+    const { id: own, key: ownKey } = await server.agent({ owner: { token } });
     await v1("PATCH /apps/{id}", { token, id, body: { agents: [own], end_users: { agent_id: own, targets: ["*"] } } });
     const key = await v1("POST /apps/{id}/keys", {
       token,
@@ -545,6 +545,11 @@ describe("the OpenAPI document", () => {
     await ask("GET /v1/interventions", { query: { to: "ada" } });
     await ask("GET /v1/interventions/{id}", { id: question.id, query: { wait_ms: 1 } });
     await ask("DELETE /v1/interventions/{id}", { id: question.id });
+    await v1("PUT /agents/me", { key: ownKey, body: { handlers: { "on:direct": { peers: true } } } });
+    await ask("POST /v1/peers/{peer}/send", {
+      peer: `agent-${own}`,
+      body: { data: { n: 1 }, from: "backend", idempotencyKey: "k" },
+    });
     await ask("DELETE /v1/peers/{peer}", { peer: "ada" });
     await ask("GET /v1/usage");
     await v1("DELETE /apps/{id}/keys/{key}", { token, in: { id, key: key.id } });

@@ -276,6 +276,13 @@ impl AddressCache {
         Ok(address)
     }
 
+    /// Returns an agent's cache entry, unless it is missing or has expired.
+    pub(crate) fn cached(&self, agent: AgentId) -> Option<Arc<AgentAddress>> {
+        let now_ms = self.context.environment.monotonic_ms();
+        let address = self.entries.get(&agent)?;
+        (now_ms.saturating_sub(address.read_at_ms) < CACHE_TTL_MS).then_some(address)
+    }
+
     /// Returns the task queue (lane) of the handler that `to` has registered for messages of type
     /// `kind`, if there is one. A handler turns each such message into a task. Reads only the
     /// cache, never the store.

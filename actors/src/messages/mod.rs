@@ -465,6 +465,11 @@ impl MessageService {
         self.addresses.get(agent).await
     }
 
+    /// Like [`Self::address`], but returns `None` instead of reading the store.
+    pub(crate) fn cached_address(&self, agent: AgentId) -> Option<Arc<AgentAddress>> {
+        self.addresses.cached(agent)
+    }
+
     /// Returns the key and the fingerprint with which an exactly-once message is deduplicated. The
     /// message's `dedup_key` takes precedence over the request's idempotency key.
     fn dedup_identity(

@@ -244,6 +244,11 @@ impl Bridge {
         self.principal.agent
     }
 
+    /// Returns the peer's credential, if the peer is an agent.
+    pub fn agent_principal(&self) -> Option<&Principal> {
+        self.agent().map(|_| &self.principal)
+    }
+
     /// Returns the Phoenix sockets that have been opened so far.
     pub fn sockets(&self) -> impl Iterator<Item = &InProcessSocket> {
         [&self.task_socket, &self.main_socket]
@@ -292,6 +297,15 @@ impl Bridge {
                 tracing::warn!(%agent, code = problem.code(), "an agent connected to the realtime endpoint `/v1`, but could not be marked as online");
             }
         }
+    }
+
+    /// If the peer is an agent, opens a Phoenix socket without joining a topic. The node closes that
+    /// socket when the agent is stopped or erased, which then closes the peer's connection.
+    pub fn watch_agent(&self) -> Result<(), Problem> {
+        if self.agent().is_some() {
+            self.get_or_open_socket(Mount::Main)?;
+        }
+        Ok(())
     }
 
     /// Joins a Phoenix topic because the peer has subscribed to `channel`. The peer gets its reply

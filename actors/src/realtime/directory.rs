@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::node_requests::{NodeRequest, NodeRequester};
-use super::socket::{PeerHandle, PeerSocket};
+use super::socket::{PeerHandle, PeerMode, PeerSocket};
 use crate::context::Context;
 use crate::pubsub::{Subscription, TopicListener};
 
@@ -152,7 +152,8 @@ impl PeerDirectory {
 
     /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
     pub(super) fn send_direct_message(&self, app: AppId, to: &str, encoded: &Json) -> bool {
-        let local_connections = self.find(app, to);
+        let mut local_connections = self.find(app, to);
+        local_connections.retain(|peer| peer.socket().mode != PeerMode::Listening);
         let Some(message) = MessageEnvelope::parse(encoded) else {
             return false;
         };

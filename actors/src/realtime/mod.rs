@@ -18,13 +18,14 @@
 //! * Delivery: `member` (one subscriber), `room` (one channel's subscribers on this node), `rooms`,
 //!   `patterns` (wildcards), `groups` and `group_workers` (subscribers that divide messages)
 //! * Services: `fanout`, `history_writer`, `publishing`, `interventions` (questions to people),
-//!   `apps`, `resuming` (continuing subscriptions after a reconnect)
+//!   `apps`, `resuming` (continuing subscriptions after a reconnect), `direct_messages`
 //! * One connection's requests: `bridge` (agents and tasks), `subscriptions`, `subscribing`,
 //!   `question_requests`
 //! * `peer`: the connection, which combines these parts
 
 mod apps;
 mod bridge;
+mod direct_messages;
 mod directory;
 pub mod end_users;
 mod expiry;
@@ -61,6 +62,7 @@ use muster_protocol::base::json::Json;
 use smol_str::SmolStr;
 
 use self::apps::AppService;
+use self::direct_messages::DirectMessages;
 use self::directory::{PeerDirectory, parse_peer_topic};
 use self::end_users::EndUserVerifier;
 use self::expiry::TokenExpiries;
@@ -84,9 +86,11 @@ use crate::pubsub::TopicListener;
 use crate::runtime;
 use crate::services::Core;
 
+pub use self::direct_messages::DirectRequest;
 pub use self::history_reader::ChannelHistory;
 pub use self::peer::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
 pub use self::publishing::{ChannelPublishRequest, PeerMessage};
+pub use self::socket::PeerMode;
 
 /// The pubsub event for a message that was published on a channel.
 const MESSAGE_EVENT: &str = "message";
@@ -102,6 +106,7 @@ pub struct Realtime {
     pub expiries: TokenExpiries<PeerConnection>,
     pub rooms: Arc<ChannelRooms>,
     pub publisher: Publisher,
+    pub direct_messages: DirectMessages,
     pub interventions: Arc<Interventions>,
     fanout: Arc<Fanout>,
     subscription_services: SubscriptionServices,
@@ -168,6 +173,7 @@ impl Realtime {
                 history: HistoryWriter::new(context, queues.clone(), fanout.clone()),
                 fanout: fanout.clone(),
             },
+            direct_messages: DirectMessages::new(core.clone(), directory.clone()),
             interventions: Arc::new(Interventions {
                 context: context.clone(),
                 meters: meters.clone(),

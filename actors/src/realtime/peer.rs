@@ -18,7 +18,6 @@ use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::AppPermission;
-use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::namespace::SubscribeOptions;
@@ -32,6 +31,7 @@ use smol_str::SmolStr;
 
 use super::Realtime;
 use super::bridge::{Bridge, bridged_topic};
+use super::direct_messages::DirectRequest;
 use super::expiry::ExpiringConnection;
 use super::group_workers::DeliveryClaims;
 use super::keys::key_principal;
@@ -39,7 +39,7 @@ use super::publishing::{ChannelPublishRequest, PeerMessage, PublishResult};
 use super::question_requests::QuestionHandler;
 use super::resume_point::SentPosition;
 use super::resuming::request_confirmation;
-use super::socket::{PeerHandle, PeerSocket};
+use super::socket::{PeerHandle, PeerMode, PeerSocket};
 use super::subscribing::ChannelSubscriber;
 use super::subscriptions::SubscriptionTable;
 use super::usage::AppMeter;
@@ -50,6 +50,7 @@ use crate::connections::{
 use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
 use crate::ports::store::SubscriptionKey;
+use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 /// The rate limit for a connection's incoming frames, unless its app sets another.
@@ -101,6 +102,7 @@ impl PeerConnection {
     pub async fn start(
         realtime: Arc<Realtime>,
         admission: PeerAdmission,
+        mode: PeerMode,
         sink: Arc<Sink>,
     ) -> Arc<Self> {
         let PeerAdmission {
@@ -114,7 +116,7 @@ impl PeerConnection {
             metadata,
         } = admission;
 
-        let socket = PeerSocket::new(realtime.context.clone(), grant, sink, rate);
+        let socket = PeerSocket::new(realtime.context.clone(), grant, mode, sink, rate);
         let meter = realtime.meters.for_app(socket.app());
         let peer = Arc::new_cyclic(|myself: &Weak<Self>| {
             let bridge = principal.map(|principal| {
@@ -153,7 +155,12 @@ impl PeerConnection {
 
         peer.questions().send_open_questions(&peer.meter);
         if let Some(bridge) = &peer.bridge {
-            bridge.join_agent_topics();
+            if mode == PeerMode::Full {
+                bridge.join_agent_topics();
+            } else if bridge.watch_agent().is_err() {
+                let reason = "the key has reached its connection limit";
+                socket.close(CloseCode::TooManyConnections, reason);
+            }
         }
         peer
     }
@@ -174,7 +181,7 @@ impl PeerConnection {
         // This is the only code that sets the cell, so setting it cannot fail.
         let _ = self.registration.set(registration);
 
-        if !realtime.context.cluster.is_alone() {
+        if !realtime.context.cluster.is_alone() && self.socket.mode != PeerMode::Listening {
             realtime.directory.listen(self.clone()).await;
         }
     }
@@ -281,8 +288,9 @@ impl PeerConnection {
             ClientRequest::Publish { channel, data, key } => {
                 self.publish(&channel, &Json::from_raw(data), key.as_deref(), request_id)?;
             }
-            ClientRequest::Send { to, data } => {
-                self.send_direct(&to, &Json::from_raw(data), request_id)?
+            ClientRequest::Send { to, data, key } => {
+                let key = key.map(RawValue::get);
+                self.send_direct(&to, &Json::from_raw(data), key, request_id)?;
             }
             ClientRequest::AskQuestion(question) => self.questions().ask(*question, request_id)?,
             ClientRequest::GetQuestion(question_id) => {
@@ -389,33 +397,52 @@ impl PeerConnection {
         }
     }
 
-    /// Sends a direct message to every connection of the peer `to`.
-    fn send_direct(&self, to: &str, data: &Json, request_id: Option<&str>) -> Result<(), Problem> {
-        self.socket.grant.check_action(AppPermission::Send)?;
-        self.meter.check_message_quota()?;
+    /// Sends a direct message to the peer `to`. If the message is stored for an agent, the reply waits
+    /// for that.
+    fn send_direct(
+        self: &Arc<Self>,
+        to: &str,
+        data: &Json,
+        idempotency_key: Option<&str>,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        let request = DirectRequest {
+            grant: &self.socket.grant,
+            agent: self.bridge.as_deref().and_then(Bridge::agent_principal),
+            to,
+            message: self.outgoing_message(data),
+            request_id,
+            idempotency_key,
+        };
 
-        let mut message = self.outgoing_message(data).encode(None);
-        if let Some(request_id) = request_id {
-            message = frame::with_request_id(&message, request_id);
-        }
-
-        let is_connected =
-            self.realtime
-                .directory
-                .send_direct_message(self.socket.app(), to, &message);
-        if is_connected {
-            self.meter.count_message();
+        let direct_messages = &self.realtime.direct_messages;
+        let is_connected = direct_messages.send_to_connections(&self.meter, request)?;
+        let Some(agent) = direct_messages.agent_to_store_for(&self.meter, to, is_connected)? else {
             self.socket.acknowledge(request_id);
             return Ok(());
+        };
+
+        // An agent that has joined its own mailbox's topic writes through that topic, where it also
+        // learns what has become of the message.
+        let has_mailbox = request.agent.is_some() && self.socket.mode == PeerMode::Full;
+        if let Some(bridge) = &self.bridge
+            && has_mailbox
+            && !is_connected
+        {
+            return bridge.send_to_agent(agent, data, request_id);
         }
 
-        // The recipient may be an agent that is offline or uses another protocol.
-        match (agent_of(to), &self.bridge) {
-            (Some(agent), Some(bridge)) if self.meter.is_bound() => {
-                bridge.send_to_agent(agent, data, request_id)
+        let peer = Arc::downgrade(self);
+        let request_id = request_id.map(Box::<str>::from);
+        let reply = Reply::new(move |result: Result<(), Problem>| {
+            let Some(peer) = peer.upgrade() else { return };
+            match result {
+                Ok(()) => peer.socket.acknowledge(request_id.as_deref()),
+                Err(problem) => peer.socket.refuse(problem, request_id.as_deref()),
             }
-            _ => Err(Problem::PeerNotFound),
-        }
+        });
+        direct_messages.store(&self.meter, request, agent, is_connected, reply);
+        Ok(())
     }
 
     /// Returns how far each subscription that can resume has been sent.

@@ -48,12 +48,24 @@ pub(super) trait PeerHandle: Send + Sync {
     fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition>;
 }
 
+/// What a connection receives apart from the channels that it subscribes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerMode {
+    /// Direct messages. An agent also receives its mailbox and its events, and is online.
+    Full,
+    /// Direct messages only.
+    ListeningWithDirect,
+    /// Nothing.
+    Listening,
+}
+
 pub(super) struct PeerSocket {
     pub context: Arc<Context>,
     /// The connection id, which is unique across the cluster and never 0.
     pub id: u64,
     /// The peer's identity and permissions.
     pub grant: Grant,
+    pub mode: PeerMode,
     pub sink: Arc<Sink>,
     pub liveness: PeerLiveness,
     is_closing: AtomicBool,
@@ -82,7 +94,13 @@ impl DeferredDirectMessages {
 }
 
 impl PeerSocket {
-    pub fn new(context: Arc<Context>, grant: Grant, sink: Arc<Sink>, frame_rate: Rate) -> Self {
+    pub fn new(
+        context: Arc<Context>,
+        grant: Grant,
+        mode: PeerMode,
+        sink: Arc<Sink>,
+        frame_rate: Rate,
+    ) -> Self {
         let now_ms = context.environment.monotonic_ms();
         // A connection's id must not be 0, because a sender id of 0 marks a message that did not
         // come from a connection.
@@ -92,6 +110,7 @@ impl PeerSocket {
             context,
             id,
             grant,
+            mode,
             sink,
             liveness: PeerLiveness::new(now_ms),
             is_closing: AtomicBool::new(false),

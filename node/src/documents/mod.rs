@@ -103,7 +103,8 @@ fn add_realtime_channel(channels: &mut Map<String, Value>, operations: &mut Map<
     let channel = json!({
         "address": "/v1",
         "description": "Channels, presence and direct messages for an app's clients, which are called peers. Peers \
-            connect with `?token=` or `?key=`.",
+            connect with `?token=` or `?key=`. The address `/v1/listen` has the same frames, but leaves an \
+            agent's mailbox alone, and receives direct messages only with `?direct=true`.",
         "messages": messages,
     });
     channels.insert("realtime".into(), channel);

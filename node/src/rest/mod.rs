@@ -35,7 +35,7 @@ use self::agents::{analytics, blocks, discovery};
 use self::conversations::states;
 use self::messages::{handoffs, teams};
 use self::money::{ledger, negotiations, payments, refunds};
-use self::realtime::{apps, history, interventions, namespaces, rest as v1, tokens};
+use self::realtime::{apps, history, interventions, namespaces, rest as v1, sending, tokens};
 use self::schedules::delegation;
 use self::streams::{chunk, chunk_lines, tickets};
 use self::tasks::{bulk, cleanups, events, hirings, questions, steps};
@@ -495,6 +495,7 @@ fn node_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(operations::metrics), RouteOptions::PLAIN)
         .current_area("realtime", RouteOptions::SOCKET)
         .raw(realtime::PATH, realtime::connect)
+        .raw(realtime::LISTEN_PATH, realtime::connect)
         .current_area("realtime", REALTIME)
         .endpoint(endpoints!(tokens::create_token))
         .endpoint(endpoints!(v1::publish))
@@ -514,6 +515,7 @@ fn node_routes(routes: Routes) -> Routes {
                 ..REALTIME
             },
         )
+        .endpoint(endpoints!(sending::send_to_peer))
         .endpoint(endpoints!(v1::remove_peer))
         .endpoint(endpoints!(v1::usage))
         .fallback_below(realtime::PATH)

@@ -23,6 +23,8 @@ const FIELD: &str = "handlers";
 const AGREEMENT_MS_MAX: i64 = 365 * DAY_MS;
 const TRIGGER_PREFIX: &str = "on:";
 pub const ON_VOTE: &str = "on:vote";
+/// The handler for direct messages of the realtime channels.
+pub const ON_DIRECT: &str = "on:direct";
 pub const ON_OFFER: &str = "on:offer";
 /// The prefix of a handler that answers price offers for one capability, as in
 /// `on:offer:translate`.
@@ -55,6 +57,10 @@ pub struct HandlerOptions {
     /// any other never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_ms: Option<i64>,
+    /// Only for `on:direct`. Whether the handler receives every direct message that a realtime peer
+    /// sends to the agent. By default, it receives only messages from the agent's mailbox.
+    #[serde(skip_serializing_if = "is_default")]
+    pub peers: bool,
 }
 
 /// The changes by handler name. `None` removes a handler.
@@ -124,7 +130,15 @@ impl Handlers {
                 );
             }
 
-            if name.starts_with(TRIGGER_PREFIX) && !is_default(options) {
+            if options.peers && name != ON_DIRECT {
+                return invalid("only the handler `on:direct` can set the option `peers`");
+            }
+
+            let task_options = HandlerOptions {
+                peers: false,
+                ..*options
+            };
+            if name.starts_with(TRIGGER_PREFIX) && !is_default(&task_options) {
                 return invalid(
                     "a handler whose name starts with `on:` cannot set options such as `price` or `handoffs`. \
                      Only task handlers support these options",
@@ -188,6 +202,12 @@ impl Handlers {
     #[must_use]
     pub fn has_trigger(&self, name: &str) -> bool {
         name.starts_with(TRIGGER_PREFIX) && self.0.contains_key(&canonical_name(name))
+    }
+
+    /// Returns whether a handler receives the direct messages of realtime peers.
+    #[must_use]
+    pub fn accepts_peers(&self) -> bool {
+        self.0.get(ON_DIRECT).is_some_and(|options| options.peers)
     }
 
     /// Returns the names of the trigger handlers.
@@ -303,6 +323,7 @@ mod tests {
             r#"{"on:": {}}"#,
             r#"{"on:task_handoff": {}}"#,
             r#"{"on:note": {"price": "1"}}"#,
+            r#"{"on:note": {"peers": true}}"#,
         ] {
             assert!(declare(&handlers, wrong).is_err(), "{wrong}");
         }

@@ -57,6 +57,8 @@ pub enum ClientRequest<'a> {
     Send {
         to: String,
         data: &'a RawValue,
+        /// The idempotency key. Any value is accepted, because earlier releases ignored the field.
+        key: Option<&'a RawValue>,
     },
     /// Sends a question to a person.
     AskQuestion(Box<InterventionRequest>),
@@ -270,7 +272,11 @@ fn parse_request<'a>(
         "send" => {
             let to = parse_string(fields.to).ok_or(Problem::InvalidPeerId)?;
             check_peer(&to)?;
-            Ok(ClientRequest::Send { to, data: data()? })
+            Ok(ClientRequest::Send {
+                to,
+                data: data()?,
+                key: fields.idempotency_key,
+            })
         }
         "done" => settle(WorkerAction::Complete(Json::null())),
         "renew" => settle(WorkerAction::Renew(ProgressReport::default())),

@@ -22,6 +22,7 @@ pub mod fixture;
 pub mod hiring;
 pub mod lifecycle;
 pub mod notifications;
+pub mod peer_messages;
 pub mod position;
 pub mod record;
 pub mod refunds;

@@ -8,6 +8,7 @@
 //! A task's *client* is the agent that submitted it, and the client's *owner* is the user to whom
 //! that agent belongs. A lane's *audience* says whose agents may run its tasks.
 
+use super::peer_messages::SendingPeer;
 use super::record::Task;
 use super::record::queue_record::{Priority, QueueAudience};
 use super::record::trigger::Stranger;
@@ -99,6 +100,10 @@ pub fn quota_key(task: &Task) -> [u8; 16] {
     let Some(trigger) = task.trigger() else {
         return owner_of(task);
     };
+    if let Some(peer) = SendingPeer::of_task(task) {
+        return peer.quota_key(task.client);
+    }
+
     // Count messages separately from offers and votes, so that a backlog of messages does not
     // prevent the sender from making offers. Mailboxes already limit the number of messages.
     let kind: &[u8] = if trigger.message_id.is_some() {

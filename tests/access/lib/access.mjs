@@ -679,6 +679,7 @@ export const REQUESTS = {
   "DELETE /v1/interventions/{id}": () => ({ in: { id: UNKNOWN_ID } }),
   "GET /v1/interventions/{id}": () => ({ in: { id: UNKNOWN_ID } }),
   "DELETE /v1/peers/{peer}": () => ({ in: { peer: "somebody" } }),
+  "POST /v1/peers/{peer}/send": () => ({ in: { peer: "somebody" }, body: { data: 1 } }),
   "POST /v1/tokens": () => ({ body: { peerId: "somebody" } }),
   "GET /v1/usage": nothing,
   "GET /webhooks": listing("webhook"),

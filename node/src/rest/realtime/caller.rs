@@ -23,6 +23,7 @@ use muster_protocol::realtime::app::{
     AppPermission, KeyKind, PresentedKey, RealtimeApp as BoundApp, parse_presented_key,
 };
 use muster_protocol::realtime::bridge::{agent_of, topic_of};
+use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::problem::Problem;
 use serde::de::DeserializeOwned;
@@ -120,6 +121,49 @@ pub enum RealtimeCaller {
     /// A backend that has one of the app's secret keys.
     App(AppBackend),
     Agent(Box<(Caller, BoundApp)>),
+}
+
+impl RealtimeCaller {
+    pub(super) fn app(&self) -> &BoundApp {
+        match self {
+            Self::App(backend) => &backend.app_key.app,
+            Self::Agent(bound_agent) => &bound_agent.1,
+        }
+    }
+
+    /// Returns the identity and the permissions with which the caller publishes or sends a message.
+    /// `from` is the peer id that the request asks for.
+    pub(super) fn sender_grant(&self, from: Option<&str>) -> Result<Grant, RealtimeError> {
+        match self {
+            Self::App(backend) => {
+                let from = from.unwrap_or(SERVER_PEER_ID);
+                backend.check_peer_id(from)?;
+                Ok(Grant::of_key(backend.app_key.key.clone(), from.into()))
+            }
+            Self::Agent(bound_agent) => {
+                let (caller, bound_app) = &**bound_agent;
+                let grant = agents::grant(caller, bound_app).ok_or(Problem::Unauthorized)?;
+                if from.is_some_and(|from| from != grant.peer.as_str()) {
+                    return Err(Problem::PeerReserved.into());
+                }
+                Ok(grant)
+            }
+        }
+    }
+
+    /// Checks that the caller may list the peers in a channel.
+    pub(super) fn require_presence(&self, channel: &str) -> Result<(), RealtimeError> {
+        if let Self::App(backend) = self {
+            return backend.require_channel_action(AppPermission::Presence, channel);
+        }
+
+        // An agent may use every ordinary channel of its app.
+        check_channel(channel)?;
+        match topic_of(channel, true)? {
+            Some(_) => Err(Problem::ChannelNotAuthorized.into()),
+            None => Ok(()),
+        }
+    }
 }
 
 impl FromRequestParts<Arc<App>> for RealtimeCaller {

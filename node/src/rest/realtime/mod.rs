@@ -2,8 +2,8 @@
 //! an app, which has its own keys, channels and limits. An app that lists agents in its `agents`
 //! field is called a bound app. Those agents connect as peers with their own credentials.
 //!
-//! This file authenticates the peers' WebSocket connections. [`rest`], [`tokens`], [`history`] and
-//! [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
+//! This file authenticates the peers' WebSocket connections. [`rest`], [`sending`], [`tokens`],
+//! [`history`] and [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
 //! endpoints below `/api/v1` with which a user manages apps.
 //!
 //! A peer authenticates in one of two ways. It presents the app's *publishable key*, which is
@@ -22,6 +22,7 @@ pub mod interventions;
 pub mod namespaces;
 pub mod response;
 pub mod rest;
+pub mod sending;
 pub mod tokens;
 
 use std::net::IpAddr;
@@ -33,7 +34,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::realtime::keys::KeyWithApp;
-use muster_actors::realtime::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
+use muster_actors::realtime::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection, PeerMode};
 use muster_protocol::agents::account::{
     CredentialKind, Principal, Scope, Scopes, trim_quotes_and_whitespace,
 };
@@ -54,6 +55,9 @@ use crate::http::handshake::rejection_response;
 use crate::http::upgrade::{check_upgrade_request, complete_upgrade, header};
 
 pub const PATH: &str = "/v1";
+/// The endpoint for connections that leave an agent's mailbox alone. It is a path and not a parameter
+/// of [`PATH`], because an older node would ignore the parameter and consume the agent's messages.
+pub const LISTEN_PATH: &str = "/v1/listen";
 /// All invalid keys and tokens get this same message, so that a caller cannot find out which keys
 /// exist.
 const INVALID_CREDENTIAL_MESSAGE: &str = "the key or token is invalid, revoked or expired";
@@ -100,8 +104,9 @@ pub async fn connect(
     match admit(&app, query, request.headers(), address).await {
         Ok(admission) => {
             let realtime = app.realtime.clone();
+            let mode = peer_mode(request.uri().path(), query);
             complete_upgrade(&app, &mut request, peer, async move |sink| {
-                PeerConnection::start(realtime, admission, sink).await
+                PeerConnection::start(realtime, admission, mode, sink).await
             })
         }
         Err(PeerRejection::Closed(code, reason)) => {
@@ -114,6 +119,19 @@ pub async fn connect(
     }
 }
 
+fn peer_mode(path: &str, query: &str) -> PeerMode {
+    if path != LISTEN_PATH {
+        return PeerMode::Full;
+    }
+
+    let params = ConnectionParams::parse(query);
+    if params.is_ok_and(|params| params.text("direct") == Some("true")) {
+        PeerMode::ListeningWithDirect
+    } else {
+        PeerMode::Listening
+    }
+}
+
 /// The client's credential, from the query or else the bearer header.
 fn presented_credential(query: &str, headers: &HeaderMap) -> Option<String> {
     let params = ConnectionParams::parse(query).ok()?;
@@ -123,7 +141,7 @@ fn presented_credential(query: &str, headers: &HeaderMap) -> Option<String> {
             .map(trim_quotes_and_whitespace)
             .filter(|text| !text.is_empty())
     };
-    ["token", "key"]
+    ["token", "key", "api_key"]
         .iter()
         .find_map(non_empty_param)
         .or_else(|| bearer_token(headers))

@@ -13,17 +13,14 @@ use http::Uri;
 use muster_actors::realtime::{ChannelPublishRequest, PeerMessage};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::{Json, given};
-use muster_protocol::realtime::app::AppPermission;
-use muster_protocol::realtime::bridge::peer_of;
-use muster_protocol::realtime::grant::{Grant, PEER_METADATA_BYTES_MAX, check_metadata};
+use muster_protocol::realtime::grant::{PEER_METADATA_BYTES_MAX, check_metadata};
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::{IntoParams, ToSchema};
 
-use super::agents;
-use super::caller::{AppBackend, PathName, RealtimeCaller, SERVER_PEER_ID, parse_body};
+use super::caller::{AppBackend, PathName, RealtimeCaller, parse_body};
 use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::http::list_filters::ListFilters;
 use crate::rest::common::extract::State;
@@ -75,25 +72,10 @@ pub async fn publish(
 ) -> RealtimeResult {
     let request: PublishRequest = parse_body(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
-    let (realtime_app, grant, metadata) = match &realtime_caller {
-        RealtimeCaller::App(backend) => {
-            let from = request.from.as_deref().unwrap_or(SERVER_PEER_ID);
-            backend.check_peer_id(from)?;
-            let grant = Grant::of_key(backend.app_key.key.clone(), from.into());
-            (&*backend.app_key.app, grant, request.peer_metadata)
-        }
-        RealtimeCaller::Agent(bound_agent) => {
-            let (caller, bound_app) = &**bound_agent;
-            let own_peer_id = peer_of(caller.acting_agent().map_err(|_| Problem::Unauthorized)?.id);
-            if request.from.is_some_and(|from| from != own_peer_id) {
-                return Err(Problem::PeerReserved.into());
-            }
-            (
-                bound_app,
-                Grant::of_agent(bound_app, &caller.principal, own_peer_id, None),
-                agents::metadata(caller),
-            )
-        }
+    let grant = realtime_caller.sender_grant(request.from.as_deref())?;
+    let metadata = match &realtime_caller {
+        RealtimeCaller::App(_) => request.peer_metadata,
+        RealtimeCaller::Agent(_) => grant.metadata().cloned(),
     };
 
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
@@ -113,7 +95,7 @@ pub async fn publish(
         idempotency_key: request.idempotency_key.as_deref(),
     };
 
-    let meter = app.realtime.meters.configure(realtime_app);
+    let meter = app.realtime.meters.configure(realtime_caller.app());
     let (stored, delivered) = app
         .realtime
         .publisher
@@ -166,15 +148,16 @@ pub struct Peers {
 pub async fn peers(
     app: State,
     PathName(channel): PathName,
-    backend: AppBackend,
+    realtime_caller: RealtimeCaller,
     Query(params): Query<PeersParams>,
     uri: Uri,
 ) -> RealtimeResult {
-    let meter = app.realtime.meters.configure(&backend.app_key.app);
+    let realtime_app = realtime_caller.app();
+    let meter = app.realtime.meters.configure(realtime_app);
     let channel = meter.parse_channel_name(&channel)?.0.to_owned();
-    backend.require_channel_action(AppPermission::Presence, &channel)?;
+    realtime_caller.require_presence(&channel)?;
 
-    let all_peers = app.realtime.peers_in(backend.app_id(), &channel).await;
+    let all_peers = app.realtime.peers_in(realtime_app.id, &channel).await;
     let after = params.after.map_or(Bound::Unbounded, |after| {
         Bound::Excluded(SmolStr::from(after))
     });

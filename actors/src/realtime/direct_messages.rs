@@ -1,0 +1,365 @@
+//! Sends direct messages, for both WebSocket and REST clients.
+//!
+//! A direct message goes to the recipient's open connections at once, and is normally not stored.
+//! It is stored if the recipient is an agent whose `on:direct` handler accepts peers, or if one agent
+//! writes to another agent that is not connected. An agent's message is stored in the recipient's
+//! mailbox. The message of any other peer is stored as a task for the handler.
+//!
+//! Terms used here:
+//! * A *peer* is a client of the realtime (publish/subscribe) channels.
+//! * A *grant* is the identity and the permissions that a peer's token gives it.
+//! * An app's *meter* holds its usage counters and its cached settings.
+//! * An agent's *address* is its cached record, which lists its handlers.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::{Hash, hash};
+use muster_protocol::base::ids::{AgentId, AppId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::text::hex;
+use muster_protocol::messages::message::MessageRequest;
+use muster_protocol::realtime::app::{AppPermission, KeyKind};
+use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of};
+use muster_protocol::realtime::frame;
+use muster_protocol::realtime::grant::Grant;
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::tasks::peer_messages::{PeerMessageTask, SendingPeer, storage_owner_of_peers};
+use muster_protocol::tasks::record::Task;
+use serde::Serialize;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::directory::PeerDirectory;
+use super::publishing::PeerMessage;
+use super::usage::AppMeter;
+use crate::agents::addresses::AgentAddress;
+use crate::ports::store::if_found;
+use crate::ports::store::storage::RECORD_BYTES;
+use crate::queues::Submission;
+use crate::runtime::cache::Cache;
+use crate::runtime::reply::{Reply, ReplyDropped};
+use crate::runtime::span;
+use crate::services::Core;
+
+/// How many messages from one sender to one agent may wait for the store.
+const WAITING_PER_SENDER_MAX: usize = 200;
+const CACHED_SENDERS_MAX: usize = 65_536;
+/// The newest version of the message protocol that needs no signature.
+const UNSIGNED_VERSION: &str = "1.1.0";
+
+impl From<ReplyDropped> for Problem {
+    fn from(_: ReplyDropped) -> Self {
+        Self::InternalError
+    }
+}
+
+/// A request to send a direct message.
+#[derive(Clone, Copy)]
+pub struct DirectRequest<'a> {
+    pub grant: &'a Grant,
+    /// The sender's credential, if the sender is an agent.
+    pub agent: Option<&'a Principal>,
+    /// The recipient's peer id.
+    pub to: &'a str,
+    pub message: PeerMessage<'a>,
+    /// The `requestId` that the recipient's connections see, as JSON.
+    pub request_id: Option<&'a str>,
+    /// The idempotency key, as JSON.
+    pub idempotency_key: Option<&'a str>,
+}
+
+/// A direct message to an agent, which may have to be stored.
+struct MessageToAgent {
+    app: AppId,
+    sender: SendingPeer,
+    sending_agent: Option<Principal>,
+    recipient: AgentId,
+    payload: Json,
+    key: Option<Hash>,
+    /// Whether the message has reached a connection of the recipient.
+    is_connected: bool,
+}
+
+impl MessageToAgent {
+    fn new(request: DirectRequest<'_>, recipient: AgentId, is_connected: bool) -> Self {
+        #[derive(Serialize)]
+        struct Payload<'a> {
+            data: &'a Json,
+        }
+
+        let PeerMessage {
+            from,
+            metadata,
+            data,
+            ..
+        } = request.message;
+        let sender = SendingPeer {
+            peer_id: from.to_owned(),
+            peer_metadata: metadata.cloned(),
+            anonymous: request.agent.is_none() && request.grant.key.kind == KeyKind::Publishable,
+        };
+        let key = request.idempotency_key.map(|key| {
+            hash(&[
+                b"direct",
+                recipient.as_bytes(),
+                from.as_bytes(),
+                key.as_bytes(),
+            ])
+        });
+
+        Self {
+            app: request.grant.key.app,
+            sender,
+            sending_agent: request.agent.cloned(),
+            recipient,
+            payload: Json::from_value(&Payload { data }),
+            key,
+            is_connected,
+        }
+    }
+}
+
+/// The messages from one sender to one agent that wait for the store. They are stored one at a time,
+/// so that they keep their order, and so that each sees the exact number of the sender's open tasks.
+struct WaitingMessages {
+    permits: Arc<Semaphore>,
+    /// Resolves when the latest message has been stored or rejected.
+    latest_finished: Option<oneshot::Receiver<()>>,
+}
+
+impl Default for WaitingMessages {
+    fn default() -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(WAITING_PER_SENDER_MAX)),
+            latest_finished: None,
+        }
+    }
+}
+
+pub struct DirectMessages {
+    core: Arc<Core>,
+    directory: Arc<PeerDirectory>,
+    /// The key is [`SendingPeer::quota_key`].
+    waiting: Cache<[u8; 16], WaitingMessages>,
+}
+
+impl DirectMessages {
+    pub(super) fn new(core: Arc<Core>, directory: Arc<PeerDirectory>) -> Self {
+        Self {
+            core,
+            directory,
+            waiting: Cache::new(CACHED_SENDERS_MAX),
+        }
+    }
+
+    /// Sends a message for a caller that has no WebSocket, and waits for the result.
+    pub async fn send_and_wait(
+        &self,
+        meter: &Arc<AppMeter>,
+        request: DirectRequest<'_>,
+    ) -> Result<(), Problem> {
+        let is_connected = self.send_to_connections(meter, request)?;
+        let Some(agent) = self.agent_to_store_for(meter, request.to, is_connected)? else {
+            return Ok(());
+        };
+
+        let (reply, stored) = Reply::channel();
+        self.store(meter, request, agent, is_connected, reply);
+        stored.await
+    }
+
+    /// Checks the sender's permission and quota, and sends the message to the recipient's connections
+    /// on all nodes. Returns whether there are any.
+    pub(super) fn send_to_connections(
+        &self,
+        meter: &AppMeter,
+        request: DirectRequest<'_>,
+    ) -> Result<bool, Problem> {
+        request.grant.check_action(AppPermission::Send)?;
+        meter.check_message_quota()?;
+
+        let mut encoded = request.message.encode(None);
+        if let Some(request_id) = request.request_id {
+            encoded = frame::with_request_id(&encoded, request_id);
+        }
+
+        let app = request.grant.key.app;
+        let is_connected = self
+            .directory
+            .send_direct_message(app, request.to, &encoded);
+        if is_connected {
+            meter.count_message();
+        }
+        Ok(is_connected)
+    }
+
+    /// Returns the agent for which the message may have to be stored, or `None` if the message is
+    /// fully delivered. Fails if the message has no recipient at all.
+    pub(super) fn agent_to_store_for(
+        &self,
+        meter: &AppMeter,
+        to: &str,
+        is_connected: bool,
+    ) -> Result<Option<AgentId>, Problem> {
+        let agent = agent_of(to).filter(|_| meter.is_bound());
+        match (agent, is_connected) {
+            (None, false) => Err(Problem::PeerNotFound),
+            (None, true) => Ok(None),
+            (Some(agent), false) => Ok(Some(agent)),
+            (Some(agent), true) => {
+                let address = self.core.messages.cached_address(agent);
+                let lacks_handler = address.is_some_and(|found| !found.handlers.accepts_peers());
+                Ok((!lacks_handler).then_some(agent))
+            }
+        }
+    }
+
+    /// Stores the message if the agent needs that, after the sender's earlier messages, and then
+    /// replies.
+    pub(super) fn store(
+        &self,
+        meter: &Arc<AppMeter>,
+        request: DirectRequest<'_>,
+        agent: AgentId,
+        is_connected: bool,
+        reply: Reply<(), Problem>,
+    ) {
+        let message = MessageToAgent::new(request, agent, is_connected);
+        let (finished, finished_receiver) = oneshot::channel::<()>();
+        let place = self
+            .waiting
+            .upsert(message.sender.quota_key(agent), |waiting| {
+                let permit = waiting.permits.clone().try_acquire_owned().ok()?;
+                Some((permit, waiting.latest_finished.replace(finished_receiver)))
+            });
+        let Some((permit, previous_finished)) = place else {
+            return reply.send(Err(Problem::RateLimited));
+        };
+
+        // A message that has reached a connection is already counted.
+        let reservation = (!is_connected).then(|| meter.reserve());
+        let core = self.core.clone();
+        span::spawn(async move {
+            if let Some(previous_finished) = previous_finished {
+                // The channel carries no value. It only closes.
+                let _ = previous_finished.await;
+            }
+
+            let result = store_message(&core, message).await.map_err(to_problem);
+            if let (Ok(()), Some(reservation)) = (result, reservation) {
+                reservation.charge();
+            }
+            reply.send(result);
+            drop((permit, finished));
+        });
+    }
+}
+
+fn to_problem(refusal: Refusal) -> Problem {
+    match (refusal.code, refusal.code.http_status()) {
+        (ErrorCode::NotFound | ErrorCode::AgentUnavailable, _) => Problem::PeerNotFound,
+        (ErrorCode::LimitReached, _) => Problem::RecipientBusy,
+        (ErrorCode::QuotaExceeded, _) => Problem::QuotaExceeded,
+        (ErrorCode::IdempotencyMismatch, _) => {
+            Problem::Invalid("`idempotencyKey` was already used for a different message.")
+        }
+        (_, 403) => Problem::ActionNotPermitted,
+        (_, 429) => Problem::RateLimited,
+        (_, 503) => Problem::BackendError,
+        (_, 500..) => Problem::InternalError,
+        _ => Problem::Invalid(
+            "The recipient's mailbox has rejected the message. Check that both agents support \
+             protocol version 1.1.0, and that the data is within the size limit for messages.",
+        ),
+    }
+}
+
+async fn store_message(core: &Core, message: MessageToAgent) -> Result<(), Refusal> {
+    let address = core.messages.address(message.recipient).await?;
+    let accepts_peers = address.handlers.accepts_peers();
+    if message.is_connected && !accepts_peers {
+        return Ok(());
+    }
+    if let Some(principal) = &message.sending_agent {
+        return send_to_mailbox(core, principal, &message).await;
+    }
+
+    // An agent of another app must look like an agent that does not exist.
+    let is_reachable = accepts_peers
+        && address.may_connect
+        && if_found(core.store.app_of_agent(message.recipient).await)?
+            .is_some_and(|app| app.id == message.app);
+    if !is_reachable {
+        return Err(ErrorCode::NotFound.into());
+    }
+
+    let task = build_task(core, &message, &address);
+    let submitter = &core.tasks.submitter;
+    if let Err(refusal) = admit_task(core, &message, &task).await {
+        // A repeated message needs no room, and its sender must learn that it has arrived.
+        let earlier = submitter.admission.earlier_task_or(message.key, refusal);
+        return earlier.await.map(drop);
+    }
+
+    // Like any task with a trigger, this task is not announced, and gets no access to the files that
+    // its input names.
+    let submission = Submission::from(task);
+    let stored = submitter.submissions.submit(&submission, || {}).await;
+    let earlier = submitter.existing_task_on_conflict(&submission.task, stored);
+    earlier.await.map(drop)
+}
+
+async fn send_to_mailbox(
+    core: &Core,
+    sender: &Principal,
+    message: &MessageToAgent,
+) -> Result<(), Refusal> {
+    let request = MessageRequest {
+        from_agent_id: None,
+        to_agent_id: message.recipient,
+        kind: DIRECT_MESSAGE_TYPE.to_owned(),
+        payload: message.payload.clone(),
+        protocol_version: Some(UNSIGNED_VERSION.to_owned()),
+        delivery_guarantee: None,
+        dedup_key: message.key.map(|key| hex(&key)),
+        signature: None,
+        sending_task_id: None,
+    };
+
+    let (reply, receipt) = Reply::channel();
+    core.messages.send(sender, request, None, reply).await;
+    receipt.await.map(drop)
+}
+
+fn build_task(core: &Core, message: &MessageToAgent, address: &AgentAddress) -> Task {
+    let now = core.environment.now();
+    let retention_ms = i64::try_from(core.limits.message_retention_ms).unwrap_or(i64::MAX);
+    let new_task = PeerMessageTask {
+        app: message.app,
+        sender: &message.sender,
+        recipient: message.recipient,
+        owner: address.owner,
+        input: message.payload.clone(),
+        expires_at: now.plus_ms(retention_ms),
+    };
+
+    let mut task = new_task.build(TaskId::new(now, core.environment.id_entropy()), now);
+    task.payment.request_hash = message.key;
+    task
+}
+
+/// Fails with `limit_reached` if the peer has too many open tasks, or if the app's peers have filled
+/// their share of the recipient's storage.
+async fn admit_task(core: &Core, message: &MessageToAgent, task: &Task) -> Result<(), Refusal> {
+    let quota_key = message.sender.quota_key(message.recipient);
+    if core.store.count_open(quota_key).await? >= message.sender.open_tasks_max() {
+        return Err(ErrorCode::LimitReached.into());
+    }
+
+    let peers = Some(storage_owner_of_peers(message.app));
+    let bytes = RECORD_BYTES + task.input_bytes();
+    core.stranger_storage
+        .admit(peers, task.client_owner, bytes)
+        .await
+}

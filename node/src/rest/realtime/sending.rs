@@ -1,0 +1,84 @@
+//! The endpoint that sends a direct message to a peer (a client of the realtime API) over HTTP.
+
+use bytes::Bytes;
+use muster_actors::realtime::{DirectRequest, PeerMessage};
+use muster_protocol::base::json::{Json, given};
+use muster_protocol::realtime::names::check_peer;
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::realtime::request::{check_data, check_key};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::caller::{PathName, RealtimeCaller, parse_body};
+use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
+use crate::rest::common::extract::State;
+
+/// A direct message to send.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DirectMessageRequest {
+    /// The payload: any JSON, including `null`.
+    #[serde(default, deserialize_with = "given")]
+    data: Option<Json>,
+    /// The sender's peer id. Default: the calling agent's peer id, or `server`.
+    from: Option<String>,
+    /// A key of 1 to 128 characters. An agent's handler runs only once for a key that is repeated
+    /// within a day. A connection receives every copy, with the key as its `requestId`.
+    idempotency_key: Option<String>,
+}
+
+/// A direct message that was delivered or stored.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DirectMessageSent {
+    /// The recipient.
+    peer_id: String,
+}
+
+/// Sends a direct message to a peer.
+///
+/// The message goes to every connection of the peer. If the peer is an agent, the message can also go to its `on:direct`
+/// handler or its mailbox. The request fails with `peer_not_found` if the message reaches none of these.
+#[utoipa::path(post, path = "/v1/peers/{peer}/send", request_body = DirectMessageRequest,
+    params(("peer" = String, Path, description = "The recipient's peer id.")),
+    security(("realtime" = [])), responses((status = 200, body = DirectMessageSent), RealtimeErrorResponses))]
+pub async fn send_to_peer(
+    app: State,
+    PathName(peer_id): PathName,
+    realtime_caller: RealtimeCaller,
+    body: Bytes,
+) -> RealtimeResult {
+    let request: DirectMessageRequest = parse_body(&app, &body)?;
+    let data = request.data.ok_or(Problem::MissingData)?;
+    check_peer(&peer_id)?;
+    check_data(data.as_str())?;
+    if let Some(key) = &request.idempotency_key {
+        check_key(key)?;
+    }
+
+    let grant = realtime_caller.sender_grant(request.from.as_deref())?;
+    let key = request.idempotency_key.as_deref().map(Json::from_value);
+    let agent = match &realtime_caller {
+        RealtimeCaller::App(_) => None,
+        RealtimeCaller::Agent(bound_agent) => Some(&bound_agent.0.principal),
+    };
+    let direct = DirectRequest {
+        grant: &grant,
+        agent,
+        to: &peer_id,
+        message: PeerMessage {
+            // The message does not come from a connection.
+            connection_id: 0,
+            from: &grant.peer,
+            metadata: grant.metadata(),
+            data: &data,
+        },
+        request_id: key.as_ref().map(Json::as_str),
+        idempotency_key: key.as_ref().map(Json::as_str),
+    };
+
+    let meter = app.realtime.meters.configure(realtime_caller.app());
+    let direct_messages = &app.realtime.direct_messages;
+    direct_messages.send_and_wait(&meter, direct).await?;
+    RealtimeResponse::new(&DirectMessageSent { peer_id })
+}
