@@ -32,12 +32,16 @@ export function isShownAs(printed, shown) {
   return new RegExp(`^${literals.join(".*")}$`, "s").test(normalize(printed));
 }
 
-/** A shell in a new folder, in which `muster dev` is running and the libraries are installed. */
+/** A guide with this command starts its own node. */
+export const START_NODE = "muster dev &";
+
+/** A shell in a new folder, in which the libraries are installed. */
 export class GuideReader {
   #files = new Map();
   #logs = [];
 
-  static async open(t) {
+  /** With `hasNode`, `muster dev` is running and its keys are exported. Otherwise the shell has none of Muster's variables. */
+  static async open(t, { hasNode = true } = {}) {
     const terminal = await Terminal.open({
       PYTHONPATH: inRepository("sdk/python/src"),
       PYTHONUNBUFFERED: "1",
@@ -46,6 +50,7 @@ export class GuideReader {
       PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1",
       // With this variable, a guide's `node --test` would report to our own test runner.
       NODE_TEST_CONTEXT: undefined,
+      ...(hasNode ? {} : { MUSTER_URL: undefined }),
     });
     const reader = Object.assign(new GuideReader(), { terminal, folder: terminal.home.file("project") });
     t.after(async () => {
@@ -53,7 +58,11 @@ export class GuideReader {
       await terminal.close();
     });
     await reader.#install();
-    await reader.#startNode();
+    if (hasNode) {
+      await reader.#startNode("…Console:…");
+      // After `disown`, the guide's first background job is %1.
+      await terminal.paste("disown; set -a; . ./.env; set +a");
+    }
     return reader;
   }
 
@@ -67,14 +76,12 @@ export class GuideReader {
     await this.terminal.paste(`exec 2>&1; cd project; PATH="${path.dirname(interpreter("library"))}:$PATH"`);
   }
 
-  async #startNode() {
+  async #startNode(shown) {
     const template = process.env.TEST_STORE_TEMPLATE;
     await mkdir(path.join(this.folder, ".muster"), { mode: 0o700 });
     if (template) await copyFile(template, path.join(this.folder, ".muster/muster.db"));
     // The short grace period lets the tasks of a killed worker move on at once.
-    await this.#start(`muster dev --listen 127.0.0.1:${this.terminal.port} --set queue.grace_ms=200 &`, "…Console:…");
-    // After `disown`, the guide's first background job is %1.
-    await this.terminal.paste("disown; set -a; . ./.env; set +a");
+    await this.#start(`muster dev --listen 127.0.0.1:${this.terminal.port} --set queue.grace_ms=200 &`, shown);
   }
 
   #withPort(text) {
@@ -92,7 +99,8 @@ export class GuideReader {
   /** Runs the commands of a console block, and asserts that each prints the output below it. */
   async follow(session) {
     for (const { command, output } of parseSession(this.#withPort(session))) {
-      if (command.endsWith(" &")) await this.#start(command, output);
+      if (command === START_NODE) await this.#startNode(output);
+      else if (command.endsWith(" &")) await this.#start(command, output);
       else await this.#run(command, output);
     }
   }

@@ -8,7 +8,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import path from "node:path";
 import { test } from "node:test";
-import { GuideReader, isShownAs, parseSession } from "../harness/guides.mjs";
+import { GuideReader, isShownAs, parseSession, START_NODE } from "../harness/guides.mjs";
 import { inRepository, isGuideBlock, manualPages, parseBlocks } from "../harness/manual.mjs";
 
 /** A file counts as used if a later command names it, or if another file mentions its name without the extension. */
@@ -32,7 +32,8 @@ for (const page of await manualPages()) {
       blocks.some(({ file }) => !file),
       "the page has files, but no console block",
     );
-    const reader = await GuideReader.open(t);
+    const startsNode = blocks.some(({ code }) => code.includes(`$ ${START_NODE}\n`));
+    const reader = await GuideReader.open(t, { hasNode: !startsNode });
     for (const { file, code } of blocks) await (file ? reader.save(file, code) : reader.follow(code));
   });
 }

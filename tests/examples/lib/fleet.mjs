@@ -1,10 +1,12 @@
 // The owners of examples/fleet on a test's server, and programs that run as their agents.
 
 import { readFile, symlink } from "node:fs/promises";
+import path from "node:path";
 import { parseEnv } from "node:util";
 import { NODE } from "../../harness/javascript.mjs";
 import { inRepository } from "../../harness/manual.mjs";
 import { money } from "../../harness/money.mjs";
+import { binary } from "../../harness/server.mjs";
 import { Program, Project, PYTHON } from "../../libraries/lib/project.mjs";
 
 export const AGENTS = ["planner", "writer", "archivist"];
@@ -18,7 +20,8 @@ export class ExampleFleet {
     const project = await Project.empty(t);
     const fleet = Object.assign(new ExampleFleet(), { project, server });
     const operator = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken };
-    await project.start([PYTHON, inExample("owners.py")], operator).succeeds();
+    const programs = { MUSTER_BIN: path.resolve(binary()), PYTHON };
+    await project.start([inExample("setup")], { ...operator, ...programs }).succeeds();
     await symlink(inRepository("tests/node_modules"), project.home.file("node_modules"));
     for (const name of [...AGENTS, "user"]) {
       const key = parseEnv(await readFile(project.home.file(`${name}/.env`), "utf8")).MUSTER_KEY;

@@ -3,7 +3,6 @@
 
 const REST = "tests/manual/rest.test.mjs";
 const EXAMPLES = "tests/manual/examples.test.mjs";
-const FLEET = "tests/manual/fleet.test.mjs";
 const DOORS = "tests/doors/example.test.mjs";
 const VECTORS = [
   "negotiation.offer",
@@ -19,13 +18,7 @@ const VECTORS = [
 export default {
   "docs/conversations.md": [["State across turns", "python", "tests/manual/states.test.mjs"]],
   "docs/reference/conversations.md": [["Without a library", "sh", REST]],
-  "docs/fleet.md": [
-    ["How a price is agreed", "python", FLEET],
-    ["Pay for what was used", "python python", FLEET],
-    ["Broadcast to a channel", "python", FLEET],
-    ["Vote in a team", "python python python ts", FLEET],
-    ["Next steps", "sh", "tests/examples/fleet.test.mjs"],
-  ],
+  "docs/fleet.md": [["Next steps", "sh", "tests/examples/fleet.test.mjs"]],
   "docs/react.md": ["The client", "A chat", "The user's conversations", "A task and its children"].map((heading) => [
     heading,
     "jsx",
