@@ -104,8 +104,8 @@ pub async fn load(
 
 fn selection_query(params: MapParams, map: &FleetMap) -> Option<ListQuery> {
     let period = ListQuery {
-        since: Some(map.from.to_string()),
-        until: Some(map.to.to_string()),
+        created_after: Some(map.from.to_string()),
+        created_before: Some(map.to.to_string()),
         ..ListQuery::default()
     };
 

@@ -9,17 +9,18 @@
  * @typedef {{ left: number, top: number, width: number, height: number }} Rectangle
  * @typedef {{ x: number, y: number }} Point
  * @typedef {Rectangle & { id: string, owner: string, column: number }} Card
- * @typedef {{ from: Card, to: Card, label: Rectangle, start: Point, end: Point }} Line
+ * @typedef {{ from: Card, to: Card, isWork: boolean, label: Rectangle, start: Point, end: Point }} Line A line is
+ *   work if it has more than messages.
  * @typedef {Rectangle & { owner: string, cards: Card[], firstColumn: number, lastColumn: number }} OwnerBox
  */
 
 const BOX_PADDING = 10;
 const BOX_TITLE_HEIGHT = 32;
-const BOX_GAP = 16;
-const CARD_GAP = 12;
+const BOX_GAP = 24;
+const CARD_GAP = 16;
 /** The most space that is added around a card to keep it level with its labels. */
 const CARD_SPREAD_MAX = 70;
-const LABEL_GAP = 8;
+const LABEL_GAP = 10;
 const GUTTER_WIDTH_MAX = 420;
 /** The least distance between two lines where they touch a card. */
 const PORT_GAP = 13;
@@ -92,7 +93,7 @@ export function assignColumns(cards, lines, columnCount, earlierColumns) {
  * @param {Line[]} lines
  */
 function inOrderOfWork(cards, lines) {
-  const sources = cards.filter((card) => !lines.some((line) => line.to === card));
+  const sources = cards.filter((card) => !lines.some((line) => line.isWork && line.to === card));
 
   /** @type {Set<Card>} */
   const ordered = new Set();
@@ -108,8 +109,8 @@ function inOrderOfWork(cards, lines) {
 }
 
 /**
- * Chooses the column in which most of the card's lines point from left to right. Some column is always allowed, because
- * the middle one of three is adjacent to the others.
+ * Chooses the column in which the card's lines cost least. Some column is always allowed, because the middle one of
+ * three is adjacent to the others.
  * @param {Card} card
  * @param {Line[]} lines The card's lines to cards that already have a column.
  * @param {number} columnCount
@@ -121,9 +122,7 @@ function bestColumn(card, lines, columnCount, earlierColumn) {
     let cost = 0;
     for (const line of lines) {
       const step = line.to === card ? column - line.from.column : line.to.column - column;
-      if (Math.abs(step) > 1) cost = Infinity;
-      else if (step === 0) cost += 3;
-      else if (step === -1) cost += 2;
+      cost += costOfStep(line, step);
     }
 
     if (column === earlierColumn && cost < Infinity) return column;
@@ -133,19 +132,35 @@ function bestColumn(card, lines, columnCount, earlierColumn) {
 }
 
 /**
- * Chooses a column near the owner's other agents for an agent that has no line.
+ * Rates a line that leads this many columns to the right. Work should flow from left to right, and an owner's box should
+ * be narrow. Messages matter less, because they often answer work.
+ * @param {Line} line
+ * @param {number} step
+ */
+function costOfStep(line, step) {
+  if (Math.abs(step) > 1) return Infinity;
+  if (step === 1) return 0;
+
+  const weight = line.isWork ? 2 : 1;
+  if (step === -1) return 2 * weight;
+  return line.from.owner === line.to.owner ? weight : 3 * weight;
+}
+
+/**
+ * Chooses the column of an agent without lines: beside its owner's other agents, or else the shortest column.
  * @param {Card} card
  * @param {Card[]} placed
  * @param {number} columnCount
  */
 function columnForIdleCard(card, placed, columnCount) {
-  const costs = [];
+  const stackSizes = [];
   for (let column = 0; column < columnCount; column += 1) {
     const stack = placed.filter((other) => other.column === column);
     const sameOwnerCount = stack.filter((other) => other.owner === card.owner).length;
-    costs.push(sameOwnerCount > 0 ? sameOwnerCount : IDLE_STACK_MAX - 1 / (stack.length + 2));
+    if (sameOwnerCount > 0 && sameOwnerCount < IDLE_STACK_MAX) return column;
+    stackSizes.push(stack.length);
   }
-  return costs.indexOf(Math.min(...costs));
+  return stackSizes.indexOf(Math.min(...stackSizes));
 }
 
 /**

@@ -10,6 +10,7 @@ import { assignColumns, bottomOf, columnsThatFit, pathsOf, placeHorizontally, pl
  * @typedef {import("./map-layout.js").Line & { view: HTMLElement, labelView: HTMLElement }} LineView
  */
 
+const ORIGIN = { x: 0, y: 0 };
 const UNPLACED = { left: 0, top: 0, width: 0, height: 0 };
 
 /** The columns of the last drawing. They apply only while the same number of columns fits on the page. */
@@ -38,7 +39,8 @@ function readPicture(picture) {
     if (!from || !to) throw new Error("a line of the map ends at an agent that is not on the map");
 
     const [labelView] = findAll(view, ".map-label");
-    lines.push({ view, labelView, from, to, label: { ...UNPLACED }, start: { x: 0, y: 0 }, end: { x: 0, y: 0 } });
+    const isWork = view.dataset.traffic !== "messaged";
+    lines.push({ view, labelView, from, to, isWork, label: { ...UNPLACED }, start: ORIGIN, end: ORIGIN });
   }
   return { cards, lines };
 }
@@ -67,6 +69,7 @@ function draw() {
 
   // Text wraps, so the heights are measured only after the widths have been set.
   placeHorizontally(cards, lines, picture.clientWidth);
+  picture.style.setProperty("--card-width", `${cards[0].width}px`);
   for (const card of cards) place(card.view, { ...card, height: undefined });
   for (const { labelView, label } of lines) place(labelView, { ...label, height: undefined });
   for (const card of cards) card.height = card.view.offsetHeight;
