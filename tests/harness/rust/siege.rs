@@ -182,10 +182,15 @@ impl Siege {
     /// Starts a node with an attacker and an innocent agent.
     pub async fn lay(name: &'static str, settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // The allocator gives back at once what was freed, and keeps none of it for a thread. So
+        // Both allocators give back at once what was freed, and keep none of it for a thread. So
         // resident memory depends neither on how fast a test runs, nor on which threads have had
-        // its work.
-        let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0,tcache:false"];
+        // its work. Rust's code uses jemalloc. SQLite uses the C library's allocator, which would
+        // keep about a megabyte for each thread that happens to run a query with temporary tables.
+        let wrapper = [
+            "env",
+            "_RJEM_MALLOC_CONF=dirty_decay_ms:0,tcache:false",
+            "GLIBC_TUNABLES=glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=65536",
+        ];
         let settings = [&LONG_TIMEOUTS[..], settings].concat();
         let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
         let agent = node.agent("attacker").await;
