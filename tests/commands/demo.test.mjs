@@ -153,10 +153,14 @@ describe("the default demo", { concurrency: true }, () => {
     assert.deepEqual([await demo.ends(), await demo.left()], [{ code: 0, signal: null }, []]);
   });
 
-  test("begins with a link to the console, which shows the lost attempt and takes the answer", async (t) => {
+  test("begins with links to the map, which shows the payment, and to the console, which takes the answer", async (t) => {
     const demo = await start(t, [], OPEN, true);
     const browser = await launchBrowser();
     t.after(() => browser.close());
+    const map = await browser.newPage();
+    await map.goto(/^Watch the agents on the map: (\S+)/m.exec(demo.stdout)[1]);
+    await map.locator(".map-label", { hasText: "Planner hired Writer" }).waitFor();
+
     const page = await browser.newPage();
     await page.goto(/^Console: (\S+)/.exec(demo.stdout)[1]);
     await page.getByRole("link", { name: "Write an article" }).click();
@@ -165,6 +169,7 @@ describe("the default demo", { concurrency: true }, () => {
     await page.getByRole("button", { name: "Approve" }).click();
     await demo.says(STAYS);
     assert.match(demo.stdout, PAID);
+    await map.locator(".map-label", { hasText: /Planner paid Writer\s+3 USD/ }).waitFor();
     demo.process.stdin.write("\x03");
     await demo.ends();
   });

@@ -22,6 +22,7 @@ import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
+import { paymentsInLedger, publishingFleet } from "./lib/map-fleet.mjs";
 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
 const pictured = new Set();
@@ -497,6 +498,110 @@ onNode("the console explains", [], (world) => {
     await press(page, "Stop");
     assert.equal((await worker.next("task.revoked")).reason, "cancelled");
     await sees(page, "cancelled");
+  });
+});
+
+onNode("the map", [], (world) => {
+  const textsOf = async (locator) => (await locator.allInnerTexts()).map((text) => text.replace(/\s+/g, " ").trim());
+
+  async function paymentsOnMap(page) {
+    const labels = await textsOf(page.locator('[data-traffic="paid"] .map-label'));
+    return labels.map((label) => /^.* USD/.exec(label)[0]).sort();
+  }
+
+  /** Runs in the page. Finds boxes that overlap or stick out, and arrows that do not connect their agents. */
+  function findDrawingFaults() {
+    const faults = [];
+    const boxOf = (view) => view.getBoundingClientRect();
+    const frame = boxOf(document.querySelector("#map"));
+    const holds = (box, x, y) => x > box.left - 2 && x < box.right + 2 && y > box.top - 2 && y < box.bottom + 2;
+    const contains = (outer, box) => holds(outer, box.left, box.top) && holds(outer, box.right, box.bottom);
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    const find = (key) => boxOf(document.querySelector(`#map [data-key="${key}"]`));
+
+    const views = [...document.querySelectorAll(".map-agent, .map-label")];
+    for (const view of views) {
+      const container = view.dataset.owner ? find(view.dataset.owner) : frame;
+      if (!contains(container, boxOf(view))) faults.push(`sticks out: ${view.innerText}`);
+      if (views.some((other) => other !== view && overlap(boxOf(view), boxOf(other))))
+        faults.push(`overlaps: ${view.innerText}`);
+    }
+
+    for (const line of document.querySelectorAll(".map-line")) {
+      for (const [selector, agent] of [
+        [".map-curve", line.dataset.from],
+        [".map-arrowhead", line.dataset.to],
+      ]) {
+        const { x, y } = line.querySelector(selector).getPointAtLength(0);
+        if (!holds(find(agent), frame.left + x, frame.top + y)) faults.push(`misses its agent: ${line.innerText}`);
+      }
+    }
+    return faults;
+  }
+
+  test("agrees with the ledger, follows the fleet, and leads to the payments of a line", async (t) => {
+    const fleet = await publishingFleet(world);
+    const page = await signIn(t, world.server.url, world.server.adminToken);
+    await page.getByRole("navigation").getByRole("link", { name: "Map" }).click();
+    await isLive(page);
+
+    const ledger = await paymentsInLedger(world.server);
+    assert.equal(ledger.length, 3);
+    assert.deepEqual(await paymentsOnMap(page), ledger);
+    assert.deepEqual(await textsOf(page.getByRole("region", { name: "Lines of the map" }).locator("tbody tr")), [
+      "archivist planner 0 0 1 message 0 0 0",
+      "editor planner 0 1 task 0 0 0 0",
+      "planner archivist 0.5 1 task 2 messages 1 payment 0 0",
+      "planner writer 7.5 2 tasks 0 2 payments 0 0",
+      "writer illustrator 1.25 4 tasks 0 1 payment 0 0",
+    ]);
+    assert.deepEqual(await textsOf(page.locator(".map-owner, .map-agent")), [
+      ...["Owner Library", "archivist online"],
+      ...["Owner Publisher", "editor offline", "planner busy"],
+      ...["Owner Studio", "illustrator failing", "writer online"],
+    ]);
+    assert.deepEqual(await page.evaluate(findDrawingFaults), []);
+    await assertAccessible(page);
+    await picture(page, "map");
+
+    // A payment changes a label. It moves neither the agents nor the keyboard's focus.
+    const positions = () => page.locator(".map-agent").evaluateAll((views) => views.map((view) => view.style.cssText));
+    const positionsBefore = await positions();
+    await page.getByRole("link", { name: "2 payments" }).focus();
+    await fleet.pay(fleet.planner, fleet.writer, "2");
+    await page.locator(".map-label").getByText("9.5 USD").waitFor();
+    assert.deepEqual(await positions(), positionsBefore);
+    assert.equal(await page.evaluate(() => document.activeElement.textContent), "3 payments");
+
+    await fleet.pay(fleet.archivist, fleet.illustrator, "0.25");
+    await page.locator(".map-label").getByText("0.25 USD").waitFor();
+    assert.deepEqual(await paymentsOnMap(page), await paymentsInLedger(world.server));
+    for (const width of [390, 900, 1400]) {
+      await page.setViewportSize({ width, height: 800 });
+      await page.evaluate(() => new Promise(window.requestAnimationFrame));
+      assert.deepEqual(await page.evaluate(findDrawingFaults), [], `${width} px`);
+    }
+
+    const rowCounts = () =>
+      Promise.all(
+        ["tasks", "messages", "payments"].map((name) => page.locator(`section[data-key="${name}"] tbody tr`).count()),
+      );
+    await page.locator(".map-label").getByText("9.5 USD").click();
+    await page.getByText("Showing what went from planner to writer").waitFor();
+    await isLive(page);
+    assert.deepEqual(await rowCounts(), [3, 0, 3]);
+
+    await page.locator(".map-agent").getByText("planner").click();
+    await page.getByText("Showing planner and the agents that it dealt with").waitFor();
+    await isLive(page);
+    assert.deepEqual(await rowCounts(), [5, 3, 4]);
+
+    await page.getByLabel("Period").selectOption("1 hour");
+    await press(page, "Show");
+    await page.waitForURL(new RegExp(`period=1h&agent_id=${fleet.planner.id}`));
+    await page.getByRole("link", { name: "3 payments" }).click();
+    await page.waitForURL(/console\/payments/);
+    assert.deepEqual(await rowCounts(), [0, 0, 3]);
   });
 });
 
