@@ -26,6 +26,8 @@ pub(crate) mod tasks;
 
 pub(crate) mod agents;
 
+pub(crate) mod channels;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -38,6 +40,10 @@ pub use self::agents::presence::{AgentChange, AgentWatch};
 pub use self::agents::refunds::{Dispute, Refund};
 pub use self::agents::selling::{BenchmarkFigures, Benchmarks, DealStatus};
 pub use self::base::Client;
+pub use self::channels::events::{
+    ChannelEvent, ChannelMessage, DirectMessage, GapReason, Peer, Publication,
+};
+pub use self::channels::subscription::{Subscribing, Subscription};
 pub use self::files::file::File;
 pub use self::files::streams::FileStream;
 pub use self::files::upload::Upload;

@@ -180,6 +180,13 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         }
         "send" => task.send(target(task, a).await?, text(b), c).await?.into(),
         "publish" => task.publish(text(a), b).await?.into(),
+        "send_to_peer" => task.send_to_peer(text(a), b).await?.into(),
+        "peers" => json!(task.peers(text(a)).await?),
+        "reply" => {
+            let peer = task.peer().unwrap();
+            let reply = json!({ "got": task.input()["data"], "sender": task.sender(), "metadata": task.peer_metadata() });
+            task.send_to_peer(&peer, reply).await?.into()
+        }
         "vote" => {
             let timeout = Duration::from_secs(d.as_u64().unwrap());
             task.vote(text(a), text(b), &texts(c))
@@ -198,6 +205,33 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "withdraw_dispute" => task.withdraw_dispute(text(a)).await?.status.into(),
         other => panic!("unknown instruction {other}"),
     })
+}
+
+async fn subscribe(muster: &Client, channel: &str, options: &Value) -> Result<Value> {
+    let subscribing = with(
+        muster.subscribe(channel),
+        options,
+        |subscribing, name, value| match name {
+            "since" => subscribing.since(value.as_u64().unwrap()),
+            "last" => subscribing.last(value.as_u64().unwrap()),
+            "group" => subscribing.group(text(value)),
+            "presence" => subscribing.presence(),
+            "direct" => subscribing.direct(),
+            "gaps" => subscribing.gaps(),
+            _ => subscribing,
+        },
+    );
+    let mut subscription = subscribing.await?;
+    println!("{}", json!({ "subscribed": channel }));
+
+    if let Some(gate) = options["gate"].as_str() {
+        while !std::fs::exists(gate)? {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    loop {
+        println!("{}", json!({ "event": subscription.next().await? }));
+    }
 }
 
 async fn request(muster: &Client, command: &Value) -> Result<Value> {
@@ -241,6 +275,10 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
         "withdraw_deal" => json!(muster.withdraw_deal(text(a)).await?),
         "benchmarks" => json!(muster.benchmarks(text(a), None).await?),
         "team" => muster.create_team(text(a), &texts(b)).await?.id.into(),
+        "publish" => muster.publish(text(a), b).await?.seq.into(),
+        "send_to_peer" => muster.send_to_peer(text(a), b).await?.into(),
+        "peers" => json!(muster.peers(text(a)).await?),
+        "subscribe" => subscribe(muster, text(a), b).await?,
         "watch" => {
             let mut watch = muster.watch_agents(a.as_str());
             loop {

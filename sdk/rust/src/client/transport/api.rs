@@ -1,6 +1,7 @@
 //! Sends REST requests and reads event streams, with retries while the server is unavailable.
 
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,6 +34,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 const CONCURRENT_REQUESTS: usize = 32;
+/// The code of the error for a request that the server may or may not have carried out.
+pub const DELIVERY_UNKNOWN: &str = "delivery_unknown";
 
 /// Returns a random idempotency key.
 pub fn random_key() -> String {
@@ -254,6 +257,52 @@ impl Api {
         })
     }
 
+    /// Like [`Self::post`], for a request that must not be carried out twice. It is retried only
+    /// if it has certainly had no effect, and otherwise fails with [`DELIVERY_UNKNOWN`].
+    pub fn post_at_most_once<'a>(
+        &'a self,
+        path: &'a str,
+        body: &'a Value,
+    ) -> BoxFuture<'a, Result<Value>> {
+        Box::pin(async move {
+            let mut tries = RetryState::default();
+            loop {
+                let client = tries.client(self).await?;
+                let request = client.request(Method::POST, path, &[], request_body(body))?;
+                match self.exchange_unless_in_doubt(request).await {
+                    Ok(envelope) => return Ok(response_data(envelope)),
+                    Err(error) => self.recover(error, &mut tries).await?,
+                }
+            }
+        })
+    }
+
+    async fn exchange_unless_in_doubt(&self, request: Request<Bytes>) -> Result<Value> {
+        let in_doubt = |why: &dyn Display| {
+            let message = format!("The message may or may not have arrived ({why}).");
+            Error::coded(DELIVERY_UNKNOWN, message)
+        };
+
+        let _permit = self.concurrency.acquire().await;
+        let response = match timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+                return Err(self.unreachable(error));
+            }
+            Ok(Err(error)) => return Err(in_doubt(&error)),
+            Err(_) => return Err(in_doubt(&"timed out")),
+        };
+
+        let is_refused = response.status().is_client_error();
+        match self.read(response).await {
+            Ok((envelope, _)) => Ok(envelope),
+            Err(error) if is_refused || matches!(error.code(), Some("draining" | "starting")) => {
+                Err(error)
+            }
+            Err(error) => Err(in_doubt(&error)),
+        }
+    }
+
     /// Reads all pages of a conversation history, and returns the oldest turn first.
     pub async fn turns<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
         parse_page_items(self.pages(path, usize::MAX).await?.iter().rev())
@@ -385,7 +434,7 @@ impl Api {
             .to_bytes();
 
         let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let is_from_muster = ["data", "token", "delivered"]
+        let is_from_muster = ["data", "token", "delivered", "peers", "peerId"]
             .iter()
             .any(|field| envelope.get(field).is_some());
         self.has_responded

@@ -10,13 +10,17 @@ use serde_json::{Value, json};
 
 use crate::client::agents::discovery::Discovery;
 use crate::client::agents::methods::send_message;
+use crate::client::channels::events::Peer;
+use crate::client::channels::requests::{self, OnDoubt};
 use crate::client::tasks::targets::Target;
-use crate::client::transport::api::percent_encoded;
 use crate::error::{Error, Result};
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
+
+/// The name of the handler for direct messages from the peers of realtime channels.
+pub const ON_DIRECT: &str = "on:direct";
 
 /// Returns the name of the events that notify a task about its negotiation or vote.
 pub fn deal_event(id: &str) -> String {
@@ -47,10 +51,41 @@ impl Task {
         self.0.task.up_to.as_deref()
     }
 
-    /// The id of the agent whose message, offer or vote this task handles.
+    /// The id of the agent whose message, offer or vote this task handles. It is `None` for a
+    /// direct message from a peer that is not an agent.
     #[must_use]
     pub fn sender(&self) -> Option<&str> {
+        if self.is_direct_message() && self.metadata()["peer_id"].is_string() {
+            return None;
+        }
         self.0.task.trigger.from_agent_id.as_deref()
+    }
+
+    /// In the handler for `"direct"`, the sender's peer id, to which [`Self::send_to_peer`] can
+    /// reply.
+    #[must_use]
+    pub fn peer(&self) -> Option<String> {
+        if !self.is_direct_message() {
+            return None;
+        }
+        match self.metadata()["peer_id"].as_str() {
+            Some(peer) => Some(peer.to_owned()),
+            None => self.sender().map(|agent| format!("agent-{agent}")),
+        }
+    }
+
+    /// The public metadata of [`Self::peer`], or an empty object.
+    #[must_use]
+    pub fn peer_metadata(&self) -> Value {
+        match &self.metadata()["peer_metadata"] {
+            metadata if self.is_direct_message() && !metadata.is_null() => metadata.clone(),
+            _ => json!({}),
+        }
+    }
+
+    /// Only the server sets a trigger, so a client cannot pose as a peer by submitting metadata.
+    fn is_direct_message(&self) -> bool {
+        self.0.task.capability == ON_DIRECT && self.0.task.trigger.from_agent_id.is_some()
     }
 
     /// The id of the message that this task handles.
@@ -106,37 +141,32 @@ impl Task {
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
-        request_step(self, step, publish(self, channel, data)).await
+        let publishing = async {
+            let key = self.idempotency_key().await?;
+            requests::publish(&self.0.api, channel, &data, &key, OnDoubt::SendAgain).await?;
+            Ok(())
+        };
+        request_step(self, step, publishing).await
     }
-}
 
-async fn publish(task: &Task, channel: &str, data: Value) -> Result {
-    let api = &task.0.api;
-    let path = format!("/v1/channels/{}/publish", percent_encoded(channel));
-    let key = task.idempotency_key().await?;
-    let published = match api
-        .post(&path, &json!({ "data": data, "idempotencyKey": key }))
-        .await
-    {
-        // Only a channel with history accepts an idempotency key.
-        Err(error) if error.code() == Some("not_enabled") => {
-            api.post(&path, &json!({ "data": data })).await
-        }
-        published => published,
-    };
+    /// Sends a direct message to a peer of the realtime channels, such as [`Self::peer`]. The error
+    /// has the code `peer_not_found` if the peer is not connected.
+    ///
+    /// After a worker crash or a lost response, a connected peer can receive the data twice.
+    pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
+        let data = to_json(data)?;
+        let step = Step::new(&format!("send to peer {peer}")).with_effect(digest(data.clone()));
+        let sending = async {
+            let key = self.idempotency_key().await?;
+            requests::send_to_peer(&self.0.api, peer, &data, &key, OnDoubt::SendAgain).await
+        };
+        request_step(self, step, sending).await
+    }
 
-    match published {
-        Err(error) if error.code() == Some("unauthorized") => {
-            let advice = format!(
-                "To publish to an app's realtime channels, this agent must be bound to that app. Bind \
-                 this agent to an app with `muster app bind APP {}`.",
-                task.0.agent.id
-            );
-            Err(Error::coded(
-                "unauthorized",
-                format!("{advice} The server responded: {error}"),
-            ))
-        }
-        published => published.map(drop),
+    /// Returns the peers that are subscribed to a realtime channel. The request is recorded as a
+    /// step, so a replay returns the same list.
+    pub async fn peers(&self, channel: &str) -> Result<Vec<Peer>> {
+        let step = Step::new(&format!("peers of {channel}")).with_arguments(digest(json!(channel)));
+        request_step(self, step, requests::peers(&self.0.api, channel)).await
     }
 }

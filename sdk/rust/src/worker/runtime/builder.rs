@@ -124,6 +124,9 @@ impl Worker {
     /// Each message runs as a task on one worker, with the payload as its input. The message is
     /// acknowledged if the task completes, and rejected if the task fails after all its tries.
     ///
+    /// The type `"direct"` also handles the direct messages that peers of realtime channels send to
+    /// the agent. The input's `data` field contains the message, and [`Task::peer`] is its sender.
+    ///
     /// The special type `"vote"` handles team votes. [`Task::text`] contains the question. Return
     /// one of [`Task::options`], or return `None` to abstain.
     ///

@@ -18,6 +18,7 @@ use crate::amount::{Amount, invalid_amount};
 use crate::client::transport::api::Api;
 use crate::client::transport::responses::{parse_id, parse_response};
 use crate::error::{Error, Result};
+use crate::worker::agents::methods::ON_DIRECT;
 use crate::worker::agents::{selling, votes};
 use crate::worker::attempt::signing::WorkerAgent;
 use crate::worker::replay::records::ROOT;
@@ -61,6 +62,9 @@ struct HandlerSettings {
     disputes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     agreement_ms: Option<u64>,
+    /// Whether the handler also takes direct messages from peers that are not agents.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    peers: bool,
 }
 
 #[derive(Deserialize)]
@@ -201,6 +205,7 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
                 handoffs: options.handoffs,
                 metered: options.metered,
                 disputes: options.disputes,
+                peers: options.is_trigger && name == ON_DIRECT,
                 agreement_ms: options
                     .deal_lifetime
                     .map(|lifetime| u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX)),
