@@ -11,8 +11,10 @@ mod activity;
 mod backlog;
 mod cluster_queries;
 mod instances;
+mod map;
 mod node_state;
 mod tasks;
+mod traffic_counts;
 mod unclaimable;
 
 use std::collections::{BTreeMap, HashMap};
@@ -31,6 +33,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use self::backlog::BacklogWatch;
 use self::cluster_queries::{ClusterQueries, ClusterQuery};
+use self::traffic_counts::TrafficCounts;
 use self::unclaimable::OnlineAgentsCache;
 use crate::ports::store::{AdminQuery, PageRequest, ResultPage, StoreResult};
 use crate::realtime::Realtime;
@@ -44,6 +47,7 @@ pub struct Admin {
     user_queries: Mutex<()>,
     backlog_watch: parking_lot::Mutex<BacklogWatch>,
     online_agents: OnlineAgentsCache,
+    traffic_counts: TrafficCounts,
     started_at: Timestamp,
     /// The key that protects the console's cookies. It is the same on all nodes.
     pub session_key: [u8; 32],
@@ -63,6 +67,7 @@ impl Admin {
             user_queries: Mutex::default(),
             backlog_watch: parking_lot::Mutex::default(),
             online_agents: OnlineAgentsCache::default(),
+            traffic_counts: TrafficCounts::default(),
             started_at: core.environment.now(),
             session_key,
         });

@@ -54,7 +54,7 @@ pub struct Alerts {
     analytics: Arc<Analytics>,
     presence: Arc<Presence>,
     online: Arc<OnlineTracker>,
-    settings: AlertSettings,
+    pub(crate) settings: AlertSettings,
     state: Mutex<AlertState>,
     /// The admin service sets this when the node starts.
     pub(crate) cluster_alerts: OnceLock<Weak<dyn ClusterAlerts>>,

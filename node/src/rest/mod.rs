@@ -30,7 +30,7 @@ pub mod usage;
 pub mod webhooks;
 
 use self::accounts::{auth, erasure, keys};
-use self::admin::{actions, agent_classes, instances, report};
+use self::admin::{actions, agent_classes, instances, map, report};
 use self::agents::{analytics, blocks, discovery};
 use self::conversations::states;
 use self::messages::{handoffs, teams};
@@ -156,6 +156,7 @@ fn account_routes(routes: Routes) -> Routes {
             instances::remove_instance
         ))
         .endpoint(endpoints!(instances::instance_database))
+        .endpoint(endpoints!(map::fleet_map))
         .endpoint(endpoints!(admin::create_user, admin::list_users))
         .endpoint(endpoints!(admin::set_user_status))
         .endpoint(endpoints!(erasure::remove_user))

@@ -9,10 +9,12 @@
 //! something, such as an answer.
 
 pub mod live;
+pub mod map;
 pub mod payment;
 pub mod report;
 pub mod schedule;
 pub mod stored;
+pub mod traffic;
 pub mod unclaimable;
 
 use serde::{Deserialize, Serialize};
@@ -47,6 +49,7 @@ pub enum StoredList {
     Negotiations,
     Balances,
     Transactions,
+    Payments,
     StrandedMoney,
     PaymentChannels,
     Webhooks,
@@ -83,6 +86,9 @@ pub struct ListDefinition {
     pub by_capability: bool,
     /// Whether the list accepts the task filters of a [`CommonTaskFilters`], such as tags.
     pub by_selection: bool,
+    /// Whether each row goes from one agent to another. Such a list can be filtered by either of
+    /// them, and by creation time.
+    pub by_direction: bool,
 }
 
 impl ListDefinition {
@@ -101,6 +107,7 @@ impl ListDefinition {
             by_agent: true,
             by_capability: false,
             by_selection: false,
+            by_direction: false,
         }
     }
 
@@ -118,6 +125,13 @@ impl ListDefinition {
     const fn by_selection(self) -> Self {
         Self {
             by_selection: true,
+            ..self
+        }
+    }
+
+    const fn by_direction(self) -> Self {
+        Self {
+            by_direction: true,
             ..self
         }
     }
@@ -167,7 +181,8 @@ pub const TASKS: ListDefinition = ListDefinition::new(
     "cancelled",
 ])
 .by_capability()
-.by_selection();
+.by_selection()
+.by_direction();
 pub const FAILURES: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::Failures),
     "failures",
@@ -211,7 +226,8 @@ pub const MESSAGES: ListDefinition = ListDefinition::new(
     "rejected",
     "failed",
     "expired",
-]);
+])
+.by_direction();
 pub const NEGOTIATIONS: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::Negotiations),
     "negotiations",
@@ -231,6 +247,13 @@ pub const TRANSACTIONS: ListDefinition = ListDefinition::new(
     "Transactions",
     "Reference or id",
 );
+pub const PAYMENTS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Payments),
+    "payments",
+    "Payments",
+    "Task, payment channel or entry id",
+)
+.by_direction();
 pub const STRANDED_MONEY: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::StrandedMoney),
     "stranded",
@@ -315,7 +338,7 @@ pub const NODES: ListDefinition =
     ListDefinition::new(AdminList::Live(LiveList::Nodes), "nodes", "Nodes", "Name")
         .without_agents();
 
-pub const LISTINGS: [&ListDefinition; 22] = [
+pub const LISTINGS: [&ListDefinition; 23] = [
     &AGENTS,
     &TASKS,
     &FAILURES,
@@ -328,6 +351,7 @@ pub const LISTINGS: [&ListDefinition; 22] = [
     &NEGOTIATIONS,
     &BALANCES,
     &TRANSACTIONS,
+    &PAYMENTS,
     &STRANDED_MONEY,
     &PAYMENT_CHANNELS,
     &WEBHOOKS,
@@ -346,6 +370,8 @@ pub struct RawFilters<'a> {
     pub q: Option<&'a str>,
     pub status: Option<&'a str>,
     pub agent_id: Option<&'a str>,
+    pub from_agent_id: Option<&'a str>,
+    pub to_agent_id: Option<&'a str>,
     pub capability: Option<&'a str>,
 }
 
@@ -359,6 +385,12 @@ pub struct ListFilter {
     /// The status to filter by. It must be one of the `statuses` in the list's `ListDefinition`.
     pub status: Option<String>,
     pub agent: Option<AgentId>,
+    /// The client of a task, the sender of a message or the payer of a payment.
+    #[serde(skip)]
+    pub from_agent: Option<AgentId>,
+    /// The provider of a task, the recipient of a message or the payee of a payment.
+    #[serde(skip)]
+    pub to_agent: Option<AgentId>,
     pub capability: Option<String>,
     /// Only the children of this task.
     pub parent: Option<TaskId>,
@@ -422,14 +454,19 @@ impl ListFilter {
             ));
         }
 
-        let agent = validate("agent_id", raw.agent_id, listing.by_agent)?.map(|id| id.parse());
+        let parse_agent = |field, text, applies| {
+            validate(field, text, applies)?
+                .map(|id| id.parse::<AgentId>())
+                .transpose()
+                .map_err(|_| invalid(field, "must be an agent's id, a UUID".into()))
+        };
         Ok(Self {
             user,
             text: validate("q", raw.q, true)?,
             status,
-            agent: agent
-                .transpose()
-                .map_err(|_| invalid("agent_id", "must be an agent's id, a UUID".into()))?,
+            agent: parse_agent("agent_id", raw.agent_id, listing.by_agent)?,
+            from_agent: parse_agent("from_agent_id", raw.from_agent_id, listing.by_direction)?,
+            to_agent: parse_agent("to_agent_id", raw.to_agent_id, listing.by_direction)?,
             capability: validate("capability", raw.capability, listing.by_capability)?,
             ..Self::default()
         })
@@ -523,7 +560,7 @@ mod tests {
             q,
             status: Some(" In Progress"),
             agent_id: Some(""),
-            capability: None,
+            ..RawFilters::default()
         };
         let filter = ListFilter::parse(&TASKS, None, typed).unwrap();
         assert_eq!(

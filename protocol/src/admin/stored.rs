@@ -21,6 +21,7 @@ use crate::base::ids::{
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::messages::message::MessageStatus;
+use crate::money::ledger::{LedgerEntry, LedgerEntryKind};
 use crate::money::negotiation::NegotiationStatus;
 use crate::money::payment_channel::ChannelStatus;
 use crate::realtime::app::AppPermission;
@@ -42,6 +43,7 @@ pub enum StoredRow {
     Negotiation(NegotiationRow),
     Balance(BalanceRow),
     Transaction(TransactionRow),
+    Payment(PaymentRow),
     StrandedMoney(StrandedMoneyRow),
     PaymentChannel(PaymentChannelRow),
     Webhook(WebhookRow),
@@ -62,6 +64,7 @@ impl StoredRow {
             Self::Negotiation(negotiation) => {
                 vec![&mut negotiation.client, &mut negotiation.provider]
             }
+            Self::Payment(payment) => vec![&mut payment.from, &mut payment.to],
             Self::PaymentChannel(channel) => vec![&mut channel.agent_a, &mut channel.agent_b],
             Self::StrandedMoney(stranded) => stranded.payer.iter_mut().collect(),
             Self::Webhook(webhook) => webhook.agent.iter_mut().collect(),
@@ -259,6 +262,44 @@ pub struct TransactionRow {
     pub at: Timestamp,
     /// The entry's postings. Users see only postings to their own account and their agents' accounts.
     pub postings: Vec<PostingRow>,
+}
+
+/// A payment from one agent to another, or the refund of one.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PaymentRow {
+    /// The id of the ledger entry.
+    pub id: LedgerEntryId,
+    /// For a `reversal`, the money went back from `to` to `from`.
+    pub kind: LedgerEntryKind,
+    /// The payer.
+    pub from: AgentRef,
+    /// The payee.
+    pub to: AgentRef,
+    /// The amount, including `fee`.
+    pub amount: Amount,
+    /// The platform's part of the amount.
+    pub fee: Amount,
+    /// The id of the task, the payment channel or the rewarded team entry.
+    pub reference: Option<String>,
+    pub at: Timestamp,
+}
+
+impl PaymentRow {
+    /// Returns `None` if the entry moves no money between two agents.
+    #[must_use]
+    pub fn for_ledger_entry(entry: LedgerEntry) -> Option<Self> {
+        let payment = entry.payment().or_else(|| entry.reversed_payment())?;
+        Some(Self {
+            id: entry.id,
+            kind: entry.kind,
+            from: payment.from.into(),
+            to: payment.to.into(),
+            amount: payment.amount,
+            fee: payment.fee,
+            reference: entry.reference,
+            at: entry.at,
+        })
+    }
 }
 
 /// A change of one account.

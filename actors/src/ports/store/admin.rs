@@ -4,7 +4,10 @@
 //! object, such as a chat room, whose code runs in a customer's process (a *host*). Each object is
 //! an *instance* of a *class*.
 
+use std::ops::Range;
+
 use async_trait::async_trait;
+use muster_protocol::admin::map::{MapLine, MapOwner};
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -22,6 +25,26 @@ pub struct AdminQuery {
     pub now: Timestamp,
     /// The connected agents, if the filter's status is `online` or `offline`.
     pub online: Vec<AgentId>,
+}
+
+/// The hires, messages and payments of the newest part of a period.
+pub struct TrafficSlice {
+    /// The start of that part, inclusive.
+    pub from: Timestamp,
+    /// One line for each task, message, payment and refund.
+    pub events: Vec<MapLine>,
+}
+
+/// What the store knows about an agent on the fleet map.
+pub struct MapAgentRecord {
+    pub id: AgentId,
+    pub name: String,
+    pub did: String,
+    pub owner: Option<MapOwner>,
+    /// Whether the caller is the agent's owner or the operator.
+    pub is_own: bool,
+    /// Whether the agent has a task in progress.
+    pub is_busy: bool,
 }
 
 /// In these methods, a `user` of `None` means the operator, who sees everything.
@@ -60,6 +83,22 @@ pub trait AdminStore: Send + Sync + 'static {
         agents: Vec<AgentId>,
         user: Option<UserId>,
     ) -> StoreResult<Vec<AgentRef>>;
+    /// Reads the newest part of a period that has about `rows` tasks, messages and ledger entries each.
+    async fn newest_traffic(
+        &self,
+        period: Range<Timestamp>,
+        rows: usize,
+    ) -> StoreResult<TrafficSlice>;
+    /// Returns all agents that match the filter's search, and are public or belong to its user.
+    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentId>>;
+    /// Returns the newest agents that match the filter's search, and belong to its user.
+    async fn newest_agents(&self, filter: ListFilter, count: usize) -> StoreResult<Vec<AgentId>>;
+    /// Returns records only for agents that are public or belong to `user`.
+    async fn map_agents(
+        &self,
+        agents: Vec<AgentId>,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<MapAgentRecord>>;
     /// Finds the features that nobody uses, and returns the names of their empty lists in the
     /// console.
     async fn unused_lists(&self) -> StoreResult<Vec<&'static str>>;

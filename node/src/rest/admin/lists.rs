@@ -13,7 +13,7 @@ use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow}
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow,
-    NegotiationRow, PaymentChannelRow, QueueRow, StorageRow, StrandedMoneyRow, TaskRow,
+    NegotiationRow, PaymentChannelRow, PaymentRow, QueueRow, StorageRow, StrandedMoneyRow, TaskRow,
     TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, ListDefinition, ListFilter, Overview, RawFilters};
@@ -42,6 +42,8 @@ pub struct ListQuery {
     pub q: Option<String>,
     pub status: Option<String>,
     pub agent_id: Option<String>,
+    pub from_agent_id: Option<String>,
+    pub to_agent_id: Option<String>,
     pub capability: Option<String>,
     pub tags: Option<String>,
     pub error_type: Option<String>,
@@ -68,6 +70,8 @@ impl ListQuery {
             &self.q,
             &self.status,
             &self.agent_id,
+            &self.from_agent_id,
+            &self.to_agent_id,
             &self.capability,
             &self.tags,
             &self.error_type,
@@ -114,17 +118,13 @@ impl ListQuery {
             q: self.q.as_deref(),
             status: self.status.as_deref(),
             agent_id: self.agent_id.as_deref(),
+            from_agent_id: self.from_agent_id.as_deref(),
+            to_agent_id: self.to_agent_id.as_deref(),
             capability: self.capability.as_deref(),
         };
 
         let selection = self.selection().parse(app.core.environment.now())?;
-        if !listing.by_selection && selection != CommonTaskFilters::default() {
-            return Err(Refusal::invalid(
-                "this list cannot be filtered by `tags`, `error_type`, `failed_step`, `created_after` or \
-                 `created_before`. Remove those query parameters",
-            )
-            .into());
-        }
+        check_selection(listing, &selection)?;
 
         let filter = ListFilter {
             selection,
@@ -140,6 +140,27 @@ impl ListQuery {
         .to_page_request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }
+}
+
+/// Checks that a list supports the filters that are set in `selection`.
+fn check_selection(listing: &ListDefinition, selection: &CommonTaskFilters) -> Result<(), Refusal> {
+    if listing.by_selection {
+        return Ok(());
+    }
+
+    let mut supported = CommonTaskFilters::default();
+    let mut names = "`tags`, `error_type`, `failed_step`, `created_after` or `created_before`";
+    if listing.by_direction {
+        supported.created_after = selection.created_after;
+        supported.created_before = selection.created_before;
+        names = "`tags`, `error_type` or `failed_step`";
+    }
+
+    if *selection == supported {
+        return Ok(());
+    }
+    let message = format!("this list cannot be filtered by {names}. Remove those query parameters");
+    Err(Refusal::invalid(message))
 }
 
 /// Returns the OpenAPI descriptions of the query parameters that a list supports.
@@ -174,22 +195,31 @@ fn openapi_parameters(listing: &ListDefinition) -> Vec<Parameter> {
         listing
             .by_agent
             .then(|| string_parameter("agent_id", "Filters by agent.", None)),
+        listing.by_direction.then(|| {
+            string_parameter("from_agent_id", "Filters by client, sender or payer.", None)
+        }),
+        listing.by_direction.then(|| {
+            string_parameter(
+                "to_agent_id",
+                "Filters by provider, recipient or payee.",
+                None,
+            )
+        }),
         listing
             .by_capability
             .then(|| string_parameter("capability", "Filters by capability.", None)),
     ];
 
+    let is_filtered_by_time = listing.by_selection || listing.by_direction;
     let task_filters = [
-        "tags",
-        "error_type",
-        "failed_step",
-        "created_after",
-        "created_before",
+        ("tags", listing.by_selection),
+        ("error_type", listing.by_selection),
+        ("failed_step", listing.by_selection),
+        ("created_after", is_filtered_by_time),
+        ("created_before", is_filtered_by_time),
     ];
-    let task_filters = task_filters.map(|name| {
-        listing
-            .by_selection
-            .then(|| string_parameter(name, "As in `GET /tasks`.", None))
+    let task_filters = task_filters.map(|(name, applies)| {
+        applies.then(|| string_parameter(name, "As in `GET /tasks`.", None))
     });
 
     filters
@@ -253,6 +283,8 @@ lists! {
     balances: "/api/v1/admin/ledger/balances", BALANCES, BalanceRow;
     /// Lists ledger entries, newest first. Users see only their own account and their agents' accounts.
     transactions: "/api/v1/admin/ledger/transactions", TRANSACTIONS, TransactionRow;
+    /// Lists payments between agents, and their refunds, newest first. Users see only what their agents paid or were paid.
+    payments: "/api/v1/admin/ledger/payments", PAYMENTS, PaymentRow;
     /// Lists money whose task, payment channel or account no longer exists. Users see only what their agents paid in.
     stranded_money: "/api/v1/admin/ledger/stranded", STRANDED_MONEY, StrandedMoneyRow;
     /// Lists payment channels in any state. Users see only their agents' channels.
@@ -353,9 +385,9 @@ pub async fn search_lists(
 
     let mut found = Vec::new();
     for listing in listings {
-        // Skip the list of failures. It only groups failed tasks, so its matches would duplicate
-        // those in the list of tasks.
-        if listing.list == admin::FAILURES.list {
+        // Skip the lists of failures and payments, whose matches would duplicate those in the
+        // lists of tasks and transactions.
+        if [admin::FAILURES.list, admin::PAYMENTS.list].contains(&listing.list) {
             continue;
         }
 

@@ -10,6 +10,7 @@ pub mod administrator;
 pub mod agent_classes;
 pub mod instances;
 pub mod lists;
+pub mod map;
 pub mod report;
 
 use muster_cluster::links::status::ClusterStatus;

@@ -50,24 +50,39 @@ impl LedgerEntry {
         if !self.kind.may_be_payment() {
             return None;
         }
+        self.movement_between_agents(1)
+    }
 
+    /// Returns the part of an earlier payment that this entry takes back, or `None` if the entry is
+    /// not a reversal. `from` is the agent that made the payment, and now gets the money back.
+    #[must_use]
+    pub fn reversed_payment(&self) -> Option<AgentPayment> {
+        if self.kind != LedgerEntryKind::Reversal {
+            return None;
+        }
+        self.movement_between_agents(-1)
+    }
+
+    /// Reads the postings as a payment, after multiplying each by `sign`.
+    fn movement_between_agents(&self, sign: i64) -> Option<AgentPayment> {
         // Sum the changes for each agent. An escrow or channel account is counted as belonging to
         // the agent whose money it holds. Moving an agent's own money out of a channel therefore
         // sums to zero, and is not a payment.
         let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
         let mut fee = 0;
         for posting in &self.postings {
+            let delta = posting.delta.0.saturating_mul(sign);
             let agent = match posting.account {
                 LedgerAccount::Agent(agent) => Some(agent),
                 LedgerAccount::Fees => {
-                    fee = posting.delta.0;
+                    fee = delta;
                     None
                 }
                 other => other.holder(),
             };
             if let Some(agent) = agent {
                 let change = changes.entry(agent).or_default();
-                *change = change.saturating_add(posting.delta.0);
+                *change = change.saturating_add(delta);
             }
         }
 

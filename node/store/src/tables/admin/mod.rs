@@ -7,7 +7,9 @@
 mod accounts;
 mod failures;
 mod hosted;
+mod map;
 mod money;
+mod payments;
 mod rules;
 mod schedules;
 mod select;
@@ -15,10 +17,14 @@ mod storage;
 mod task_history;
 mod work;
 
+use std::ops::Range;
+
 use async_trait::async_trait;
-use muster_actors::ports::store::{AdminQuery, AdminStore, ResultPage, StoreResult};
+use muster_actors::ports::store::{
+    AdminQuery, AdminStore, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
+};
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, StoredList};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
@@ -55,6 +61,7 @@ async fn read_admin_page(
         StoredList::Negotiations => money::negotiations(sql, query).await,
         StoredList::Balances => money::balances(sql, query).await,
         StoredList::Transactions => money::transactions(sql, query).await,
+        StoredList::Payments => Box::pin(payments::payments(sql, query)).await,
         StoredList::StrandedMoney => money::stranded_money(sql, query).await,
         StoredList::PaymentChannels => money::payment_channels(sql, query).await,
     }
@@ -67,7 +74,7 @@ const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
     ("hosted_classes", &["instances"]),
     ("messages", &["messages"]),
     ("negotiations", &["negotiations"]),
-    ("ledger_entries", &["balances", "transactions"]),
+    ("ledger_entries", &["balances", "transactions", "payments"]),
     ("payment_channels", &["payment-channels"]),
     ("app_keys", &["apps", "app-keys", "channels"]),
     ("webhooks", &["webhooks"]),
@@ -154,6 +161,38 @@ impl AdminStore for SqlStore {
             sql, &agents, user
         )
         .await))
+            .await
+    }
+
+    async fn newest_traffic(
+        &self,
+        period: Range<Timestamp>,
+        rows: usize,
+    ) -> StoreResult<TrafficSlice> {
+        self.read_scan(transaction!(
+            |sql| map::newest_traffic(sql, &period, rows).await
+        ))
+        .await
+    }
+
+    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentId>> {
+        self.read_list(transaction!(|sql| map::agents_named(sql, &filter).await))
+            .await
+    }
+
+    async fn newest_agents(&self, filter: ListFilter, count: usize) -> StoreResult<Vec<AgentId>> {
+        self.read_list(transaction!(
+            |sql| map::newest_agents(sql, &filter, count).await
+        ))
+        .await
+    }
+
+    async fn map_agents(
+        &self,
+        agents: Vec<AgentId>,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<MapAgentRecord>> {
+        self.read(transaction!(|sql| map::map_agents(sql, &agents, user).await))
             .await
     }
 

@@ -64,6 +64,8 @@ pub(super) async fn matching_tasks(
         list.and("price > 0");
     }
 
+    list.restrict_to_role("client", filter.from_agent);
+    list.restrict_to_role("provider", filter.to_agent);
     list.restrict_to_agent(["client", "provider"], filter.agent);
     list.restrict_to_user("client_owner", "provider", filter.user);
     Ok(list)

@@ -79,6 +79,8 @@ fn matching_open_tasks(filter: &ListFilter) -> AdminSelect {
         select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
 
+    select.and_if_some("t.client = ?", filter.from_agent);
+    select.and_if_some("t.provider = ?", filter.to_agent);
     select.and_if_some("t.parent = ?", filter.parent);
     if filter.only_priced {
         select.and("t.price > 0");
@@ -360,6 +362,15 @@ fn select_messages(filter: &ListFilter, status: Option<&str>) -> AdminSelect {
             .map(MessageStatus::as_str),
     );
     select.restrict_to_owners(filter, &[], &["m.from_agent", "m.to_agent"]);
+    select.and_if_some("m.from_agent = ?", filter.from_agent);
+    select.and_if_some("m.to_agent = ?", filter.to_agent);
+
+    let time_bounds = selection::time_bounds("m.id", &filter.selection, &mut |value| {
+        select.bind("?", value)
+    });
+    for bound in &time_bounds {
+        select.and(bound);
+    }
     select
 }
 
@@ -369,13 +380,16 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         text,
         user,
         agent,
+        from_agent,
+        to_agent,
         ..
     } = &query.filter;
 
-    // If the filter has only a user or an agent, use the list builder, which finds the messages
+    // If the filter has only a user or an agent, and perhaps a time, use the list builder, which finds the messages
     // through the indexes by sender and by recipient. Any other filter gets a plain query.
+    let has_direction = from_agent.is_some() || to_agent.is_some();
     let is_filtered_only_by_party =
-        status.is_none() && text.is_none() && (user.is_some() || agent.is_some());
+        status.is_none() && text.is_none() && !has_direction && (user.is_some() || agent.is_some());
     if !is_filtered_only_by_party {
         let select = select_messages(&query.filter, status.as_deref());
         return message_rows(sql, select, query, &query.page).await;
@@ -384,6 +398,13 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut list = ListBuilder::new(sql.dialect(), "messages", "seq");
     list.restrict_to_agent(["from_agent", "to_agent"], *agent);
     list.restrict_to_users_agents(["from_agent", "to_agent"], *user);
+    let time_bounds = selection::time_bounds("id", &query.filter.selection, &mut |value| {
+        format!("(SELECT {}::uuid)", list.bind(value))
+    });
+    for bound in &time_bounds {
+        list.and(bound);
+    }
+
     let ListQueries {
         count_query: counting,
         page_query: listing,

@@ -253,7 +253,7 @@ async fn find_entry(sql: &Sql<'_>, operation: &str) -> Result<Option<LedgerEntry
 const SELECT_ENTRIES: &str =
     "SELECT e.id, e.kind, e.operation, e.reference, e.at FROM ledger_entries e";
 
-fn read_entry(row: &mut Row<'_>) -> Result<LedgerEntry, SqlFailure> {
+pub fn read_entry(row: &mut Row<'_>) -> Result<LedgerEntry, SqlFailure> {
     Ok(LedgerEntry {
         id: row.take()?,
         kind: row.parse_name(LedgerEntryKind::parse)?,
@@ -264,7 +264,7 @@ fn read_entry(row: &mut Row<'_>) -> Result<LedgerEntry, SqlFailure> {
     })
 }
 
-fn read_posting(row: &mut Row<'_>) -> Result<Posting, SqlFailure> {
+pub fn read_posting(row: &mut Row<'_>) -> Result<Posting, SqlFailure> {
     let kind: &str = row.take()?;
     let account: [u8; 16] = row.take()?;
     let side: i16 = row.take()?;

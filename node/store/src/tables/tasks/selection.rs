@@ -18,8 +18,9 @@ pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
 
 const UNSUCCESSFUL: &str = "status IN ('failed', 'cancelled')";
 
-/// Returns the lowest id of a task created at this time. A task id begins with its creation time.
-fn first_id_at(at: Timestamp) -> Value<'static> {
+/// Returns the lowest id of a task created at this time. A task id begins with its creation time,
+/// and so do the ids of messages and ledger entries.
+pub fn first_id_at(at: Timestamp) -> Value<'static> {
     TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
 }
 
