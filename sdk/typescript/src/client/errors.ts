@@ -49,6 +49,13 @@ export class Restarted extends MusterError {
   override name = "Restarted";
 }
 
+/**
+ * A subscription to a channel may have missed messages, and has ended. `details.reason` says why, as in `ChannelGap`.
+ */
+export class MessagesMissed extends MusterError {
+  override name = "MessagesMissed";
+}
+
 /** The task failed or was cancelled. The `code` field contains the type of the task's error. */
 export class TaskFailed extends MusterError {
   override name = "TaskFailed";

@@ -1,5 +1,5 @@
 // `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for
-// `watchAgents`.
+// `watchAgents` and `subscribe`.
 //
 // `Client` is the entry point. It also manages conversations, files, schedules and rules, and finds other agents.
 
@@ -15,6 +15,9 @@ import {
   type RefundOptions,
   withdrawDispute,
 } from "./agents/refunds.js";
+import type { ChannelEvent, ChannelMessage, Peer, SubscribeOptions, SubscribeStart } from "./channels/events.js";
+import { listPeers, type Publication, publishData, refuseToRepeat, sendDirect } from "./channels/requests.js";
+import { Subscription } from "./channels/subscription.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
 import { Conversation } from "./tasks/conversation.js";
 import { declare } from "./tasks/declarations.js";
@@ -68,6 +71,8 @@ import {
 
 export * from "./errors.js";
 export type { AgentChange, AgentSummary, AgentTarget, Deal, DiscoveredAgent, DiscoverOptions, Target, WatchOptions };
+export type * from "./channels/events.js";
+export type { Publication, Subscription };
 export type { Dispute, Refund, RefundOptions };
 export type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team };
 export type { BenchmarkFigures } from "./agents/accounts.js";
@@ -107,6 +112,8 @@ export interface TokenOptions {
   /** The lifetime in milliseconds. The default is one hour. */
   expiresInMs?: number;
 }
+
+type OnlyMessages = { presence?: false; direct?: false; gaps?: false };
 
 /** Submits tasks and reads their results. */
 export class Client {
@@ -385,6 +392,42 @@ export class Client {
     { key }: { key?: string | undefined } = {},
   ): Promise<string> {
     return sendMessage(this.#api, this.#signer, agent, type, payload, key ?? randomKey());
+  }
+
+  /**
+   * Publishes data to a realtime channel. The agent must be bound to an app with `muster app bind`.
+   *
+   * If the channel has no history and the connection breaks during the request, this method throws an error with the
+   * code `delivery_unknown`, because a retry could publish the data twice.
+   */
+  publish(channel: string, data: unknown): Promise<Publication> {
+    return publishData(this.#api, channel, data, randomKey(), refuseToRepeat);
+  }
+
+  /**
+   * Subscribes to a realtime channel, and resolves when every later message will be received. The agent is one of the
+   * channel's peers until the subscription ends.
+   *
+   * The subscription reconnects by itself, and continues after the last message if the channel has history. If messages
+   * may be missing, reading throws `MessagesMissed`.
+   */
+  subscribe(channel: string, options?: SubscribeStart & OnlyMessages): Promise<Subscription<ChannelMessage>>;
+  subscribe(channel: string, options: SubscribeOptions): Promise<Subscription<ChannelEvent>>;
+  subscribe(channel: string, options: SubscribeOptions = {}): Promise<Subscription<ChannelEvent>> {
+    return Subscription.open(this.#api, channel, options);
+  }
+
+  /** Returns the peers that are subscribed to a realtime channel. */
+  peers(channel: string): Promise<Peer[]> {
+    return listPeers(this.#api, channel);
+  }
+
+  /**
+   * Sends a direct message to one peer of the realtime channels. Throws `NotFound` if the peer is not connected, unless
+   * it is an agent. Throws an error with the code `delivery_unknown` if the connection breaks during the request.
+   */
+  sendToPeer(peerId: string, data: unknown): Promise<void> {
+    return sendDirect(this.#api, peerId, data, randomKey(), refuseToRepeat);
   }
 
   /** Returns the balance of this client's agent. */

@@ -32,7 +32,8 @@ import { earlierIdsOf } from "./replay/earlier-ids.js";
 import { checkedDepth, checkedJson, checkedString } from "./replay/encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./operations/events.js";
-import { discover, publish, send } from "./operations/messaging.js";
+import type { Peer } from "../client/channels/events.js";
+import { discover, peers, publish, send, senderOf, sendToPeer } from "./operations/messaging.js";
 import { negotiate, type NegotiateOptions } from "./deals/negotiations.js";
 import { ask } from "./operations/questions.js";
 import { acquire, use, type UsedAmounts } from "./operations/usage.js";
@@ -149,9 +150,13 @@ export interface WorkerTask<Input = Json> {
   upTo: string | null;
   /**
    * The id of the agent that sent the message, made the offer or opened the vote. This field is set only in handlers
-   * that you register with `Worker.on`.
+   * that you register with `Worker.on`. It is null for a direct message from a peer that is not an agent.
    */
   sender: string | null;
+  /** In the handler for `"direct"`: the sender's peer id, which you can pass to `task.sendToPeer`. */
+  peer: string | null;
+  /** In the handler for `"direct"`: the `peerMetadata` of the sender's token. It is empty if the sender is an agent. */
+  peerMetadata: Fields;
   /** The id of the message that this task handles. It is set only in message handlers. */
   messageId: string | null;
   /** Aborted when the task is cancelled, parked or taken over by another worker. */
@@ -515,6 +520,15 @@ export interface WorkerTask<Input = Json> {
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
+   * Sends a direct message to one peer of the realtime channels, such as `task.peer`. The step fails with the code
+   * `peer_not_found` if the peer is not connected, unless it is an agent.
+   *
+   * If the worker crashes during this step, a connected peer may receive the data twice, with the same `requestId`.
+   */
+  sendToPeer: (peerId: string | null, data: unknown) => Promise<void>;
+  /** Returns the peers that are subscribed to a realtime channel. A replay returns the same list. */
+  peers: (channel: string) => Promise<Peer[]>;
+  /**
    * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if the seller will not deal for any
    * reason, or if there is no agreement within `timeoutMs`.
    *
@@ -626,7 +640,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     client: client_agent_id ?? "",
     price: price ?? null,
     upTo: up_to ?? null,
-    sender: trigger?.from_agent_id ?? null,
+    ...senderOf(attempt),
     messageId: trigger?.message_id ?? null,
     signal: attempt.signal,
     get stopReason() {
@@ -689,6 +703,8 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     dispute: (taskId, reason) => awaitedLater(dispute(attempt, taskId, reason)),
     withdrawDispute: (taskId) => awaitedLater(withdrawDispute(attempt, taskId)),
     publish: (channel, data) => awaitedLater(publish(attempt, channel, data)),
+    sendToPeer: (peerId, data) => awaitedLater(sendToPeer(attempt, peerId, data)),
+    peers: (channel) => awaitedLater(peers(attempt, channel)),
     negotiate: (agent, options) => awaitedLater(negotiate(attempt, agent, options)),
     vote: (team, question, options, settings = {}) => awaitedLater(vote(attempt, team, question, options, settings)),
     charge: (amount) => awaitedLater(charge(attempt, amount)),

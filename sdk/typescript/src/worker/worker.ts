@@ -167,6 +167,9 @@ export class Worker {
    * as a task, with the payload in `task.input`. If the task completes, Muster marks the message as acknowledged. If
    * the task fails, Muster marks the message as rejected.
    *
+   * The handler for "direct" also receives the direct messages of realtime peers, such as a browser's reply to
+   * `task.publish`. The data is in `task.input.data`, and the sender is in `task.peer`.
+   *
    * ```ts
    * worker.on("note", (task) => {
    *   console.log("Received:", task.text);

@@ -21,6 +21,8 @@ const SILENCE_MAX_MS = 40_000;
 const UPLOAD_BYTES_PER_MS_MIN = 16;
 const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
+/** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
+const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
   403: Unauthorized,
@@ -47,6 +49,8 @@ interface Envelope {
   error?: string;
   message?: string;
 }
+
+type RetryListener = (failure: Unavailable) => void;
 
 /** The state of one request or stream across its retries. */
 interface RetryState {
@@ -104,8 +108,9 @@ export class Api {
     return headersWith(this.key.latest);
   }
 
-  async request<T>(method: string, path: string, body?: object): Promise<T> {
-    const envelope = await this.#envelope(method, path, body);
+  /** `beforeRetry` is called after each temporary failure. It can throw to prevent the retry. */
+  async request<T>(method: string, path: string, body?: object, beforeRetry?: RetryListener): Promise<T> {
+    const envelope = await this.#envelope(method, path, body, beforeRetry);
     return (envelope.data ?? envelope) as T;
   }
 
@@ -258,16 +263,18 @@ export class Api {
     return new Unavailable(
       `Cannot reach Muster at ${this.url}${route} (${reason}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
+      { cause: reason },
     );
   }
 
-  async #envelope(method: string, path: string, body?: object): Promise<Envelope> {
+  async #envelope(method: string, path: string, body?: object, beforeRetry?: RetryListener): Promise<Envelope> {
     const init = { method, body: body ? JSON.stringify(body) : null };
     const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       try {
         return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) });
       } catch (error) {
+        if (error instanceof Unavailable) beforeRetry?.(error);
         await this.#prepareRetry(error, retryState);
       }
     }
@@ -284,7 +291,7 @@ export class Api {
       const response = await this.#withTimeout(request, connection, sendingMs);
 
       const envelope = parse(await this.#withTimeout(response.text(), connection));
-      const isFromMuster = "data" in envelope || "token" in envelope || "delivered" in envelope;
+      const isFromMuster = RESULT_FIELDS.some((field) => field in envelope);
       if (isFromMuster) this.#retryForMs = OUTAGE_MS;
       if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
       return envelope;

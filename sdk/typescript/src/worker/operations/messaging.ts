@@ -1,15 +1,20 @@
-// The steps with which a handler finds other agents, sends them messages and publishes to channels.
+// The steps with which a handler finds other agents, sends them messages and uses realtime channels.
 //
 // Each request runs as a step (`requestStep`), so that it is not sent again when the handler is replayed.
 
 import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../../client/agents/discovery.js";
-import { MusterError, Unauthorized } from "../../client/errors.js";
 import { sendMessage } from "../../client/agents/messaging.js";
+import type { Peer } from "../../client/channels/events.js";
+import { listPeers, publishData, type RepeatListener, sendDirect } from "../../client/channels/requests.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
-import type { Attempt } from "../attempt/attempt.js";
+import type { Fields } from "../../client/values.js";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import { Fatal } from "../errors.js";
 import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
 import { idempotencyKey, requestStep } from "./steps.js";
+
+export const ON_DIRECT = "on:direct";
 
 export function discover(attempt: Attempt, capability: string, filters: DiscoverOptions): Promise<DiscoveredAgent[]> {
   const step = { name: `discover ${capability}`, about: filters };
@@ -24,28 +29,43 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
   );
 }
 
+/** A step that fails is repeated anyway, so the message is sent again at once, but not silently. */
+const warnOfRepeat =
+  (attempt: Attempt, stepName: string): RepeatListener =>
+  (failure) =>
+    warn(`task ${attempt.task.id}: repeating '${stepName}', so its message may arrive twice. ${failure.message}`);
+
 export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
   const data = checkedJson("the data to publish", rawValue) ?? null;
-  const path = `/v1/channels/${encodeURIComponent(channel)}/publish`;
+  const name = `publish to ${channel}`;
+  await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
+    await publishData(attempt.api, channel, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name));
+  });
+}
 
-  async function post(): Promise<void> {
-    try {
-      await attempt.api.request("POST", path, { data, idempotencyKey: await idempotencyKey(attempt) });
-    } catch (error) {
-      if (error instanceof Unauthorized && error.code === "unauthorized") {
-        throw new Unauthorized(
-          "Only an agent that is bound to an app can publish to channels. Bind this agent to an app with `muster " +
-            "app bind APP AGENT`.",
-          error.code,
-        );
-      }
-
-      // A channel without history rejects an idempotency key with `not_enabled`. In that case, publish again without
-      // the key.
-      if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
-      await attempt.api.request("POST", path, { data });
-    }
+export async function sendToPeer(attempt: Attempt, peerId: string | null, rawValue: unknown): Promise<void> {
+  if (typeof peerId !== "string") {
+    throw new Fatal('`sendToPeer` needs a peer id. `task.peer` is set only in the handler for "direct"');
   }
 
-  await requestStep(attempt, { name: `publish to ${channel}`, about: data, isEffect: true }, post);
+  const data = checkedJson("the data to send", rawValue) ?? null;
+  const name = `send to peer ${peerId}`;
+  await requestStep(attempt, { name, about: data, isEffect: true }, async () =>
+    sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name)),
+  );
+}
+
+export function peers(attempt: Attempt, channel: string): Promise<Peer[]> {
+  return requestStep(attempt, { name: `peers of ${channel}` }, () => listPeers(attempt.api, channel));
+}
+
+/** Returns who has sent the message, offer or vote that a task handles. */
+export function senderOf({ task }: Attempt): { sender: string | null; peer: string | null; peerMetadata: Fields } {
+  const sender = task.trigger?.from_agent_id ?? null;
+  if (sender === null || task.capability !== ON_DIRECT) return { sender, peer: null, peerMetadata: {} };
+
+  // Only the server can set the metadata of a task that has a trigger.
+  const { peer_id, peer_metadata = {} } = (task.metadata ?? {}) as { peer_id?: string; peer_metadata?: Fields };
+  if (peer_id === undefined) return { sender, peer: `agent-${sender}`, peerMetadata: {} };
+  return { sender: null, peer: peer_id, peerMetadata: peer_metadata };
 }

@@ -9,6 +9,7 @@ import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Fields } from "../../client/values.js";
 import { requirePrice } from "../deals/charges.js";
+import { ON_DIRECT } from "../operations/messaging.js";
 import type { Handler, HandlerOptions, Registration } from "./consumer.js";
 import { attemptOf } from "../task.js";
 import { bargain, insistOnPrice, ON_OFFER_FIXED, ON_OFFER_FOR } from "./triggers.js";
@@ -133,7 +134,8 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
 
   for (const { capability, isTrigger, terms = null } of registrations) {
-    handlers.set(canonicalName(capability), isTrigger ? {} : terms);
+    const triggerOptions = capability === ON_DIRECT ? { peers: true } : {};
+    handlers.set(canonicalName(capability), isTrigger ? triggerOptions : terms);
   }
 
   const agent = await api.request<{ id: string; handlers?: Record<string, Fields> }>("PUT", "/api/v1/agents/me", {
