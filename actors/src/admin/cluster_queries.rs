@@ -43,8 +43,8 @@ pub(super) enum ClusterQuery {
         below: Option<RowKey>,
         count: usize,
     },
-    /// Closes the connection with this id. In the reply, `total` is the number of connections that
-    /// were closed.
+    /// Closes the connection with this id, or all sockets of the worker process whose row has this
+    /// id. In the reply, `total` is the number of connections that were closed.
     Disconnect {
         id: ConnectionId,
         user: Option<UserId>,

@@ -10,6 +10,7 @@ mod active_alerts;
 mod activity;
 mod backlog;
 mod cluster_queries;
+mod deals;
 mod instances;
 mod map;
 mod node_state;
@@ -143,6 +144,7 @@ impl Admin {
             agents,
             agents_online: agents_online as u64,
             connections,
+            money: self.money_overview(user).await?,
             backlog: self.backlog(user).await?,
         })
     }

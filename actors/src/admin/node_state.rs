@@ -4,13 +4,15 @@
 //! A *pool* summarises the connected workers of one capability (kind of work). Rows are listed in
 //! descending order of their keys, and `below` is the key at which the previous page ended.
 
-use std::collections::HashSet;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use muster_protocol::admin::live::{
     AlertRow, ConnectionRow, LiveRow, NodePage, NodeRow, RowKey, derive_key, highest_rows,
 };
 use muster_protocol::admin::{ListFilter, LiveList};
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::reports::alerts::AlertSubject;
 
 use super::Admin;
@@ -90,14 +92,17 @@ impl Admin {
                     .core
                     .connections
                     .list(|agent, user| visible.includes_either(agent, user));
-                let found = connections
-                    .iter()
-                    .find(|listed| listed.id == *id)
-                    .and_then(|listed| listed.connection.upgrade());
-                let closed = found
-                    .map(|connection| connection.disconnect("disconnected by an administrator"));
+
+                let mut closed_count = 0;
+                for listed in &connections {
+                    let is_target = listed.id == *id || process_key(listed) == Some(*id.as_bytes());
+                    if is_target && let Some(connection) = listed.connection.upgrade() {
+                        connection.disconnect("disconnected by an administrator");
+                        closed_count += 1;
+                    }
+                }
                 Ok(NodePage {
-                    total: closed.is_some().into(),
+                    total: closed_count,
                     rows: Vec::new(),
                 })
             }
@@ -137,11 +142,24 @@ impl Admin {
             });
         }
 
-        let total = connections.len() as u64;
-        let keyed = connections
-            .into_iter()
-            .map(|listed| (*listed.id.as_bytes(), listed))
-            .collect();
+        let mut keyed = Vec::new();
+        let mut further_sockets: HashMap<RowKey, Vec<ListedConnection>> = HashMap::new();
+        for listed in connections {
+            if filter.combines_workers
+                && let Some(key) = process_key(&listed)
+            {
+                match further_sockets.entry(key) {
+                    Entry::Occupied(mut sockets) => sockets.get_mut().push(listed),
+                    Entry::Vacant(sockets) => {
+                        sockets.insert(Vec::new());
+                        keyed.push((key, listed));
+                    }
+                }
+            } else {
+                keyed.push((*listed.id.as_bytes(), listed));
+            }
+        }
+        let total = keyed.len() as u64;
 
         // Some connections may have closed by now, so take twice as many as the page needs.
         // Otherwise the page could come out short, and the client would mistake it for the last
@@ -150,7 +168,12 @@ impl Admin {
             .into_iter()
             .filter_map(|(key, listed)| {
                 let mut row = self.describe(&listed)?;
+                row.id = ConnectionId::from_bytes(key);
                 row.topics.truncate(TOPICS_MAX);
+                let sockets = further_sockets.get(&key).into_iter().flatten();
+                for socket in sockets.filter_map(|socket| self.describe(socket)) {
+                    row.combine(&socket);
+                }
                 Some((key, LiveRow::Connection(row)))
             });
 
@@ -161,13 +184,15 @@ impl Admin {
     }
 
     fn describe(&self, listed: &ListedConnection) -> Option<ConnectionRow> {
+        let connection = listed.connection.upgrade()?;
+        let worker = connection.worker_process().map(Arc::unwrap_or_clone);
         let ConnectionDescription {
             protocol,
             app,
             peer,
             topics,
             queued_bytes,
-        } = listed.connection.upgrade()?.describe();
+        } = connection.describe();
 
         Some(ConnectionRow {
             id: listed.id,
@@ -182,6 +207,8 @@ impl Admin {
             topics,
             queued_bytes,
             connected_at: listed.connected_at,
+            worker: worker.map(Box::new),
+            further_sockets: 0,
         })
     }
 
@@ -265,6 +292,22 @@ impl Admin {
     }
 }
 
+/// Returns the key of the row that stands for all sockets of a connection's worker process. The key
+/// includes the account, so that nobody can join the row of another account by copying its id.
+fn process_key(listed: &ListedConnection) -> Option<RowKey> {
+    let process = listed.connection.upgrade()?.worker_process()?;
+    let mut key = derive_key(&format!(
+        "{:?} {:?} {}",
+        listed.agent.map(|agent| agent.to_string()),
+        listed.user.map(|user| user.to_string()),
+        process.process_id
+    ));
+
+    // The keys of other connections begin with a time, so this byte lists all workers before them.
+    key[0] = u8::MAX;
+    Some(key)
+}
+
 fn connection_matches(filter: &ListFilter, row: &ConnectionRow) -> bool {
     let ids = [
         Some(*row.id.as_bytes()),
@@ -276,6 +319,7 @@ fn connection_matches(filter: &ListFilter, row: &ConnectionRow) -> bool {
     let texts = [&row.node, &row.protocol]
         .into_iter()
         .chain(&row.name)
+        .chain(row.worker.iter().flat_map(|worker| &worker.name))
         .chain(&row.address)
         .chain(&row.topics);
     filter

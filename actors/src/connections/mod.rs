@@ -31,6 +31,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::usage::PeerCounts;
+use muster_protocol::queues::request::WorkerProcess;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use slab::Slab;
@@ -49,6 +50,11 @@ pub trait ClientConnection: Send + Sync + 'static {
     }
 
     fn describe(&self) -> ConnectionDescription;
+
+    /// Returns the worker process that the client says it belongs to.
+    fn worker_process(&self) -> Option<Arc<WorkerProcess>> {
+        None
+    }
 
     /// Closes the connection if its idle timeout has passed.
     fn end_if_idle(&self, _now_ms: u64) {}

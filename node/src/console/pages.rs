@@ -23,7 +23,7 @@ use super::charts::charts;
 use super::content::format_json;
 use super::forms::FormFields;
 use super::map::{self, MapPage};
-use super::{bulk, chat, rules, steps, task, usage};
+use super::{bulk, chat, negotiations, rules, steps, task, teams, usage};
 use crate::app::App;
 use crate::config::OPEN_REGISTRATION_WARNING;
 use crate::http::api_response::{ApiRejection, encode_cursor};
@@ -44,7 +44,10 @@ type PageResult = Result<Value, ApiRejection>;
 
 pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageResult {
     let pages = PageLoader { app, administrator };
-    let query = read_query::<ListQuery>(uri)?;
+    let query = ListQuery {
+        combines_workers: true,
+        ..read_query::<ListQuery>(uri)?
+    };
     let path: Vec<&str> = uri
         .path()
         .split('/')
@@ -81,6 +84,16 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageRe
         }
         ["playground"] => chat::playground(app, administrator, query.capability.as_deref()).await?,
         ["messages", id] => pages.message(path_id(id)?).await?,
+        ["negotiations", id] => {
+            Box::pin(negotiations::page(app, administrator, path_id(id)?)).await?
+        }
+        ["negotiations", "agreements", id] => {
+            let id = path_id(id)?;
+            Box::pin(negotiations::page_of_agreement(app, administrator, id)).await?
+        }
+        ["teams", id] => {
+            Box::pin(teams::page(app, administrator, path_id(id)?, query.cursor)).await?
+        }
         ["apps", id] => pages.app(path_id(id)?).await?,
         ["instances", "show"] => {
             pages
@@ -114,6 +127,7 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageRe
         page["disputed_tasks"] = Box::pin(pages.disputed_tasks()).await?;
     }
 
+    page["currency"] = app.core.ledger.settings.currency.as_str().into();
     page["area"] = path.first().copied().unwrap_or_default().into();
     page["here"] = uri.path_and_query().map(ToString::to_string).into();
     Ok(page)
@@ -145,6 +159,7 @@ impl PageLoader<'_> {
         let limit = Some(EXCERPT_ROWS.min(self.app.config.limits.page_items_max));
         let rows = ListQuery {
             limit,
+            combines_workers: true,
             ..query.clone()
         }
         .run(self.app, self.administrator, listing)
@@ -310,9 +325,11 @@ impl PageLoader<'_> {
         let is_exposed =
             self.administrator.user().is_none() && self.app.config.allows_remote_registration();
         let warning = is_exposed.then(|| OPEN_REGISTRATION_WARNING.join(" "));
-        Ok(
-            json!({ "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "charts": charts, "sections": sections }),
-        )
+        let unused = self.app.admin.unused_lists().await?;
+        Ok(json!({
+            "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "charts": charts,
+            "has_ledger": !unused.contains(&admin::BALANCES.name), "sections": sections,
+        }))
     }
 
     async fn map(&self, uri: &Uri) -> PageResult {
@@ -364,7 +381,7 @@ impl PageLoader<'_> {
 
     async fn search(&self, query: &ListQuery) -> PageResult {
         let text = query.q.as_deref().unwrap_or_default();
-        let found = search_lists(self.app, self.administrator, text).await?;
+        let found = search_lists(self.app, self.administrator, text, true).await?;
         let sections: Vec<Value> = found
             .iter()
             .map(|(listing, rows)| section(listing, &search_query(text), rows))
@@ -399,13 +416,26 @@ impl PageLoader<'_> {
             &admin::CONNECTIONS,
             &admin::TASKS,
             &admin::MESSAGES,
+            &admin::NEGOTIATIONS,
+            &admin::TEAMS,
             &admin::BALANCES,
             &admin::KEYS,
         ] {
-            sections.push(self.excerpt(listing, agent_query.clone()).await?);
+            let section = self.excerpt(listing, agent_query.clone()).await?;
+            if !section["rows"][0].is_null() {
+                sections.push(section);
+            }
         }
 
-        Ok(json!({ "view": "agent", "title": "Agent", "agent": agent, "sections": sections }))
+        let account = self.app.core.agents.get(id).await?;
+        let owner_name = match account.owner {
+            Some(owner) => Some(self.app.core.accounts.user(owner).await?.name),
+            None => None,
+        };
+        Ok(json!({
+            "view": "agent", "title": "Agent", "agent": agent, "owner_name": owner_name, "prices": account.prices(),
+            "takes_work_from": account.takes_work_from, "sections": sections,
+        }))
     }
 
     async fn message(&self, id: MessageId) -> PageResult {

@@ -10,6 +10,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use serde_json::{Value, json};
 
 use super::content::format_json;
+use super::step_labels;
 use crate::app::App;
 use crate::http::api_response::{ApiRejection, encode_cursor};
 use crate::rest::admin::administrator::Administrator;
@@ -50,9 +51,10 @@ pub async fn list(
             .map_or(TaskInspector::Operator, TaskInspector::User),
     )
     .await?;
+    let labels = step_labels::load(app, administrator, &page.items).await?;
 
     Ok(json!({
-        "view": "steps", "title": "Steps", "sections": [], "task_id": id,
+        "view": "steps", "title": "Steps", "sections": [], "task_id": id, "labels": labels,
         "list": page.items, "total": page.total, "next": page.next.map(encode_cursor),
     }))
 }
@@ -68,8 +70,9 @@ pub async fn page(
         .user()
         .map_or(TaskInspector::Operator, TaskInspector::User);
     let detail = app.core.tasks.steps.get(&task, number, inspector).await?;
+    let labels = step_labels::load(app, administrator, std::slice::from_ref(&detail.step)).await?;
     Ok(json!({
-        "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry,
+        "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry, "labels": labels,
         "step": detail.step, "logs": detail.logs, "result_hidden": detail.result_hidden,
         "result": detail.result.as_ref().map(format_json), "error": detail.step.error.as_ref().map(format_json),
     }))

@@ -8,16 +8,18 @@
 
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{NegotiationId, TaskId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::files::file::StoredFile;
+use muster_protocol::tasks::access::is_workers_event;
 use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
 use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::questions::{AnswersRequest, TaskAnswer};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::content::{self, format_json};
-use super::{refunds, timeline};
+use super::{refunds, step_labels, timeline};
 use crate::app::App;
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
@@ -30,12 +32,24 @@ use crate::typed_answer::read_answer;
 /// remaining children.
 const CHILD_ENTRIES_MAX: usize = 20_000;
 
+/// The negotiation or team that an offer or a vote belongs to. The server writes these fields into the
+/// input of the task that handles the offer or vote.
+#[derive(Deserialize, Serialize)]
+struct TriggerSource {
+    negotiation_id: Option<NegotiationId>,
+    team_id: Option<TeamId>,
+}
+
 pub async fn page(
     app: &App,
     administrator: &Administrator,
     id: TaskId,
 ) -> Result<Value, ApiRejection> {
-    let (report, task, roles) = report::load_report(app, administrator, id).await?;
+    let (mut report, task, roles) = report::load_report(app, administrator, id).await?;
+    // The timeline shows the negotiations and votes that the server's own events report on.
+    report.events.retain(|event| !is_workers_event(&event.name));
+    report.awaited_events.retain(|name| !is_workers_event(name));
+
     let children = with_periods(app, &report.children).await?;
     // Only the operator may see which node writes the task's stream.
     let stream_owner = app.core.streams.owner(id).await?;
@@ -94,7 +108,7 @@ pub async fn page(
             ["Usage", usage.own.to_string()], ["Usage by step", by_step.join("; ")],
             ["Usage including children", (usage.tree != usage.own).then(|| usage.tree.to_string())],
             ["Budget", usage.budget.as_ref().map(ToString::to_string)],
-            ["Progress", view.progress_message], ["Agreement", view.agreement_id],
+            ["Progress", view.progress_message],
             ["Streaming node", owner.map(|node| node.name)],
         ],
         "deadline_at": view.deadline_at.filter(|_| !task.status.is_final()), "retry_of": view.retry_of, "parent": view.parent_task_id,
@@ -107,6 +121,15 @@ pub async fn page(
     page["child_count"] = report.child_count.into();
     page["warnings"] = json!(report.warnings);
     page["trigger"] = json!(report.trigger);
+    let is_offer_or_vote = report.row.sender.is_some()
+        && task
+            .trigger()
+            .is_some_and(|trigger| trigger.message_id.is_none());
+    if is_offer_or_vote {
+        page["source"] = json!(view.input.parse::<TriggerSource>().ok());
+    }
+    page["agreement_id"] = json!(view.agreement_id);
+    page["labels"] = step_labels::load(app, administrator, &report.steps).await?;
     page["cleanups"] = json!(report.cleanups);
     page["waiting_for_cleanup"] = json!(report.waiting_for_cleanup);
     page["cleanup_of"] = json!(report.cleanup_of);

@@ -29,6 +29,16 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("timeline.html", include_str!("templates/timeline.html"))?;
     templates.add_template("payments.html", include_str!("templates/payments.html"))?;
     templates.add_template("disputes.html", include_str!("templates/disputes.html"))?;
+    templates.add_template("agent.html", include_str!("templates/agent.html"))?;
+    templates.add_template(
+        "agent-actions.html",
+        include_str!("templates/agent-actions.html"),
+    )?;
+    templates.add_template(
+        "negotiation.html",
+        include_str!("templates/negotiation.html"),
+    )?;
+    templates.add_template("team.html", include_str!("templates/team.html"))?;
     templates.add_template("steps.html", include_str!("templates/steps.html"))?;
     templates.add_template("step-parts.html", include_str!("templates/step-parts.html"))?;
     templates.add_template(

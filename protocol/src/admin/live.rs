@@ -9,6 +9,7 @@
 //! Each worker has one *slot* for each task that it can run at the same time.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -17,7 +18,9 @@ use utoipa::ToSchema;
 use super::AgentRef;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AppId, ConnectionId, MessageId, PaymentChannelId, TaskId, UserId};
+use crate::base::json::is_default;
 use crate::base::time::Timestamp;
+use crate::queues::request::WorkerProcess;
 
 pub type RowKey = [u8; 16];
 
@@ -73,6 +76,7 @@ impl NodePage {
             }
 
             match (row, merged) {
+                (LiveRow::Connection(row), LiveRow::Connection(merged)) => merged.combine(row),
                 (LiveRow::Channel(row), LiveRow::Channel(merged)) => {
                     merged.subscribers += row.subscribers
                 }
@@ -164,6 +168,29 @@ pub struct ConnectionRow {
     /// read yet.
     pub queued_bytes: usize,
     pub connected_at: Timestamp,
+    /// The worker process that the socket belongs to. Absent unless the worker has sent a `process_id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker: Option<Box<WorkerProcess>>,
+    /// How many further sockets of the same process the row stands for. Only the console combines sockets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub further_sockets: usize,
+}
+
+impl ConnectionRow {
+    /// Adds other sockets of the same worker process to this row.
+    pub fn combine(&mut self, other: &Self) {
+        self.further_sockets += 1 + other.further_sockets;
+        self.queued_bytes += other.queued_bytes;
+        self.connected_at = self.connected_at.min(other.connected_at);
+        if let (Some(worker), Some(other_worker)) = (&mut self.worker, &other.worker) {
+            worker.add_handlers(other_worker.handlers.iter().cloned());
+        }
+
+        // A load balancer can spread the sockets of one process over several nodes.
+        let mut nodes: BTreeSet<&str> = self.node.split(", ").collect();
+        nodes.extend(other.node.split(", "));
+        self.node = Vec::from_iter(nodes).join(", ");
+    }
 }
 
 /// A channel at `/v1` that has subscribers.

@@ -21,9 +21,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::ids::{AgentId, UserId};
+use crate::base::time::Timestamp;
+use crate::money::ledger::Delta;
 use crate::realtime::app::parse_key_name;
 use crate::tasks::selection::CommonTaskFilters;
 
@@ -46,6 +49,7 @@ pub enum StoredList {
     Schedules,
     Failures,
     Messages,
+    Teams,
     Negotiations,
     Balances,
     Transactions,
@@ -228,6 +232,8 @@ pub const MESSAGES: ListDefinition = ListDefinition::new(
     "expired",
 ])
 .by_direction();
+pub const TEAMS: ListDefinition =
+    ListDefinition::new(AdminList::Stored(StoredList::Teams), "teams", "Teams", "Id");
 pub const NEGOTIATIONS: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::Negotiations),
     "negotiations",
@@ -338,7 +344,7 @@ pub const NODES: ListDefinition =
     ListDefinition::new(AdminList::Live(LiveList::Nodes), "nodes", "Nodes", "Name")
         .without_agents();
 
-pub const LISTINGS: [&ListDefinition; 23] = [
+pub const LISTINGS: [&ListDefinition; 24] = [
     &AGENTS,
     &TASKS,
     &FAILURES,
@@ -348,6 +354,7 @@ pub const LISTINGS: [&ListDefinition; 23] = [
     &CONNECTIONS,
     &INSTANCES,
     &MESSAGES,
+    &TEAMS,
     &NEGOTIATIONS,
     &BALANCES,
     &TRANSACTIONS,
@@ -403,6 +410,9 @@ pub struct ListFilter {
     /// Only the alerts that are published on `analytics:global`.
     #[serde(default)]
     pub only_global_alerts: bool,
+    /// Lists all sockets of one worker process as one row.
+    #[serde(default)]
+    pub combines_workers: bool,
     /// Further filters for tasks, such as tags. Only the lists that are read from the store use
     /// these filters. Other nodes are never asked for those lists, so the field is not serialized.
     #[serde(skip)]
@@ -539,12 +549,30 @@ pub struct Backlog {
     pub webhooks_due: u64,
 }
 
+/// The money that agents have recently paid each other, and the money that is held now.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct MoneyOverview {
+    /// What the agents have paid since `since`, including fees, minus what was refunded to them.
+    #[schema(value_type = String)]
+    pub paid: Delta,
+    /// What the agents have received since `since`, after fees, minus what they refunded.
+    #[schema(value_type = String)]
+    pub earned: Delta,
+    /// The start of the period, which is 24 hours ago unless the period was shortened.
+    pub since: Timestamp,
+    /// Whether the period was shortened, because only the ledger's newest 5,000 entries are added up.
+    pub shortened: bool,
+    /// The agents' money in escrow and in payment channels.
+    pub held: Amount,
+}
+
 /// The system at a glance.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Overview {
     pub agents: u64,
     pub agents_online: u64,
     pub connections: u64,
+    pub money: MoneyOverview,
     #[serde(flatten)]
     pub backlog: Backlog,
 }

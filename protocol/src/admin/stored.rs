@@ -16,7 +16,7 @@ use crate::agents::handlers::Handlers;
 use crate::base::amount::Amount;
 use crate::base::ids::{
     AgentId, AgreementId, AppId, ConversationId, CredentialId, LedgerEntryId, MessageId,
-    NegotiationId, PaymentChannelId, TaskId, UserId, WebhookId,
+    NegotiationId, PaymentChannelId, TaskId, TeamId, UserId, WebhookId,
 };
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -40,6 +40,7 @@ pub enum StoredRow {
     Schedule(Box<ScheduleRow>),
     Failure(FailureRow),
     Message(MessageRow),
+    Team(TeamRow),
     Negotiation(NegotiationRow),
     Balance(BalanceRow),
     Transaction(TransactionRow),
@@ -58,7 +59,11 @@ impl StoredRow {
     /// Returns the row's references to agents, so that the caller can fill in their names.
     pub fn agent_refs_mut(&mut self) -> Vec<&mut AgentRef> {
         match self {
-            Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),
+            Self::Task(task) => {
+                let others = task.provider.iter_mut().chain(&mut task.sender);
+                others.chain([&mut task.client]).collect()
+            }
+            Self::Team(team) => vec![&mut team.owner],
             Self::Schedule(schedule) => vec![&mut schedule.client],
             Self::Message(message) => vec![&mut message.from, &mut message.to],
             Self::Negotiation(negotiation) => {
@@ -122,6 +127,10 @@ pub struct TaskRow {
     pub client: AgentRef,
     /// The agent that runs the task. Null until a worker takes the task.
     pub provider: Option<AgentRef>,
+    /// The agent whose message, offer or vote the task handles. The `client` of such a task is the recipient.
+    pub sender: Option<AgentRef>,
+    /// The id of the realtime peer whose direct message the task handles.
+    pub sender_peer_id: Option<String>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
     /// What the task is waiting for: `input`, `tasks`, `time`, `rule`, `budget`, `event`, `turn`, `steps` or `cleanup`.
@@ -209,7 +218,19 @@ pub struct MessageRow {
     pub created_at: Timestamp,
 }
 
-/// A negotiation and its latest offer.
+/// A team of agents.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct TeamRow {
+    pub id: TeamId,
+    pub name: String,
+    /// The agent that created the team.
+    pub owner: AgentRef,
+    pub members: usize,
+    pub open_votes: usize,
+    pub created_at: Timestamp,
+}
+
+/// A negotiation with its latest offer and its result.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct NegotiationRow {
     pub id: NegotiationId,
@@ -218,6 +239,8 @@ pub struct NegotiationRow {
     pub status: NegotiationStatus,
     pub offers: usize,
     pub last_offer: Option<Amount>,
+    /// The amount of the agreement, which can differ from every offer. Null without an agreement.
+    pub agreed_price: Option<Amount>,
     pub agreement_id: Option<AgreementId>,
     pub updated_at: Timestamp,
 }

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::matching::WorkFilter;
 use super::testimony::{HeldClaim, WorkerTestimony};
@@ -38,6 +38,7 @@ use crate::tasks::steps::versions::ReplaySupport;
 pub const SLOTS_MAX: usize = 100;
 const REPORTED_CLAIMS_MAX: usize = 1_000;
 const NAME_CHARS_MAX: usize = 200;
+const PROCESS_ID_BYTES_MAX: usize = 64;
 const HOUR_MS: i64 = 3_600_000;
 const SLEEP_MS_MAX: i64 = 100 * DEADLINE_MS_MAX;
 
@@ -56,6 +57,7 @@ pub struct ReadyRequest {
     min_price: Option<Amount>,
     records: Option<ReplaySupport>,
     name: Option<String>,
+    process_id: Option<String>,
     sticky_ms: Option<i64>,
     /// The server closes the socket when it has been silent for this long.
     pub silence_ms: Option<i64>,
@@ -63,7 +65,40 @@ pub struct ReadyRequest {
     pub holding: Option<Vec<HeldClaim>>,
 }
 
+/// The worker process that a socket belongs to, as the worker has stated it in `work.ready`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct WorkerProcess {
+    /// The same on all sockets of the process. Unlike the name, no other process has this id.
+    pub process_id: String,
+    pub name: Option<String>,
+    /// Up to 20 of the capabilities and trigger handlers that the socket serves.
+    pub handlers: Vec<String>,
+}
+
+impl WorkerProcess {
+    const HANDLERS_MAX: usize = 20;
+
+    pub fn add_handlers(&mut self, handlers: impl IntoIterator<Item = String>) {
+        self.handlers.extend(handlers);
+        self.handlers.sort_unstable();
+        self.handlers.dedup();
+        self.handlers.truncate(Self::HANDLERS_MAX);
+    }
+}
+
 impl ReadyRequest {
+    /// Returns the worker's process, or `None` if the request has no `process_id`.
+    #[must_use]
+    pub fn process(&self) -> Option<WorkerProcess> {
+        let mut process = WorkerProcess {
+            process_id: self.process_id.clone()?,
+            name: self.name.clone(),
+            handlers: Vec::new(),
+        };
+        process.add_handlers(self.capabilities.iter().flatten().cloned());
+        Some(process)
+    }
+
     /// Validates the request. Returns the slot count and the filter.
     pub fn validate(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
         check_range("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
@@ -76,6 +111,13 @@ impl ReadyRequest {
                 "holding",
                 format!("must list at most {REPORTED_CLAIMS_MAX} claimed tasks"),
             ));
+        }
+
+        if let Some(id) = &self.process_id
+            && !(1..=PROCESS_ID_BYTES_MAX).contains(&id.len())
+        {
+            let message = format!("must have 1 to {PROCESS_ID_BYTES_MAX} bytes");
+            return Err(invalid_field("process_id", message));
         }
 
         check_range("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;

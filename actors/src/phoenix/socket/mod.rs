@@ -34,6 +34,7 @@ use muster_protocol::base::json::{Json, has_lone_surrogates};
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::TokenBucket;
+use muster_protocol::queues::request::WorkerProcess;
 use muster_protocol::wire::phoenix::encode::{self, ReplyStatus};
 use muster_protocol::wire::phoenix::session::{JoinedTopics, MessageRoute, TopicJoin};
 use muster_protocol::wire::phoenix::{InboundMessage, InboundPayload, Ref, SerializerVersion};
@@ -81,6 +82,7 @@ pub struct PhoenixSocket {
     /// A worker can ask for a shorter idle timeout than usual. This is that timeout, or `u64::MAX`
     /// if none was requested.
     silence_max_ms: AtomicU64,
+    worker_process: Mutex<Option<Arc<WorkerProcess>>>,
     throttle: Throttle,
     running_actors: Mutex<RunningActors>,
     registration: OnceLock<ConnectionRegistration>,
@@ -157,6 +159,7 @@ impl PhoenixSocket {
             next_memory_permit: Mutex::default(),
             liveness: Arc::new(PeerLiveness::new(now_ms)),
             silence_max_ms: AtomicU64::new(u64::MAX),
+            worker_process: Mutex::default(),
             throttle: Throttle::default(),
             running_actors: Mutex::default(),
             registration: OnceLock::new(),
@@ -177,6 +180,10 @@ impl PhoenixSocket {
         let _ = socket.registration.set(registration);
         socket.core.metrics.sockets.inc();
         socket
+    }
+
+    pub fn set_worker_process(&self, process: WorkerProcess) {
+        *self.worker_process.lock() = Some(Arc::new(process));
     }
 
     /// Shortens this socket's idle timeout. A hung worker stops sending heartbeats, so a shorter
@@ -540,6 +547,10 @@ impl Drop for PhoenixSocket {
 }
 
 impl ClientConnection for PhoenixSocket {
+    fn worker_process(&self) -> Option<Arc<WorkerProcess>> {
+        self.worker_process.lock().clone()
+    }
+
     fn describe(&self) -> ConnectionDescription {
         let topics = self
             .session

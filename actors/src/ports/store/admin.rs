@@ -9,10 +9,11 @@ use std::ops::Range;
 use async_trait::async_trait;
 use muster_protocol::admin::map::{MapLine, MapOwner};
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, MoneyOverview, StoredList};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
 
 use super::{PageRequest, ResultPage, StoreResult};
@@ -62,6 +63,15 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
+    /// Adds up the ledger's payments since `since`, or since a later time if there are too many.
+    async fn money_overview(
+        &self,
+        user: Option<UserId>,
+        since: Timestamp,
+    ) -> StoreResult<MoneyOverview>;
+    /// Finds the tasks that were created with an agreement, newest first. Only the buyer's next
+    /// 10,000 tasks after the agreement are examined.
+    async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>>;
     /// Lists the queues that may have a problem. A queue is listed if it has stuck tasks. A queue
     /// is also listed if tasks are waiting in it and none of its tasks is running. Each owner gets
     /// an equal share of the `limit`.

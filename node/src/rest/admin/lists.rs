@@ -14,7 +14,7 @@ use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow,
     NegotiationRow, PaymentChannelRow, PaymentRow, QueueRow, StorageRow, StrandedMoneyRow, TaskRow,
-    TransactionRow, WebhookRow,
+    TeamRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, ListDefinition, ListFilter, Overview, RawFilters};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -61,6 +61,9 @@ pub struct ListQuery {
     /// Omits child tasks unless the list is filtered.
     #[serde(skip)]
     pub prefers_top_level: bool,
+    /// Lists all sockets of one worker process as one row.
+    #[serde(skip)]
+    pub combines_workers: bool,
 }
 
 impl ListQuery {
@@ -130,6 +133,7 @@ impl ListQuery {
             selection,
             parent: self.parent,
             only_top_level: self.is_top_level(),
+            combines_workers: self.combines_workers,
             ..ListFilter::parse(listing, who.user(), raw_filters)?
         };
 
@@ -277,6 +281,8 @@ lists! {
     instances: "/api/v1/admin/instances", INSTANCES, InstanceRow;
     /// Lists messages, newest first. Users see only their agents' messages.
     messages: "/api/v1/admin/messages", MESSAGES, MessageRow;
+    /// Lists teams, newest first. Users see only the teams of which one of their agents is a member.
+    teams: "/api/v1/admin/teams", TEAMS, TeamRow;
     /// Lists negotiations, newest first. Users see only their agents' negotiations.
     negotiations: "/api/v1/admin/negotiations", NEGOTIATIONS, NegotiationRow;
     /// Lists balances. Users see only their own account and their agents' accounts.
@@ -309,7 +315,7 @@ lists! {
     nodes: "/api/v1/admin/nodes", NODES, NodeRow;
 }
 
-/// Counts agents, connections and open work.
+/// Counts agents, connections, open work and money.
 ///
 /// Users see only their own resources.
 #[utoipa::path(get, path = "/api/v1/admin/overview", security(("operator" = []), ("bearer" = [])),
@@ -348,7 +354,7 @@ pub async fn search(
     who: Administrator,
     Params(query): Params<SearchQuery>,
 ) -> ApiResult {
-    let found = search_lists(&app, &who, &query.q).await?.into_iter();
+    let found = search_lists(&app, &who, &query.q, false).await?.into_iter();
     let matches = found.map(|(listing, page)| Matches {
         list: listing.name,
         total_count: page.total,
@@ -358,13 +364,14 @@ pub async fn search(
 }
 
 /// Searches the lists for an id or a text. Returns each list that has a match, with its first
-/// matching rows.
+/// matching rows. With `combines_workers`, all sockets of one worker process are one row.
 pub async fn search_lists(
     app: &App,
     who: &Administrator,
     text: &str,
+    combines_workers: bool,
 ) -> Result<Vec<(&'static ListDefinition, ResultPage<Json>)>, ApiRejection> {
-    let filter = ListFilter::parse(
+    let mut filter = ListFilter::parse(
         &admin::AGENTS,
         who.user(),
         RawFilters {
@@ -372,6 +379,8 @@ pub async fn search_lists(
             ..RawFilters::default()
         },
     )?;
+    filter.combines_workers = combines_workers;
+
     let listings: &[&ListDefinition] = match (filter.searched_id(), &filter.text) {
         (Some(_), _) => &admin::LISTINGS,
         (None, Some(_)) => &[

@@ -16,7 +16,7 @@ use crate::tasks::record::tags::Tags;
 
 /// The prefix of the events that report a change to a *deal*, which is a negotiation or a vote. The
 /// deal's id follows the prefix. Only the server may send these events.
-pub(crate) const DEAL_PREFIX: &str = "muster:deal:";
+pub const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
 /// The maximum number of event names that a task can wait for. The number is limited because the
 /// names are stored with the task.

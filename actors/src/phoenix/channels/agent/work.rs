@@ -398,6 +398,9 @@ impl AgentChannel {
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
         }
+        if let Some(process) = ready.process() {
+            push.socket.set_worker_process(process);
+        }
         if let Some(silence_ms) = ready.silence_ms {
             push.socket.close_after_silence(silence_ms.unsigned_abs());
         }

@@ -5,6 +5,7 @@
 //! way as in the API's lists. A text search in other kinds of records may scan their table.
 
 mod accounts;
+mod deals;
 mod failures;
 mod hosted;
 mod map;
@@ -24,10 +25,11 @@ use muster_actors::ports::store::{
     AdminQuery, AdminStore, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
 };
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, MoneyOverview, StoredList};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
 
 use super::tasks::lists::TaskListBuilder;
@@ -58,6 +60,7 @@ async fn read_admin_page(
         StoredList::Failures => Box::pin(failures::failures(sql, query, tasks)).await,
         StoredList::Messages => work::messages(sql, query).await,
         StoredList::Webhooks => work::webhooks(sql, query).await,
+        StoredList::Teams => deals::teams(sql, query).await,
         StoredList::Negotiations => money::negotiations(sql, query).await,
         StoredList::Balances => money::balances(sql, query).await,
         StoredList::Transactions => money::transactions(sql, query).await,
@@ -69,10 +72,11 @@ async fn read_admin_page(
 
 /// The console's lists that belong to optional features. Each entry has a feature's table and the
 /// names of its lists. If the table is empty, those lists are reported as unused.
-const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
+const OPTIONAL_LISTS: [(&str, &[&str]); 9] = [
     ("schedules", &["schedules"]),
     ("hosted_classes", &["instances"]),
     ("messages", &["messages"]),
+    ("teams", &["teams"]),
     ("negotiations", &["negotiations"]),
     ("ledger_entries", &["balances", "transactions", "payments"]),
     ("payment_channels", &["payment-channels"]),
@@ -131,6 +135,24 @@ impl AdminStore for SqlStore {
         )
         .await))
             .await
+    }
+
+    async fn money_overview(
+        &self,
+        user: Option<UserId>,
+        since: Timestamp,
+    ) -> StoreResult<MoneyOverview> {
+        self.read_list(transaction!(
+            |sql| deals::money_overview(sql, user, since).await
+        ))
+        .await
+    }
+
+    async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>> {
+        self.read_list(transaction!(
+            |sql| deals::agreement_tasks(sql, &agreement).await
+        ))
+        .await
     }
 
     async fn troubled_queues(

@@ -9,6 +9,7 @@ use muster_protocol::admin::stored::{
 };
 use muster_protocol::base::ids::{AgentId, LedgerEntryId};
 use muster_protocol::money::ledger::Delta;
+use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::money::negotiation::{NegotiationOffer, NegotiationStatus};
 use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 
@@ -44,9 +45,11 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult 
 
     select.and_if_some("n.status = ?", query.filter.status.clone());
 
-    let columns = "n.offers, n.id, n.client, n.provider, n.status, n.agreement, n.updated_at";
+    let columns = "n.offers, (SELECT document FROM agreements WHERE id = n.agreement),
+        n.id, n.client, n.provider, n.status, n.agreement, n.updated_at";
     let read = |row: &mut Row<'_>| {
         let offers: Vec<NegotiationOffer> = row.document()?;
+        let agreement = serde_json::from_slice::<AgreementDocument>(row.cell()?.bytes()).ok();
         Ok(StoredRow::Negotiation(NegotiationRow {
             id: row.take()?,
             client: row.take::<AgentId>()?.into(),
@@ -54,6 +57,7 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult 
             status: row.parse_name(NegotiationStatus::parse)?,
             offers: offers.len(),
             last_offer: offers.last().map(|offer| offer.amount),
+            agreed_price: agreement.map(|agreement| agreement.amount),
             agreement_id: row.take()?,
             updated_at: row.take()?,
         }))

@@ -17,11 +17,13 @@ use muster_protocol::admin::stored::{
     AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow,
 };
 use muster_protocol::admin::{Backlog, ListFilter};
+use muster_protocol::agents::handlers::ON_DIRECT;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json_display::one_line_preview;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
 use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, QueueLoad};
+use muster_protocol::tasks::peer_messages::SendingPeer;
 use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
@@ -172,7 +174,7 @@ async fn task_rows(
 ) -> AdminPageResult {
     let stuck = select.bind(IS_STUCK, query.stuck_before);
     let columns = format!(
-        "t.queue, t.id, t.status, t.capability, t.client, t.provider,
+        "t.queue, CASE WHEN t.capability = '{ON_DIRECT}' THEN t.metadata END, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {IS_QUEUED}), {IS_OPEN} AND ({stuck}), {INPUT_PREFIX},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
@@ -189,6 +191,16 @@ async fn task_rows(
 
 fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
     let record = serde_json::from_slice::<QueueRecord>(row.cell()?.bytes()).ok();
+    let peer = serde_json::from_slice::<SendingPeer>(row.cell()?.bytes()).ok();
+
+    // The trigger of a peer's message names the recipient, because a peer has no account.
+    let trigger = record.as_ref().and_then(|record| record.trigger);
+    let (sender, sender_peer_id) = match (trigger, peer) {
+        (Some(_), Some(peer)) => (None, Some(peer.peer_id)),
+        (Some(trigger), None) => (Some(trigger.from_agent_id.into()), None),
+        (None, _) => (None, None),
+    };
+
     let id = row.take()?;
     Ok(StoredRow::Task(Box::new(TaskRow {
         id,
@@ -198,6 +210,8 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
         provider: Some(row.take::<AgentId>()?)
             .filter(|id| *id != NOBODY)
             .map(Into::into),
+        sender,
+        sender_peer_id,
         waiting: row.take()?,
         stuck: row.take()?,
         preview: one_line_preview(row.take()?, PREVIEW_CHARS),

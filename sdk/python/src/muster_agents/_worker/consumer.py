@@ -12,9 +12,10 @@ import asyncio
 import functools
 import itertools
 import time
+import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import cast
 
 from .._attempt.attempt import Attempt, log
@@ -59,6 +60,8 @@ class WorkerContext:
     name: str
     chunk_interval: Callable[[], float]
     unwinding: UnwindingHandlers
+    # Several processes can have the same name, so the console tells them apart by this id.
+    process_id: str = field(default_factory=lambda: str(uuid.uuid4()))
 
 
 class Consumer:
@@ -156,6 +159,7 @@ class Consumer:
         registration = self.registration
         ready = {
             "slots": self._slots,
+            "process_id": self._worker.process_id,
             "capabilities": [registration.capability],
             "records": {
                 "version": registration.version,

@@ -53,6 +53,7 @@ struct SlotOffer<'a> {
     slots: usize,
     capabilities: [&'a str; 1],
     name: &'a str,
+    process_id: &'a str,
     /// How long the server reserves a task for this worker, if the worker has run that task before.
     /// The field is null if tasks may go to any worker at once. It is omitted while the worker
     /// takes no tasks.
@@ -271,6 +272,7 @@ impl Consumer {
             slots: 0,
             capabilities: [&self.capability],
             name: &self.process.name,
+            process_id: &self.process.id,
             sticky_ms: None,
             records: None,
             holding,

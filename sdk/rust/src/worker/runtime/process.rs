@@ -30,6 +30,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 pub struct WorkerProcess {
     pub name: String,
+    /// Several processes can have the same name, so the console tells them apart by this id.
+    pub id: String,
     pub middleware: Arc<[Middleware]>,
     pub is_strict: bool,
     pub log: Log,

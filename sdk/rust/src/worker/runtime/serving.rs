@@ -22,6 +22,7 @@ use super::probe::{self, Health};
 use super::process::{UNWIND_WITHIN, WorkerProcess};
 use super::registration::{HandlerEntry, expand, fixed_price_entry, register};
 use super::unregistering::unregister;
+use crate::client::transport::api::random_key;
 use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result};
 use crate::signals::Signals;
@@ -63,6 +64,7 @@ impl Worker {
         self.drain_timeout = environment::drain_timeout()?.unwrap_or(self.drain_timeout);
         let process = Arc::new(WorkerProcess {
             name: environment::worker_name(self.name.take())?,
+            id: random_key(),
             middleware: std::mem::take(&mut self.middleware).into(),
             is_strict: self.is_strict,
             log: self.log.clone(),

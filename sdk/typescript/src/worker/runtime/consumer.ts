@@ -120,6 +120,9 @@ export interface Registration extends HandlerOptions {
   middleware?: readonly Middleware[] | undefined;
 }
 
+/** Several processes can have the same name, so the console tells them apart by this id. */
+const PROCESS_ID = randomUUID();
+
 /** The objects that all consumers of one worker share. */
 export interface WorkerContext {
   api: Api;
@@ -297,6 +300,7 @@ export class Consumer implements Transport, ChannelListener {
     const ready = {
       slots: this.#slots,
       name: this.#context.name,
+      process_id: PROCESS_ID,
       sticky_ms: this.#slots > 0 && stickyMs > 0 ? stickyMs : undefined,
       silence_ms: SILENCE_MS,
       capabilities: [capability],

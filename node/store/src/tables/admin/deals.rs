@@ -1,0 +1,141 @@
+//! The console's queries about teams, about the tasks of an agreement, and about the money that has
+//! moved. An *agreement* is the result of a price negotiation. The *holder* of an escrow or channel
+//! account is the agent whose money it is.
+
+use std::collections::HashSet;
+
+use muster_actors::ports::store::{AdminQuery, COUNTED_MAX};
+use muster_protocol::admin::MoneyOverview;
+use muster_protocol::admin::stored::{PaymentRow, StoredRow, TeamRow};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::ledger::{Delta, LedgerEntryKind};
+use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_protocol::teams::Team;
+
+use super::select::{AdminSelect, SortColumn};
+use super::{AdminPageResult, payments};
+use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::tables::json_markers;
+use crate::tables::money::stranded::ACCOUNTS_WITH_MONEY;
+use crate::tables::tasks::selection::first_id_at;
+
+/// The most ledger entries that the overview adds up.
+const ENTRIES_MAX: usize = 5_000;
+/// The node that creates a task may have a slower clock than the node that made its agreement.
+const CLOCK_MARGIN_MS: i64 = 5_000;
+
+pub async fn teams(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("teams t");
+    select.and_if_some(
+        "t.id IN (SELECT m.team FROM team_members m JOIN agents a ON a.id = m.agent WHERE a.owner = ?)",
+        query.filter.user,
+    );
+    select.and_if_some(
+        "t.id IN (SELECT team FROM team_members WHERE agent = ?)",
+        query.filter.agent,
+    );
+    select.search(&query.filter, "t.id = ?", &[]);
+
+    let read = |row: &mut Row<'_>| {
+        let team: Team = row.document()?;
+        Ok(StoredRow::Team(TeamRow {
+            id: team.id,
+            name: team.name,
+            owner: team.owner.into(),
+            members: team.members.len(),
+            open_votes: team.votes.len(),
+            created_at: team.created_at,
+        }))
+    };
+    select
+        .page(sql, SortColumn::Id("t.id"), &query.page, "t.body", read)
+        .await
+}
+
+/// Only a task's record names its agreement, so this searches the buyer's next tasks.
+pub async fn agreement_tasks(
+    sql: &Sql<'_>,
+    agreement: &Agreement,
+) -> Result<Vec<TaskId>, SqlFailure> {
+    let first_id = first_id_at(agreement.created_at.plus_ms(-CLOCK_MARGIN_MS));
+    let list = format!(
+        "SELECT id, queue FROM (
+            SELECT id, queue FROM tasks INDEXED BY tasks_by_client WHERE client = ?1 AND id >= ?2 ORDER BY id LIMIT {COUNTED_MAX}
+        ) AS later WHERE {} ORDER BY id DESC",
+        json_markers::preselect("queue", "?3")
+    );
+
+    let read_if_match = |row: &mut Row<'_>| {
+        let id: TaskId = row.take()?;
+        let record = json_markers::parse_record(row.cell()?)?;
+        let is_match = record.is_some_and(|record| record.agreement == Some(agreement.id));
+        Ok(is_match.then_some(id))
+    };
+    let values = [
+        agreement.client.into(),
+        first_id,
+        agreement.id.to_string().into(),
+    ];
+    let candidates = sql.many_with(&list, &values, read_if_match).await?;
+    Ok(candidates.into_iter().flatten().collect())
+}
+
+pub async fn money_overview(
+    sql: &Sql<'_>,
+    user: Option<UserId>,
+    wanted_since: Timestamp,
+) -> Result<MoneyOverview, SqlFailure> {
+    // An entry's id begins with its time. A busy ledger gets a shorter period, whose sums are exact.
+    let newest_omitted = format!(
+        "SELECT at FROM ledger_entries WHERE id >= ?1 ORDER BY id DESC LIMIT 1 OFFSET {ENTRIES_MAX}"
+    );
+    let omitted_at: Option<Timestamp> = sql
+        .optional(&newest_omitted, &[first_id_at(wanted_since)], |row| {
+            row.take()
+        })
+        .await?;
+    let since = omitted_at.map_or(wanted_since, |at| at.plus_ms(1));
+
+    let mut users_agents: HashSet<AgentId> = HashSet::new();
+    if let Some(user) = user {
+        let list = "SELECT id FROM agents WHERE owner = ?1";
+        let ids: Vec<AgentId> = sql.many(list, &values![user], |row| row.take()).await?;
+        users_agents.extend(ids);
+    }
+    let is_counted = |agent: AgentId| user.is_none() || users_agents.contains(&agent);
+
+    let in_period = "e.id >= ?1 AND p.entry >= ?1";
+    let entries = payments::read_entries(sql, in_period, &[first_id_at(since)]).await?;
+    let mut paid: i64 = 0;
+    let mut earned: i64 = 0;
+    for payment in entries.into_iter().filter_map(PaymentRow::for_ledger_entry) {
+        let is_refund = payment.kind == LedgerEntryKind::Reversal;
+        let sign = if is_refund { -1 } else { 1 };
+        if is_counted(payment.from.id) {
+            paid = paid.saturating_add(sign * payment.amount.micros());
+        }
+        if is_counted(payment.to.id) {
+            let after_fee = payment.amount.saturating_sub(payment.fee);
+            earned = earned.saturating_add(sign * after_fee.micros());
+        }
+    }
+
+    let mut accounts = AdminSelect::from(ACCOUNTS_WITH_MONEY);
+    accounts.and("l.holder IS NOT NULL AND l.balance > 0");
+    accounts.restrict_to_user(user, &[], &["l.holder"]);
+    let sum_held = format!(
+        "SELECT coalesce(sum(l.balance), 0)::bigint FROM {}",
+        accounts.from_clause
+    );
+
+    Ok(MoneyOverview {
+        paid: Delta(paid),
+        earned: Delta(earned),
+        since,
+        shortened: omitted_at.is_some(),
+        held: sql
+            .one(&sum_held, &accounts.values, |row| row.take())
+            .await?,
+    })
+}
