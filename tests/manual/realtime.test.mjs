@@ -7,6 +7,7 @@ import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
+import { Client } from "muster-agents";
 import { launchBrowser } from "../harness/browser.mjs";
 import { codeBlocks } from "../harness/manual.mjs";
 import { startPython } from "../harness/python.mjs";
@@ -21,17 +22,44 @@ describe("docs/realtime.md", () => {
   before(async () => {
     server = await Server.start();
     folder = await mkdtemp(path.join(os.tmpdir(), "muster-docs-"));
+    await symlink(path.join(import.meta.dirname, "../node_modules"), path.join(folder, "node_modules"));
     const all = await codeBlocks("docs/realtime.md");
     const of = (wanted) =>
       all
         .filter(({ language }) => language === wanted)
         .map(({ code }) => code.replaceAll("localhost:4000", `127.0.0.1:${server.port}`));
-    blocks = { sh: of("sh"), js: of("js"), python: of("python"), html: of("html") };
+    blocks = { sh: of("sh"), js: of("js"), ts: of("ts"), python: of("python"), html: of("html") };
   });
   after(async () => {
     for (const child of children) child.kill("SIGKILL");
     await server.end();
     await rm(folder, { recursive: true, force: true });
+  });
+
+  test("a worker gets the replies of readers that use the libraries", async () => {
+    const app = await App.make(server);
+    const agents = await Promise.all([1, 2, 3].map(() => server.agent({ owner: app.owner, price: "0" })));
+    await app.owned("PATCH", "", { agents: agents.map(({ id }) => id) });
+    const [worker, nodeReader, pythonReader] = agents;
+    const envOf = ({ key }) => ({ PATH: process.env.PATH, MUSTER_URL: server.url, MUSTER_KEY: key });
+    const sources = { "worker.mjs": blocks.ts[0], "reader.mjs": blocks.ts[1], "reader.py": blocks.python[0] };
+    for (const [name, code] of Object.entries(sources)) await writeFile(path.join(folder, name), code);
+
+    const serving = spawn(process.execPath, ["worker.mjs"], { cwd: folder, env: envOf(worker) });
+    let printed = "";
+    serving.stdout.on("data", (text) => (printed += text));
+    children.push(
+      serving,
+      spawn(process.execPath, ["reader.mjs"], { cwd: folder, env: envOf(nodeReader) }),
+      startPython(path.join(folder, "reader.py"), [], { environment: "library", env: envOf(pythonReader) }),
+    );
+
+    const client = new Client({ url: server.url, key: worker.key });
+    await until("both readers are there", async () => (await client.peers("drafts")).length === 2);
+    await client.submit("draft", "Tides");
+    for (const { id } of [nodeReader, pythonReader]) {
+      await until("the reply is printed", () => printed.includes(`agent-${id} says yes to Tides`));
+    }
   });
 
   test("an app is made in a shell, and agents in Node and Python work for it", async () => {
@@ -55,12 +83,11 @@ describe("docs/realtime.md", () => {
     const [bearer, token] = stdout.trim().split("\n").at(-1).split(" ");
 
     const script = path.join(folder, "agent.mjs");
-    await symlink(path.join(import.meta.dirname, "../node_modules"), path.join(folder, "node_modules"));
     await writeFile(script, blocks.js[0]);
     {
       const app = Object.assign(new App(), { server, key: { bearer } });
       const tokenOf = async (peerId) => (await app.call("POST", "/tokens", { peerId })).body.token;
-      await writeFile(path.join(folder, "agent.py"), blocks.python[0]);
+      await writeFile(path.join(folder, "agent.py"), blocks.python[1]);
       children.push(
         spawn(process.execPath, [script], { env: { PATH: process.env.PATH, TOKEN: token }, stdio: "inherit" }),
         startPython(path.join(folder, "agent.py"), [], {

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { MeteredPeer } from "@metered-ca/realtime";
+import { Client, Worker as TaskWorker } from "muster-agents";
 import { onCluster } from "../harness/cluster.mjs";
 import { App, Peer, ids } from "../harness/realtime.mjs";
 import { Worker } from "./lib/realtime-python.mjs";
@@ -248,6 +249,32 @@ describe("/v1 on a cluster", () => {
       return world.nodes[gains.indexOf(Math.max(...gains))];
     };
   };
+
+  test("a peer's replies reach a handler on another node, once and in order", async (t) => {
+    const [first, second, third] = world.nodes;
+    const shop = await App.make(first);
+    const agent = await first.agent({ owner: shop.owner });
+    await shop.owned("PATCH", "", { agents: [agent.id] });
+    const worker = new TaskWorker({ url: first.url, key: agent.key });
+    worker.on("direct", { slots: 1 }, (task) => task.sendToPeer(task.peer, task.input.data));
+    const serving = worker.serve();
+    t.after(() => (worker.stop(), serving));
+    await until("the handler is declared", async () => {
+      return (await first.ok("GET", "/api/v1/agents/me", { key: agent.key })).handlers?.["on:direct"];
+    });
+
+    // A subscription of the same agent must neither take the replies nor double them.
+    const subscription = await new Client({ url: second.url, key: agent.key }).subscribe("room", { direct: true });
+    t.after(() => subscription.close());
+    const page = await shop.peer("ada", {}, { at: third });
+    open.push(page);
+    for (const data of [1, 1, 2, 3]) {
+      page.write({ type: "send", to: `agent-${agent.id}`, data, idempotencyKey: `k${data}` });
+    }
+
+    for (const data of [1, 2, 3]) assert.equal((await page.next("direct")).data, data);
+    assert.equal((await subscription.next()).value.from, "ada");
+  });
 
   test("a worker in Python goes on at another node when its own is killed", async () => {
     const busiest = await watchSockets();

@@ -38,6 +38,7 @@ export default {
   "docs/relay.md": [["", "sh", DOORS]],
   "docs/rest.md": [["Walkthrough", "sh python sh ts", REST]],
   "docs/realtime.md": [
+    ["Channels in the libraries", "ts ts python", REALTIME],
     ["Getting started", "sh sh js python html", REALTIME],
     ["History and groups", "sh", REALTIME],
     ["Questions to people", "sh", REALTIME],

@@ -1,0 +1,125 @@
+// Direct messages to an agent's `on:direct` handler, and connections that leave an agent's mailbox alone.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { App, Peer, onApp } from "../harness/realtime.mjs";
+
+describe("direct messages to agents", () => {
+  const world = onApp();
+  const boundIds = [];
+
+  /** Returns a new agent of the app. `options` declares its handler. */
+  async function boundAgent(options) {
+    const agent = await world.server.agent({ owner: world.app.owner });
+    boundIds.push(agent.id);
+    await world.app.owned("PATCH", "", { agents: boundIds });
+    if (options) {
+      await world.server.ok("PUT", "/api/v1/agents/me", {
+        key: agent.key,
+        body: { handlers: { "on:direct": options } },
+      });
+    }
+    return { ...agent, peerId: `agent-${agent.id}` };
+  }
+
+  async function connect(path) {
+    const peer = new Peer(world.server.ws + path);
+    world.open.push(peer);
+    await peer.next("welcome");
+    return peer;
+  }
+
+  const send = (peer, agent, data, more) => peer.ask({ type: "send", to: agent.peerId, data, ...more });
+  const tasksOf = async ({ key }) => {
+    const tasks = await world.server.ok("GET", "/api/v1/tasks?limit=100", { key });
+    return tasks.sort((a, b) => a.id.localeCompare(b.id));
+  };
+
+  test("a peer's message is stored as one task, which names the peer", async () => {
+    const agent = await boundAgent({ peers: true });
+    const page = await world.peer("ada", { peerMetadata: { role: "editor" } });
+    for (const data of ["yes", "yes again"]) {
+      assert.equal((await send(page, agent, data, { idempotencyKey: "k" })).type, "ack");
+    }
+
+    const [task, ...others] = await tasksOf(agent);
+    assert.deepEqual(others, []);
+    assert.deepEqual(
+      [task.capability, task.input, task.metadata],
+      ["on:direct", { data: "yes" }, { peer_id: "ada", peer_metadata: { role: "editor" } }],
+    );
+  });
+
+  test("a handler that has not asked for peers, or is in another app, gets nothing", async () => {
+    const released = await boundAgent({});
+    const page = await world.peer("ada");
+    assert.equal((await send(page, released, 1)).code, "peer_not_found");
+
+    const connection = await connect(`/v1?token=${released.key}`);
+    assert.equal((await send(page, released, 2)).type, "ack");
+    assert.equal((await connection.next(({ from }) => from === "ada")).data, 2);
+    assert.deepEqual(await tasksOf(released), []);
+
+    const willing = await boundAgent({ peers: true });
+    const otherApp = await App.make(world.server);
+    await otherApp.owned("PATCH", "", { agents: [(await world.server.agent({ owner: otherApp.owner })).id] });
+    const outsider = await otherApp.peer("ada");
+    world.open.push(outsider);
+    assert.equal((await send(outsider, willing, 3)).code, "peer_not_found");
+    const mute = await world.peer("bo", { permissions: ["subscribe"] });
+    assert.equal((await send(mute, willing, 4)).code, "action_not_permitted");
+    assert.deepEqual(await tasksOf(willing), []);
+  });
+
+  test("the handler also gets the messages that reach a connection, from peers and from agents", async () => {
+    const [agent, colleague] = [await boundAgent({ peers: true }), await boundAgent()];
+    const connection = await connect(`/v1/listen?direct=true&token=${agent.key}`);
+    await send(await world.peer("ada"), agent, "from a page");
+    await world.app.call("POST", `/peers/${agent.peerId}/send`, { data: "by REST" }, { bearer: colleague.key });
+    await send(await connect(`/v1?token=${colleague.key}`), agent, "by socket");
+
+    const sent = ["from a page", "by REST", "by socket"];
+    for (const data of sent) assert.equal((await connection.next("direct")).data, data);
+    const tasks = await tasksOf(agent);
+    assert.deepEqual(Object.fromEntries(tasks.map(({ input, trigger }) => [input.data, trigger.from_agent_id])), {
+      "from a page": agent.id,
+      "by REST": colleague.id,
+      "by socket": colleague.id,
+    });
+  });
+
+  test("one peer can fill only its own share of the queue", async () => {
+    const agent = await boundAgent({ peers: true });
+    const page = await world.peer("greedy");
+    for (let n = 0; n < 100; n += 1) page.write({ type: "send", to: agent.peerId, data: n, idempotencyKey: `k${n}` });
+    assert.equal((await send(page, agent, 100)).code, "recipient_busy");
+    assert.equal((await send(page, agent, 7, { idempotencyKey: "k7" })).type, "ack", "a repeat needs no room");
+
+    const [oldest] = await tasksOf(agent);
+    assert.equal((await send(await world.peer("modest"), agent, "hello")).type, "ack");
+    await world.server.ok("POST", `/api/v1/tasks/${oldest.id}/cancel`, { key: agent.key, body: {} });
+    assert.equal((await send(page, agent, 101)).type, "ack");
+  });
+
+  test("a listening connection leaves the mailbox alone, and ends with a ban", async () => {
+    const [agent, colleague] = [await boundAgent(), await boundAgent()];
+    const listener = await connect(`/v1/listen?token=${agent.key}`);
+    await listener.join("room");
+    const asColleague = { bearer: colleague.key };
+    const { peers } = (await world.app.call("GET", "/channels/room/peers", undefined, asColleague)).body;
+    assert.deepEqual(peers, [{ peerId: agent.peerId, metadata: { name: "Agent", capabilities: ["code"] } }]);
+
+    assert.equal((await send(await world.peer("ada"), agent, 1)).code, "peer_not_found");
+    assert.equal((await world.app.call("POST", `/peers/${agent.peerId}/send`, { data: 2 }, asColleague)).status, 200);
+    await listener.drained();
+    assert.deepEqual(listener.frames, []);
+    const messages = await world.server.ok("GET", "/api/v1/messages", { key: agent.key });
+    assert.deepEqual(
+      messages.map(({ status, payload }) => [status, payload]),
+      [["queued", { data: 2 }]],
+    );
+
+    await world.server.setStatus(agent, "banned");
+    await listener.closed;
+  });
+});
