@@ -117,7 +117,7 @@ describe("channels in the TypeScript library", () => {
     const revoked = await setUp();
     const second = await subscribe(t, revoked.client, "news");
     const asOwner = { token: revoked.app.owner.token };
-    const keysPath = `/api/v1/agents/${revoked.agent.id}/keys`;
+    const keysPath = `/api/v1/agents/${revoked.agent.id}/credentials`;
     const [key] = await world.server.ok("GET", keysPath, asOwner);
     await world.server.ok("DELETE", `${keysPath}/${key.id}`, asOwner);
     await assert.rejects(read(second), { name: "Unauthorized", message: /rejected this key/ });
