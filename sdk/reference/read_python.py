@@ -16,6 +16,7 @@ HIDDEN = ":meta private:"
 WRAPPED = {
     "Client": "AsyncClient",
     "Conversation": "AsyncConversation",
+    "Subscription": "AsyncSubscription",
     "SyncTask": "Task",
     "TaskHandle": "AsyncTaskHandle",
 }

@@ -37,6 +37,9 @@
 //   ["map", id, input, capability]  The result of task.map with that one input.
 //   ["send", TARGET, type, payload] The message's id.
 //   ["publish", channel, data]      task.publish.
+//   ["send_to_peer", peer, data]    task.send_to_peer.
+//   ["peers", channel]              task.peers, as a list of `{id, metadata}`.
+//   ["reply"]                       Sends `{got: input.data, sender, metadata: the peer's}` to task.peer.
 //   ["vote", team, question, options, seconds]   The winner, or null.
 //   ["charge", amount]              task.charge.
 //   ["refund", id, amount?, key?]   The amount that task.refund has returned.
@@ -58,6 +61,11 @@
 //   ["refund", …]  ["dispute", …]  ["withdraw_dispute", …]  ["accept", …]   Like the instructions, on the client.
 //   ["disputed_tasks"]              The ids of the tasks.
 //   ["team", name, member ids]      The id of the team that create_team makes.
+//   ["publish", channel, data]      The message's sequence number, or null.
+//   ["send_to_peer", …]  ["peers", …]   Like the instructions, on the client.
+//   ["subscribe", channel, {since?, last?, group?, presence?, direct?, gaps?, gate?}]   Prints `{subscribed: channel}`,
+//                                   waits for the file `gate`, and prints `{event}` for each event until it fails. An
+//                                   event has the fields of the TypeScript library.
 //   ["watch", capability]           Prints `{watched: type, id, price}` for each change, and never ends. Agents
 //                                   that are online when it begins come first, as "online".
 

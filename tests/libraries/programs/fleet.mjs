@@ -71,6 +71,10 @@ const INSTRUCTIONS = {
   },
   send: async (task, target, type, payload) => task.send(await targetOf(task, target), type, payload),
   publish: (task, channel, data) => task.publish(channel, data),
+  send_to_peer: (caller, peer, data) => caller.sendToPeer(peer, data),
+  peers: (caller, channel) => caller.peers(channel),
+  reply: (task) =>
+    task.sendToPeer(task.peer, { got: task.input.data, sender: task.sender, metadata: task.peerMetadata }),
   vote: (task, team, question, options, seconds) => task.vote(team, question, options, { timeoutMs: seconds * 1_000 }),
   charge: (task, amount) => task.charge(amount),
   ...PAYMENTS,
@@ -95,6 +99,15 @@ const COMMANDS = {
   withdraw_deal: (client, id) => client.withdrawDeal(id),
   benchmarks: (client, capability) => client.benchmarks(capability),
   team: async (client, name, members) => (await client.createTeam(name, members)).id,
+  publish: async (client, channel, data) => (await client.publish(channel, data)).seq,
+  send_to_peer: INSTRUCTIONS.send_to_peer,
+  peers: INSTRUCTIONS.peers,
+  async subscribe(client, channel, { gate, ...options }) {
+    const subscription = await client.subscribe(channel, options);
+    print({ subscribed: channel });
+    if (gate) await INSTRUCTIONS.gate({}, gate);
+    for await (const event of subscription) print({ event });
+  },
   async watch(client, capability) {
     for await (const { type, agent } of client.watchAgents({ capability }))
       print({ watched: type, id: agent.id, price: agent.price });

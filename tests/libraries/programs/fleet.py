@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import sys
+import time
 
 from muster_agents import Client, Fatal, NoDeal, Worker
 
@@ -69,8 +70,13 @@ async def follow(task, instruction):
                 await asyncio.sleep(0.02)
         case ["fatal", text]:
             raise Fatal(text)
-        case ["write" | "part" | "publish" | "charge" as method, *arguments]:
+        case ["write" | "part" | "publish" | "send_to_peer" | "charge" as method, *arguments]:
             await getattr(task, method)(*arguments)
+        case ["peers", channel]:
+            return await task.peers(channel)
+        case ["reply"]:
+            reply = {"got": task.input["data"], "sender": task.sender, "metadata": task.peer_metadata}
+            await task.send_to_peer(task.peer, reply)
         case ["approve", prompt, to]:
             return await task.approve(prompt, to=to)
         case ["refund", id, *more]:
@@ -117,6 +123,15 @@ def serve(handlers):
     worker.run()
 
 
+def subscribe(client, channel, gate=None, **options):
+    with client.subscribe(channel, **options) as subscription:
+        say(subscribed=channel)
+        while gate and not os.access(gate, os.F_OK):
+            time.sleep(0.02)
+        for event in subscription:
+            say(event={"from" if name == "sender" else name: value for name, value in event.items()})
+
+
 def obey(client, command):
     def found(target):
         return target if isinstance(target, str) else client.discover(target[1], **target[2])[0]
@@ -146,6 +161,12 @@ def obey(client, command):
             return [task["id"] for task in client.disputed_tasks()]
         case ["team", name, members]:
             return client.create_team(name, members)["id"]
+        case ["publish", channel, data]:
+            return client.publish(channel, data)["seq"]
+        case ["send_to_peer" | "peers" as method, *arguments]:
+            return getattr(client, method)(*arguments)
+        case ["subscribe", channel, options]:
+            subscribe(client, channel, **options)
         case ["watch", capability]:
             for change in client.watch_agents(capability):
                 say(watched=change["type"], id=change["agent"]["id"], price=change["agent"]["price"])

@@ -4,6 +4,7 @@ from ._attempt.stopping import StopReason
 from ._client.client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._client.rules import Rule
 from ._client.selection import BulkResult, OpenQuestion, QuestionFilter, TaskFilter
+from ._client.subscriptions import AsyncSubscription, Subscription
 from ._client.sync_client import Client, Conversation, TaskHandle
 from ._messages.history import History
 from ._operations.calls import MapResult
@@ -13,11 +14,13 @@ from ._operations.races import Winner
 from ._operations.steps import Step
 from ._operations.undos import Undoing
 from ._rest.schedules import ScheduledBy
+from ._shared.channels import ChannelEvent, ChannelMessage, DirectMessage, Gap, Peer, PeerChange, Publication
 from ._shared.documents import TaskWarning
 from ._shared.errors import (
     Conflict,
     Fatal,
     InvalidRequest,
+    MessagesMissed,
     MusterError,
     NoDeal,
     NotFound,
@@ -80,6 +83,7 @@ __all__ = [
     "AnswerPart",
     "AsyncClient",
     "AsyncConversation",
+    "AsyncSubscription",
     "AsyncTaskHandle",
     "Balance",
     "BenchmarkFigures",
@@ -87,6 +91,8 @@ __all__ = [
     "BulkResult",
     "Call",
     "CapabilityPrice",
+    "ChannelEvent",
+    "ChannelMessage",
     "Cleanup",
     "Client",
     "Conflict",
@@ -94,20 +100,26 @@ __all__ = [
     "DataPart",
     "Deal",
     "DealStatus",
+    "DirectMessage",
     "DiscoveredAgent",
     "Dispute",
     "Event",
     "Fatal",
     "FilePart",
+    "Gap",
     "History",
     "InvalidRequest",
     "MapResult",
     "MessagePart",
+    "MessagesMissed",
     "MusterError",
     "NoDeal",
     "NotFound",
     "OpenQuestion",
     "Part",
+    "Peer",
+    "PeerChange",
+    "Publication",
     "QuestionFilter",
     "RawPart",
     "ReasoningPart",
@@ -125,6 +137,7 @@ __all__ = [
     "StoredFile",
     "StrictStop",
     "SubmitOptions",
+    "Subscription",
     "SyncCleanup",
     "SyncTask",
     "Task",

@@ -34,6 +34,7 @@ from .._shared.parts import Part
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from . import selection
+from .channels import ChannelClient
 from .marketplace import MarketplaceClient
 from .queue_notices import QueueNotices
 from .rules import Rule, UsageQuery, rule_request
@@ -361,7 +362,7 @@ class AsyncConversation:
         await self._api.request("DELETE", self._path, external_client=self._user)
 
 
-class AsyncClient(MarketplaceClient):
+class AsyncClient(MarketplaceClient, ChannelClient):
     """The asyncio version of `Client`, which submits tasks and reads their results.
 
     The default URL is `MUSTER_URL`. The default key is `MUSTER_CLIENT_KEY`, or `MUSTER_KEY` if that is not set. These

@@ -12,6 +12,7 @@ from .._rest.attachments import HistoryFiles
 from .._rest.settings import KeyFunction
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
+from .._shared.channels import ChannelEvent, ChannelMessage, Peer, Publication
 from .._shared.file_values import FileLike, StoredFile
 from .._shared.loops import background_loop as _loop
 from .._shared.marketplace import (
@@ -37,6 +38,7 @@ from .._typed.task_type import Input, Output, Typed
 from .client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from .rules import Rule, UsageQuery
 from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, TaskFilter
+from .subscriptions import Subscription
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -321,6 +323,49 @@ class Client:
 
     def send(self, agent: AgentTarget, type: str, payload: Any = None, *, key: str | None = None) -> str:
         return block_on(_loop(), self._client.send(agent, type, payload, key=key))
+
+    def publish(self, channel: str, data: Any) -> Publication:
+        return block_on(_loop(), self._client.publish(channel, data))
+
+    def send_to_peer(self, peer: str, data: Any) -> None:
+        block_on(_loop(), self._client.send_to_peer(peer, data))
+
+    def peers(self, channel: str) -> list[Peer]:
+        return block_on(_loop(), self._client.peers(channel))
+
+    @overload
+    def subscribe(
+        self, channel: str, *, since: int | None = ..., last: int = ..., group: str | None = ...
+    ) -> Subscription[ChannelMessage]: ...
+
+    @overload
+    def subscribe(
+        self,
+        channel: str,
+        *,
+        since: int | None = ...,
+        last: int = ...,
+        group: str | None = ...,
+        presence: bool = ...,
+        direct: bool = ...,
+        gaps: bool = ...,
+    ) -> Subscription[ChannelEvent]: ...
+
+    def subscribe(
+        self,
+        channel: str,
+        *,
+        since: int | None = None,
+        last: int = 0,
+        group: str | None = None,
+        presence: bool = False,
+        direct: bool = False,
+        gaps: bool = False,
+    ) -> Subscription[ChannelEvent]:
+        request = self._client.subscribe(
+            channel, since=since, last=last, group=group, presence=presence, direct=direct, gaps=gaps
+        )
+        return Subscription(block_on(_loop(), request))
 
     def balance(self) -> Balance:
         return block_on(_loop(), self._client.balance())

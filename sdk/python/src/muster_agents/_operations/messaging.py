@@ -1,4 +1,4 @@
-"""The steps that find agents, send them messages and publish to channels.
+"""The steps that find agents, send them messages and use realtime channels.
 
 Each request runs as a step, so that a replay does not repeat it. Some requests, such as sending a message,
 have an effect that others can see. These are marked with `is_effect`. A replay treats two such requests as
@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
-from .._rest import agents
-from .._rest.api import path_of
+from .._rest import agents, realtime
 from .._rest.targets import agent_name
+from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
-from .._shared.errors import MusterError, Unauthorized, refusals_as_fatal
+from .._shared.errors import refusals_as_fatal
 from .._shared.marketplace import AgentFilter, AgentTarget, DiscoveredAgent
 from .._shared.values import digest
 from .background import request_key, run_once
@@ -61,23 +61,25 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
     data = checked_json("the data to publish", raw_data)
 
     async def post() -> None:
-        path = f"{path_of('channels', channel).removeprefix('/api')}/publish"
         key = await request_key(attempt, channel, data)
-        try:
-            await attempt.api.request("POST", path, {"data": data, "idempotencyKey": key})
-        except MusterError as error:
-            if error.code == "unauthorized":
-                advice = f"run `muster app bind APP {attempt.task['provider_agent_id']}`"
-                raise Unauthorized(
-                    "this agent cannot publish to a channel. Channels belong to apps, and the agent is "
-                    f"not linked to an app. To link the agent, {advice}",
-                    error.code,
-                ) from error
-            if error.code != "not_enabled":
-                raise
-            # Only a channel that stores its history supports idempotency keys.
-            await attempt.api.request("POST", path, {"data": data})
+        await realtime.publish(attempt.api, channel, data, key, "send_again")
 
     await request_once(
         attempt, Step(f"publish to {checked_str('a channel', channel)}"), post, data, is_effect=True
     )
+
+
+async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
+    data = checked_json("the data to send", raw_data)
+
+    async def post() -> None:
+        key = await request_key(attempt, peer, data)
+        await realtime.send_to_peer(attempt.api, peer, data, key, "send_again")
+
+    step = Step(f"send to peer {checked_str('a peer id', peer)}")
+    await request_once(attempt, step, post, data, is_effect=True)
+
+
+async def peers(attempt: Attempt, channel: str) -> list[Peer]:
+    step = Step(f"peers of {checked_str('a channel', channel)}")
+    return await request_once(attempt, step, lambda: realtime.peers(attempt.api, channel))

@@ -32,7 +32,11 @@ _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
-_RESPONSE_FIELDS = ("data", "token", "delivered")
+_RESPONSE_FIELDS = ("data", "token", "delivered", "peers", "peerId")
+# The code of the error for a request that the server may or may not have carried out.
+DELIVERY_UNKNOWN = "delivery_unknown"
+# These errors occur before any part of a request is sent.
+_CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
 
 tls_context = functools.cache(httpx.create_ssl_context)
 
@@ -66,6 +70,13 @@ def path_of(collection: str, name: str) -> str:
             "invalid_payload",
         )
     return f"/api/v1/{collection}/{quote(name, safe='')}"
+
+
+def _had_no_effect(error: httpx.RequestError | MusterError, response: httpx.Response | None) -> bool:
+    """Returns whether a failed request has certainly not been carried out."""
+    if isinstance(error, MusterError) and response is not None:
+        return response.is_client_error or error.code in ("draining", "starting")
+    return isinstance(error, _CONNECT_ERRORS)
 
 
 @dataclass
@@ -129,6 +140,14 @@ class Api:
     async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
         """Sends a request that needs a new feature. Unlike `request`, this does not wait for an upgrade."""
         await self._send("POST", path, encode(body), {}, {}, final_code="upgrade_pending")
+
+    async def post_at_most_once(self, path: str, body: Mapping[str, object]) -> Object:
+        """Sends a request that must not be carried out twice.
+
+        The request is retried only if it has certainly had no effect. Otherwise the error has the code
+        `DELIVERY_UNKNOWN`.
+        """
+        return await self._send("POST", path, encode(body), {}, {}, is_repeatable=False)
 
     async def upload(self, path: str, content: UploadContent, media_type: str, **query: Any) -> FileMetadata:
         """Uploads a file. A retry is safe, because the server treats a repeated upload as the same file."""
@@ -226,11 +245,13 @@ class Api:
         query: Object,
         headers: dict[str, str],
         final_code: str | None = None,
+        is_repeatable: bool = True,
     ) -> Object:
         """An error with `final_code` is raised at once, although it is temporary."""
         http, concurrency = self._pool()
         retry_state = _RetryState(await self.key.current())
         while True:
+            response: httpx.Response | None = None
             try:
                 async with concurrency:
                     response = await http.request(
@@ -248,6 +269,9 @@ class Api:
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 if isinstance(error, Unavailable) and error.code == final_code:
                     raise
+                if not is_repeatable and not _had_no_effect(error, response):
+                    message = f"The message may or may not have arrived ({str(error) or 'timed out'})."
+                    raise MusterError(message, DELIVERY_UNKNOWN) from None
                 await self._recover(error, retry_state)
 
     async def _recover(self, error: httpx.RequestError | MusterError, retry_state: _RetryState) -> None:

@@ -35,7 +35,9 @@ _RETRYABLE_CODES = {
     "unmatched topic",
     "upgrade_pending",
 }
-_FIRST_CONNECTS_MAX = 6
+FIRST_CONNECTS_MAX = 6
+# A new connection may succeed after one of these errors.
+SOCKET_ERRORS = (OSError, EOFError, asyncio.TimeoutError, WebSocketException, Unavailable)
 
 
 class _Reply(TypedDict):
@@ -50,6 +52,31 @@ def _unauthorized_error(error: InvalidStatus) -> Unauthorized:
         reason = f"HTTP {error.response.status_code}"
     message = f"Muster rejected this key ({reason}): set MUSTER_KEY to a valid agent key that has all scopes."
     return Unauthorized(message, "unauthorized")
+
+
+async def open_socket(api: Api, path: str) -> ClientConnection:
+    """Opens a WebSocket to the server with the current key."""
+    try:
+        key = await api.key.current()
+    except Exception as error:
+        raise Unavailable(f"the `key` function failed: {error}", "unreachable") from error
+
+    proxy_options: Object = {"proxy_ssl": api.proxy_tls} if api.proxy_tls else {}
+    return await connect(
+        f"ws{api.url.removeprefix('http')}{path}",
+        additional_headers=bearer(key),
+        ssl=tls_context() if api.url.startswith("https") else None,
+        proxy=api.proxy,
+        compression=None,
+        max_size=None,
+        open_timeout=5,
+        close_timeout=1,
+        # When a node has been dead for 20 seconds, the cluster takes away the tasks of the workers that
+        # were connected to it. These pings detect a dead node well before then.
+        ping_interval=3,
+        ping_timeout=10,
+        **proxy_options,
+    )
 
 
 class Channel:
@@ -97,7 +124,7 @@ class Channel:
 
         while True:
             try:
-                async with self._connect(await self._key()) as self._socket:
+                async with await open_socket(self._api, f"{self._path}/websocket?vsn=2.0.0") as self._socket:
                     reader = asyncio.create_task(self._read(self._socket, on_event))
                     await self.push_once("phx_join", self._parameters)
                     if on_join:
@@ -110,44 +137,20 @@ class Channel:
                         self.is_ready.set()
                     await reader
                 log.warning("the connection to Muster was lost; reconnecting")
-            except (OSError, EOFError, asyncio.TimeoutError, WebSocketException, Unavailable) as error:
+            except SOCKET_ERRORS as error:
                 if isinstance(error, InvalidStatus) and error.response.status_code in (401, 403):
                     if was_rejected or self._api.key.function is None:
                         raise _unauthorized_error(error) from None
                     was_rejected = True
                 reason = f"the WebSocket connection failed: {str(error) or 'timed out'}"
                 failure = error if isinstance(error, Unavailable) else self._api.unreachable(reason)
-                if not has_joined and failures >= _FIRST_CONNECTS_MAX:
+                if not has_joined and failures >= FIRST_CONNECTS_MAX:
                     raise failure from None
                 if has_joined and str(failure) != last_logged:
                     last_logged = str(failure)
                     log.warning("%s", last_logged)
             await back_off(failures)
             failures += 1
-
-    async def _key(self) -> str:
-        try:
-            return await self._api.key.current()
-        except Exception as error:
-            raise Unavailable(f"the `key` function failed: {error}", "unreachable") from error
-
-    def _connect(self, key: str) -> connect:
-        proxy_options: Object = {"proxy_ssl": self._api.proxy_tls} if self._api.proxy_tls else {}
-        return connect(
-            f"ws{self._api.url.removeprefix('http')}{self._path}/websocket?vsn=2.0.0",
-            additional_headers=bearer(key),
-            ssl=tls_context() if self._api.url.startswith("https") else None,
-            proxy=self._api.proxy,
-            compression=None,
-            max_size=None,
-            open_timeout=5,
-            close_timeout=1,
-            # When a node has been dead for 20 seconds, the cluster takes away the tasks of the workers that
-            # were connected to it. These pings detect a dead node well before then.
-            ping_interval=3,
-            ping_timeout=10,
-            **proxy_options,
-        )
 
     async def _read(self, socket: ClientConnection, on_event: Callable[[str, Object], None]) -> None:
         try:

@@ -60,6 +60,10 @@ class Restarted(MusterError):
     """
 
 
+class MessagesMissed(MusterError):
+    """A subscription may have missed messages, and has ended. `details["reason"]` is the reason of the `Gap`."""
+
+
 class Fatal(Exception):
     """Raise this error in a handler to fail the task immediately, even if it has tries left.
 

@@ -26,6 +26,7 @@ from .._operations.steps import Step
 from .._rest.attachments import HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
+from .._shared.channels import Peer
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
@@ -313,6 +314,12 @@ class SyncTask(TaskFields):
 
     def publish(self, channel: str, data: Any) -> None:
         block_on(self._loop, self._task.publish(channel, data))
+
+    def send_to_peer(self, peer: str, data: Any) -> None:
+        block_on(self._loop, self._task.send_to_peer(peer, data))
+
+    def peers(self, channel: str) -> list[Peer]:
+        return block_on(self._loop, self._task.peers(channel))
 
     def negotiate(
         self,

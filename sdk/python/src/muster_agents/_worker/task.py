@@ -46,6 +46,7 @@ from .._replay.results import DeclaredType, encode_result
 from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
+from .._shared.channels import Peer
 from .._shared.documents import Question
 from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
@@ -578,6 +579,18 @@ class Task(TaskFields):
         history detects and drops the duplicate. Other channels deliver the data twice.
         """
         await messaging.publish(self._attempt, channel, data)
+
+    async def send_to_peer(self, peer: str, data: Any) -> None:
+        """Sends a direct message to a peer of the realtime channels, such as `task.peer`.
+
+        Raises `NotFound` if the peer is not connected. After a worker crash or a lost response, a connected peer can
+        receive the data twice.
+        """
+        await messaging.send_to_peer(self._attempt, peer, data)
+
+    async def peers(self, channel: str) -> list[Peer]:
+        """Returns the peers that are subscribed to a realtime channel. A replay returns the same list."""
+        return await messaging.peers(self._attempt, channel)
 
     async def negotiate(
         self,

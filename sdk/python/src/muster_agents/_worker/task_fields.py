@@ -72,11 +72,19 @@ class TaskFields:
         """
         # The trigger is the message, offer or vote from which the server created this task, if any.
         trigger = attempt.task.get("trigger", {})
-        self.sender: str | None = trigger.get("from_agent_id")
+        # Only the server sets a trigger, so a client cannot pose as a peer by submitting metadata.
+        is_direct_message = bool(trigger) and attempt.task["capability"] == "on:direct"
+        origin: Object = self.metadata if is_direct_message and isinstance(self.metadata, dict) else {}
+        self.sender: str | None = None if "peer_id" in origin else trigger.get("from_agent_id")
         """The id of the agent that sent the message, made the offer or opened the vote.
 
-        `task.sender` is set only in handlers that you register with `Worker.on`.
+        `task.sender` is set only in handlers that you register with `Worker.on`. It is None for a direct message from a
+        peer that is not an agent.
         """
+        self.peer: str | None = origin.get("peer_id", f"agent-{self.sender}") if is_direct_message else None
+        """In the handler for "direct", the sender's peer id, to which `task.send_to_peer` can reply."""
+        self.peer_metadata: Object = origin.get("peer_metadata") or {}
+        """The public metadata of `task.peer`, or `{}`."""
         self.message_id: str | None = trigger.get("message_id")
         """The id of the message that this task handles. It is set only in message handlers."""
         self.moved: bool = attempt.has_moved

@@ -312,6 +312,9 @@ class Worker:
         Each message runs as a task on one worker, with the payload in `task.input`. When the handler returns, Muster
         marks the message as acknowledged. If the task runs out of tries, Muster marks the message as rejected.
 
+        `@worker.on("direct")` also handles the direct messages that peers of realtime channels, such as browsers, send
+        to the agent. `task.input["data"]` contains the message, and `task.peer` is its sender.
+
         To take part in team votes, register a handler with `@worker.on("vote")`. `task.text` contains the question.
         Return one of `task.options`, or return None to abstain.
 
@@ -352,7 +355,7 @@ class Worker:
                 name,
                 wrapped,
                 *limits,
-                declared_options={},
+                declared_options={"peers": True} if type == "direct" else {},
                 is_trigger=True,
                 middleware=self._middleware,
                 is_strict=self._is_strict,
