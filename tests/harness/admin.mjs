@@ -33,7 +33,7 @@ export const LISTS = [
   "app-keys",
   "channels",
 ];
-export const endpointOf = (list) => `/admin/${OF_LEDGER.includes(list) ? "ledger/" : ""}${list}`;
+export const endpointOf = (list) => `/admin/${[...OF_LEDGER, "payments"].includes(list) ? "ledger/" : ""}${list}`;
 
 /** Settings under which tasks get stuck and messages die within a test's patience. */
 export const HASTY = [

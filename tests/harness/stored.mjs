@@ -31,6 +31,8 @@ for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 't
 const PRINT_ROWS = `
 import sqlite3, sys
 with sqlite3.connect(sys.argv[1], timeout=30) as database:
+    database.create_function("unhex", 1, bytes.fromhex)  # SQLite has its own only since 3.41.
+    database.execute("PRAGMA cache_size = -500000")
     for row in database.execute(sys.argv[2]): print(*row, sep="|")`;
 
 export const urlOf = (server) => server.launch.env.MUSTER_STORE_URL;
@@ -75,6 +77,16 @@ export async function storeBytes(server) {
 
 /** A record's id as a literal of the store's SQL. */
 export const idIn = (server, { id }) => (urlOf(server) ? `'${id}'` : `x'${id.replaceAll("-", "")}'`);
+
+/** SQL for an id that was made at the time `ms`, and ends in `number`. Both are SQL too. */
+export const idAt = (server, ms, number) =>
+  urlOf(server)
+    ? `(lpad(to_hex(${ms}), 12, '0') || lpad(to_hex(${number}), 20, '0'))::uuid`
+    : `unhex(printf('%012x%020x', ${ms}, ${number}))`;
+
+/** SQL that defines the table `numbers`, whose column `n` counts from 0. */
+export const numbersBelow = (count) =>
+  `WITH RECURSIVE numbers (n) AS (SELECT CAST(0 AS bigint) UNION ALL SELECT n + 1 FROM numbers WHERE n + 1 < ${count})`;
 
 /** Takes the last byte from a column of the rows that meet the condition. */
 export const cut = (server, table, column, condition) =>

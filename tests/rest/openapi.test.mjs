@@ -630,7 +630,8 @@ describe("the OpenAPI document", () => {
     const [client, provider, other] = [await server.agent(), await server.agent(), await server.agent()];
     const { id } = await server.task(client, provider);
     await connections.agent(server, provider);
-    for (const list of [...LISTS, "overview", "nodes"]) await v1(`GET ${endpointOf(list)}`, operator);
+    for (const list of [...LISTS, "payments", "map", "overview", "nodes"])
+      await v1(`GET ${endpointOf(list)}`, operator);
     await v1("GET /admin/search", { ...operator, query: { q: id } });
     await v1("POST /admin/tasks/{id}/reassign", { ...operator, id, body: { provider_agent_id: other.id } });
     await v1("POST /admin/tasks/{id}/cancel", { ...operator, id, body: {} });

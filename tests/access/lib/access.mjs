@@ -292,7 +292,9 @@ const listing = (name) => async (cast) => ({ lists: (await cast[name]()).id, que
  */
 export const REQUESTS = {
   // Whose rows they list is tested in admin.test.mjs.
-  ...Object.fromEntries([...LISTS, "overview", "nodes"].map((list) => [`GET ${endpointOf(list)}`, nothing])),
+  ...Object.fromEntries(
+    [...LISTS, "payments", "map", "overview", "nodes"].map((list) => [`GET ${endpointOf(list)}`, nothing]),
+  ),
   "GET /admin/search": (cast) => ({ query: { q: cast.client.id }, lists: cast.client.id }),
   "GET /admin/tasks/{id}": onTask(),
   "POST /admin/tasks/{id}/cancel": onTask({}),
