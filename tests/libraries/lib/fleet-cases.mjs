@@ -72,6 +72,7 @@
 import { after, before, describe, test } from "node:test";
 import { Server } from "../../harness/server.mjs";
 import { BOUNDARY_CASES } from "./boundary-cases.mjs";
+import { CHANNEL_CASES } from "./channel-cases.mjs";
 import { CHILD_STREAM_CASES, DROPPED_CALL_CASES } from "./child-stream-cases.mjs";
 import { DEAL_CASES } from "./deal-cases.mjs";
 import { DEPARTURE_CASES } from "./departure-cases.mjs";
@@ -87,6 +88,7 @@ import { SELLER_CASES } from "./seller-cases.mjs";
 
 const CASES = {
   ...BOUNDARY_CASES,
+  ...CHANNEL_CASES,
   ...CHILD_STREAM_CASES,
   ...DEAL_CASES,
   ...DEPARTURE_CASES,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from .._rest.realtime import peer_of
 from .._shared.channels import ChannelEvent, Gap, GapReason, Peer
-from .._shared.values import Object
+from .._shared.values import Object, without_none
 
 _GAP_CAUSES: dict[GapReason, str] = {
     "no_history": (
@@ -58,11 +58,13 @@ class Resumption:
             "requestId": "1",
             "includeSenderMetadata": True,
         }
-        if self._options.group is not None:
-            frame["group"] = self._options.group
+        if not self._can_resume:
+            # The server rejects the options that do not fit a group or a pattern.
+            options = self._options
+            frame |= without_none(group=options.group, since=options.since, last=options.last or None)
         elif self._position is not None:
             frame["since"] = self._position
-        elif self._can_resume:
+        else:
             # Without `since` or `last`, the server would use a position that all processes of the agent share.
             frame["last"] = self._requested_last()
         return frame

@@ -35,7 +35,7 @@ EventType = TypeVar("EventType", bound=ChannelEvent, covariant=True)
 
 _UNREAD_BYTES_MAX = 16 * 1024 * 1024
 _UNREAD_EVENTS_MAX = 10_000
-_CLOSE_INVALID_KEY = 4001
+_INVALID_KEY_CLOSE_CODES = (4001, 4002)
 # The close codes for a forbidden channel, a suspended account and an operator's disconnect.
 _FINAL_CLOSE_CODES = (4003, 4012, 4020)
 _ERROR_CLASSES: dict[str, type[MusterError]] = {
@@ -65,6 +65,7 @@ class _Connection:
         self.unread: deque[tuple[ChannelEvent, int]] = deque()
         self._unread_bytes = 0
         self._failures = 0
+        self._is_key_accepted = False
 
     def take_event(self) -> ChannelEvent:
         event, size = self.unread.popleft()
@@ -78,6 +79,7 @@ class _Connection:
         path = "/v1/listen?direct=true" if self._options.direct else "/v1/listen"
         try:
             while True:
+                self._is_key_accepted = False
                 try:
                     async with await open_socket(self._api, path) as socket:
                         await self._read_until_full(socket)
@@ -92,6 +94,7 @@ class _Connection:
             text = await socket.recv(decode=False)
             frame: Object = json.loads(text, parse_int=_parse_integer)
             if frame["type"] == "welcome":
+                self._is_key_accepted = True
                 await socket.send(encode(self.resumption.subscribe_frame()), text=True)
             elif frame["type"] == "ack":
                 self._failures = 0
@@ -111,7 +114,8 @@ class _Connection:
         """Sleeps before the next connection, or raises if that connection would fail too."""
         close = error.rcvd if isinstance(error, ConnectionClosed) else None
         is_refused = isinstance(error, InvalidStatus) and error.response.status_code in (401, 403)
-        if is_refused or (close and close.code == _CLOSE_INVALID_KEY):
+        # A key that worked at first may only have expired or been replaced. The next connection will tell.
+        if is_refused or (close and close.code in _INVALID_KEY_CLOSE_CODES and not self._is_key_accepted):
             raise await unbound_error(self._api) from None
         if close and close.code in _FINAL_CLOSE_CODES:
             message = f"Muster has ended the subscription ({close.code} {close.reason})."

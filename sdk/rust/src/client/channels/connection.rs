@@ -24,7 +24,7 @@ const FRAME_COST_MIN: u32 = UNREAD_BYTES_MAX.div_ceil(UNREAD_FRAMES_MAX);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_AFTER: Duration = Duration::from_secs(10);
 const PONG_TIMEOUT: Duration = Duration::from_secs(20);
-const CLOSE_INVALID_KEY: u16 = 4001;
+const INVALID_KEY_CLOSE_CODES: [u16; 2] = [4001, 4002];
 /// The close codes for a forbidden channel, a suspended account and an operator's disconnect.
 const FINAL_CLOSE_CODES: [u16; 3] = [4003, 4012, 4020];
 const TEMPORARY_ERRORS: [&str; 2] = ["backend_error", "internal_error"];
@@ -47,6 +47,8 @@ pub struct ChannelConnection {
     path: &'static str,
     resumption: Resumption,
     backoff: Backoff,
+    /// Whether the server has welcomed the current connection.
+    is_key_accepted: bool,
     budget: Arc<Semaphore>,
     queue: mpsc::Sender<Result<UnreadEvents>>,
     /// Receives the outcome of the first subscription, and is `None` afterwards.
@@ -71,6 +73,7 @@ impl ChannelConnection {
             path,
             resumption: Resumption::new(options),
             backoff: Backoff::default(),
+            is_key_accepted: false,
             budget: Arc::new(Semaphore::new(UNREAD_BYTES_MAX as usize)),
             queue,
             on_subscribed: Some(on_subscribed),
@@ -95,7 +98,9 @@ impl ChannelConnection {
                     drop(self.budget.acquire_many(UNREAD_BYTES_MAX).await);
                     continue;
                 }
-                ConnectionEnd::Socket(end) => socket_error(&self.api, end).await,
+                ConnectionEnd::Socket(end) => {
+                    socket_error(&self.api, end, self.is_key_accepted).await
+                }
                 ConnectionEnd::Failed(error) => error,
             };
 
@@ -110,6 +115,7 @@ impl ChannelConnection {
 
     /// Opens one connection, and serves it until it ends.
     async fn connect(&mut self) -> ConnectionEnd {
+        self.is_key_accepted = false;
         let opening = socket::open(&self.api.http, self.path, None);
         let (mut reader, mut writer) = match timeout(CONNECT_TIMEOUT, opening).await {
             Ok(Ok(socket)) => socket,
@@ -145,7 +151,10 @@ impl ChannelConnection {
             ConnectionEnd::Failed(Error::coded("invalid_response", message))
         })?;
         match frame.kind.as_str() {
-            "welcome" => writer.text(self.resumption.subscribe_frame().to_string().as_bytes()),
+            "welcome" => {
+                self.is_key_accepted = true;
+                writer.text(self.resumption.subscribe_frame().to_string().as_bytes());
+            }
             "ack" => {
                 self.backoff = Backoff::default();
                 if let Some(on_subscribed) = self.on_subscribed.take() {
@@ -201,9 +210,16 @@ async fn next_text(
 }
 
 /// Converts the end of a socket into an error, which is retryable if a new connection may succeed.
-async fn socket_error(api: &Api, end: SocketEnd) -> Error {
+async fn socket_error(api: &Api, end: SocketEnd, is_key_accepted: bool) -> Error {
     match end {
-        SocketEnd::Refused(_) | SocketEnd::Closed(CLOSE_INVALID_KEY, _) => rejection(api).await,
+        SocketEnd::Refused(_) => rejection(api).await,
+        // A key that worked at first may only have expired or been replaced. The next connection
+        // will tell.
+        SocketEnd::Closed(code, _)
+            if INVALID_KEY_CLOSE_CODES.contains(&code) && !is_key_accepted =>
+        {
+            rejection(api).await
+        }
         SocketEnd::Closed(code, reason) if FINAL_CLOSE_CODES.contains(&code) => Error::coded(
             "disconnected",
             format!("Muster has ended the subscription ({code} {reason})."),

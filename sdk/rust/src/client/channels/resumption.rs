@@ -104,11 +104,20 @@ impl Resumption {
             "includeSenderMetadata": true,
         });
 
-        if let Some(group) = &self.options.group {
-            frame["group"] = json!(group);
+        if !self.can_resume {
+            // The server rejects the options that do not fit a group or a pattern.
+            if let Some(group) = &self.options.group {
+                frame["group"] = json!(group);
+            }
+            if let Some(since) = self.options.since {
+                frame["since"] = json!(since);
+            }
+            if self.options.last > 0 {
+                frame["last"] = json!(self.options.last);
+            }
         } else if let Some(position) = self.position {
             frame["since"] = json!(position);
-        } else if self.can_resume {
+        } else {
             // Without `since` or `last`, the server would use a position that all processes of the
             // agent share.
             frame["last"] = json!(self.requested_last());
