@@ -79,7 +79,7 @@ onNode("the marketplace in commands and the console", [], (world) => {
     assert.deepEqual(await payloadOf(order), { n: 2 });
     const [task] = await json(["tasks", "--agent", recipient.id]);
     has(await text(["task", "show", task.id]), `Trigger     message ${order[0].id} from Sender\n`);
-    has(await page(`tasks/${task.id}`), `Trigger message …${order[0].id.slice(-8)} from Sender`);
+    has(await page(`tasks/${task.id}`), "Message from Sender to Agent");
   });
 
   test("the operator credits an agent or a user, once for each reference", async () => {
@@ -147,7 +147,8 @@ onNode("the marketplace in commands and the console", [], (world) => {
     const { id } = (await market.agree("2")).data;
     await market.ok(seller, "PUT /agents/me", { handlers });
     assert.match(await text(["discover", sellers.capability, "--max-price", "3"], planner), /offline +3 .* negotiable/);
-    has(await page(`agents/${seller.id}`), `${sellers.capability}: 3, negotiable draw: metered`);
+    has(await page(`agents/${seller.id}`), `${sellers.capability} 3 USD , negotiable`);
+    has(await page(`agents?q=${seller.id}`), `${sellers.capability}: 3, negotiable draw: metered`);
 
     assert.equal(await text(["agreement", "status", id], planner), `Agreement ${id} is unused\n`);
     await fails(["agreement", "withdraw", id], /only the seller/, planner);
@@ -159,7 +160,7 @@ onNode("the marketplace in commands and the console", [], (world) => {
     const handlers = { write: { price: "4" }, draw: { price: "0.5" }, "on:vote": {} };
     await world.ok("PUT", "/agents/me", agent, { handlers });
     assert.match(await text(["agents", agent.id]), / 2\.5 +4 \(draw=0\.5, write=4\) /);
-    has(await page(`agents/${agent.id}`), "Reputation 2.5 of 5 Price 4 draw: 0.5 write: 4");
+    has(await page(`agents/${agent.id}`), "Reputation 2.5 of 5", "write 4 USD , fixed draw 0.5 USD , fixed");
     has(await page(`agents?q=${agent.id}`), "2.5 4 draw: 0.5 write: 4");
   });
 

@@ -100,7 +100,8 @@ onNode("the admin endpoints", HASTY, (world) => {
     ]);
     assert.equal((await own("webhooks"))[0].attempts[0].status, 503);
     assert.equal(Number((await own("balances", { agent_id: mine.client.id }))[0].held), 25);
-    const { queue_age_ms, webhooks_due: _, ...counts } = await own("overview");
+    const { queue_age_ms, webhooks_due: _, money, ...counts } = await own("overview");
+    assert.deepEqual([money.paid, money.earned, money.held], ["1", "1", "25"]);
     assert.ok(queue_age_ms >= 1_500);
     assert.deepEqual(counts, {
       agents: 3,
@@ -132,6 +133,7 @@ onNode("the admin endpoints", HASTY, (world) => {
       "tasks",
       "schedules",
       "messages",
+      "teams",
       "negotiations",
       "payment-channels",
       "webhooks",

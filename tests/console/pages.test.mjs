@@ -247,6 +247,23 @@ onNode("the console", HASTY, (world) => {
     assert.equal((await list(server, fleet.user, "tasks", { q: fleet.running.id }))[0].status, "in_progress");
   });
 
+  test("an agent leads to its team and its negotiation, and updates leave the forms below alone", async (t) => {
+    const page = await asOperator(t);
+    await page.goto(fleet.details.agent);
+    await isLive(page);
+    await page.getByLabel("New key's label").fill("half typed");
+    await server.ok("POST", "/api/v1/teams", { key: fleet.provider.key, body: { name: "Night shift" } });
+    await row(page, "Night shift").waitFor();
+    assert.equal(await page.getByLabel("New key's label").inputValue(), "half typed");
+    assert.equal(await page.getByRole("button").last().innerText(), "Delete agent");
+
+    await page.getByRole("link", { name: "Reviewers" }).click();
+    await row(page, "Release on Friday?").getByText("0 of 2").waitFor();
+    await page.getByRole("link", { name: "Coder" }).click();
+    await row(page, "latest offer 0.8").getByRole("link").first().click();
+    await page.getByText("Planner is negotiating with Coder").waitFor();
+  });
+
   test("a dispute is read and resolved", async (t) => {
     const pair = await openChannel(server);
     const side = await pair.joinAs(world.connections, pair.b);

@@ -23,6 +23,7 @@ export const LISTS = [
   "connections",
   "instances",
   "messages",
+  "teams",
   "negotiations",
   ...OF_LEDGER,
   "webhooks",
@@ -132,6 +133,8 @@ export async function populate({ server, connections, closers }, topic, named = 
   const waiting = await post("/messages", { to_agent_id: absent.id, type: "note", payload: {} });
   const session_id = randomUUID();
   await post("/negotiations", { to_agent_id: provider.id, session_id, ...offer(session_id, client, 1, "0.8") });
+  const team = await post("/teams", { name: named("Reviewers"), members: [provider.id] });
+  await post(`/teams/${team.id}/votes`, { question: named("Release on Friday?"), options: ["yes", "no"] });
   const channel = await post("/payment-channels", {
     counterparty_agent_id: provider.id,
     deposit: 25,
@@ -159,6 +162,7 @@ export async function populate({ server, connections, closers }, topic, named = 
     schedules: schedule.id,
     connections: provider.id,
     messages: dead.id,
+    teams: team.id,
     negotiations: session_id,
     balances: client.id,
     transactions: client.id,
@@ -174,6 +178,8 @@ export async function populate({ server, connections, closers }, topic, named = 
     agent: `agents/${provider.id}`,
     task: `tasks/${stuck.id}`,
     message: `messages/${dead.id}`,
+    negotiation: `negotiations/${session_id}`,
+    team: `teams/${team.id}`,
     app: `apps/${app.id}`,
     instance: `instances/show?${new URLSearchParams({ q: `${instance.class}/${instance.name}` })}`,
   };

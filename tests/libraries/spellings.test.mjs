@@ -76,6 +76,11 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
       );
       const timeline = await project.get(`/tasks/${task.id}/timeline`, project.env.MUSTER_KEY);
       assert.equal(timeline.find(({ event }) => event === "task_claimed").worker_name, "Büro #2");
+
+      const connections = await project.get("/admin/connections", project.owner.token);
+      const workers = connections.flatMap(({ worker }) => worker ?? []);
+      assert.equal(new Set(workers.map(({ process_id }) => process_id)).size, 1);
+      assert.equal(workers[0].name, "Büro #2");
     });
   }
 
