@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { cookieOf } from "../harness/admin.mjs";
 import { App, Peer, onApp } from "../harness/realtime.mjs";
 
 describe("direct messages to agents", () => {
@@ -48,6 +49,10 @@ describe("direct messages to agents", () => {
       [task.capability, task.input, task.metadata],
       ["on:direct", { data: "yes" }, { peer_id: "ada", peer_metadata: { role: "editor" } }],
     );
+
+    const headers = { cookie: await cookieOf(world.server, world.server.adminToken) };
+    const { text } = await world.server.request("GET", `/console/tasks/${task.id}`, { headers });
+    assert.match(text, /Direct message from peer <bdi>ada</);
   });
 
   test("a handler that has not asked for peers, or is in another app, gets nothing", async () => {
