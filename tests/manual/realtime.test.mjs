@@ -51,7 +51,10 @@ describe("docs/realtime.md", () => {
     children.push(
       serving,
       spawn(process.execPath, ["reader.mjs"], { cwd: folder, env: envOf(nodeReader) }),
-      startPython(path.join(folder, "reader.py"), [], { environment: "library", env: envOf(pythonReader) }),
+      startPython(path.join(folder, "reader.py"), [], {
+        environment: "library",
+        env: { ...envOf(pythonReader), PYTHONPATH: path.join(import.meta.dirname, "../../sdk/python/src") },
+      }),
     );
 
     const client = new Client({ url: server.url, key: worker.key });
