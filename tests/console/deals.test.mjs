@@ -9,7 +9,7 @@ import { accept, offer } from "../harness/negotiations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { commit, record } from "../harness/step-records.mjs";
-import { query, urlOf } from "../harness/stored.mjs";
+import { idAt, numbersBelow, query } from "../harness/stored.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
 import { Market } from "../money/lib/market.mjs";
 
@@ -245,12 +245,11 @@ describe("agents and deals in the console", () => {
     // 5,000 newer entries push the payment out of the period, and the page must say so.
     const [{ at }] = await list(world.server, operator(), "transactions");
     const later = Date.parse(at) + 1;
-    const idText = `'${later.toString(16).padStart(12, "0")}0000000000' || (1000000000 + n)`;
     await query(
       world.server,
       `INSERT INTO ledger_entries (id, kind, operation, at)
-      WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 5000)
-      SELECT ${urlOf(world.server) ? `(${idText})::uuid` : `unhex(${idText})`}, 'credit', 'filler:' || n, ${later} FROM numbers`,
+      ${numbersBelow(5_000)}
+      SELECT ${idAt(world.server, later, "n")}, 'credit', 'filler:' || n, ${later} FROM numbers`,
     );
     const since = new Date(later).toISOString().slice(11, 23);
     assert.match(await read(market.buyers.owner, ""), new RegExp(`Paid since ${since} UTC 0 USD .* Held now 5 USD`));
