@@ -38,7 +38,7 @@ use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::queues::Submission;
 use crate::runtime::cache::Cache;
-use crate::runtime::reply::{Reply, ReplyDropped};
+use crate::runtime::reply::Reply;
 use crate::runtime::span;
 use crate::services::Core;
 
@@ -47,12 +47,6 @@ const WAITING_PER_SENDER_MAX: usize = 200;
 const CACHED_SENDERS_MAX: usize = 65_536;
 /// The newest version of the message protocol that needs no signature.
 const UNSIGNED_VERSION: &str = "1.1.0";
-
-impl From<ReplyDropped> for Problem {
-    fn from(_: ReplyDropped) -> Self {
-        Self::InternalError
-    }
-}
 
 /// A request to send a direct message.
 #[derive(Clone, Copy)]
