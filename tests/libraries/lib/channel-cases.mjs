@@ -150,7 +150,7 @@ export const CHANNEL_CASES = {
     };
 
     const { lines } = await member.start([["send_to_peer", "page", "hello"]], { MUSTER_URL: proxy.url }).succeeds();
-    assert.match(lines[0].result.error, /may/);
+    assert.match(lines[0].result.error, /may or may not have arrived/);
   },
 
   async "a peer's reply to a publication reaches the handler, and a replay repeats no step"(market) {
