@@ -561,6 +561,7 @@ onNode("the map", [], (world) => {
     const page = await signIn(t, world.server.url, world.server.adminToken);
     await page.getByRole("navigation").getByRole("link", { name: "Map" }).click();
     await isLive(page);
+    await page.locator(".map-agent").getByText("failing").waitFor();
 
     const ledger = await paymentsInLedger(world.server);
     assert.equal(ledger.length, 3);
@@ -570,7 +571,7 @@ onNode("the map", [], (world) => {
       "editor planner 0 1 task 0 0 0 0",
       "planner archivist 0.5 1 task 2 messages 1 payment 0 0",
       "planner writer 7.5 2 tasks 0 2 payments 0 0",
-      "writer illustrator 1.25 4 tasks 0 1 payment 0 0",
+      "writer illustrator 1.25 5 tasks 0 1 payment 0 0",
     ]);
     assert.deepEqual(await textsOf(page.locator(".map-owner, .map-agent")), [
       ...["Owner Library", "archivist online"],

@@ -39,7 +39,7 @@ export async function publishingFleet({ server, connections }, named = (name) =>
   await send(archivist, planner);
 
   // The prices of these hires go back to the buyer, so they are not payments.
-  for (let count = 0; count < 3; count += 1) {
+  for (let count = 0; count < 4; count += 1) {
     const task = await hire(writer, illustrator, "2");
     const body = { error: "The image model is down", retry: false };
     await server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: illustrator.key, body });
