@@ -148,6 +148,9 @@ test("a lost signing key is replaced only on request, and a lost agent key at on
   assert.match(await home.envText("loser"), /^# MUSTER_KEY=ap_unknown$/m);
   assert.equal((await home.agent("loser")).public_key, first.public_key);
 
+  await writeFile(home.file("loser/.env"), `${signingKey}MUSTER_URL=${server.url}/other\n`);
+  await home.fails("init loser", /is for the node at .*other/);
+
   await rm(home.file("loser/.env"));
   await home.fails("init loser", /already has a signing key.*--replace-signing-key/);
   assert.ok(!existsSync(home.file("loser/.env")));

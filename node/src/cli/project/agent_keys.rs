@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
+use muster_agents::settings::base_url;
 use muster_platform::system_clock;
 use muster_protocol::signing::PublicKey;
 use serde_json::{Value, json};
@@ -39,6 +40,7 @@ impl KeyChanges {
         may_replace_signing_key: bool,
     ) -> Result<Self, RunError> {
         let file = EnvFile::read(folder)?;
+        require_same_node(&file, client.url())?;
 
         let mut key_variables = Vec::new();
         for variable in [KEY_VARIABLE, CLIENT_KEY_VARIABLE] {
@@ -110,6 +112,19 @@ impl KeyChanges {
             client.send(Method::PUT, &path, Some(&request)).await?;
         }
         Ok(())
+    }
+}
+
+/// Fails if the file names another node. Its agent key must not be sent to this node, and an agent
+/// in production must not share its signing key with one in development.
+fn require_same_node(file: &EnvFile, url: &str) -> Result<(), RunError> {
+    match file.value(URL_VARIABLE) {
+        Some(saved_url) if base_url(&saved_url) != url => Err(format!(
+            "{file} is for the node at {saved_url}, not for {url}. Pass --url, or choose another folder with \
+             --folder. If only the node's address has changed, correct {URL_VARIABLE} in that file."
+        )
+        .into()),
+        _ => Ok(()),
     }
 }
 
