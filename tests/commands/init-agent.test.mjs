@@ -107,7 +107,8 @@ test("a run that loses the response to any of its changes is completed by the ne
   const url = await listen(t, (request, response) => {
     const { method, headers } = request;
     const upstream = forward(server.url + request.url, { method, headers }, (answer) => {
-      if (method !== "GET" && --changesLeft === 0) return response.destroy();
+      const isChange = method !== "GET" && !request.url.includes("/tokens");
+      if (isChange && --changesLeft === 0) return response.destroy();
       answer.pipe(response.writeHead(answer.statusCode, answer.headers));
     });
     request.pipe(upstream);
@@ -134,7 +135,8 @@ test("a run that loses the response to any of its changes is completed by the ne
       [[agent.id]],
     );
   }
-  assert.ok(lostChange > 10, `only ${lostChange} runs`);
+  // The changes are the owner, the agent, its public key, the deposit, the access list, the app and the binding.
+  assert.equal(lostChange - 1, 7);
 });
 
 test("a lost signing key is replaced only on request, and a lost agent key at once", async (t) => {
