@@ -548,7 +548,7 @@ describe("the OpenAPI document", () => {
     await v1("PUT /agents/me", { key: ownKey, body: { handlers: { "on:direct": { peers: true } } } });
     await ask("POST /v1/peers/{peer}/send", {
       peer: `agent-${own}`,
-      body: { data: { n: 1 }, from: "backend", idempotencyKey: "k" },
+      body: { data: { n: 1 }, from: "backend", idempotencyKey: "k", sendingTaskId: own },
     });
     await ask("DELETE /v1/peers/{peer}", { peer: "ada" });
     await ask("GET /v1/usage");

@@ -11,6 +11,7 @@
 //! * An app's *meter* holds its usage counters and its cached settings.
 //! * An agent's *address* is its cached record, which lists its handlers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::agents::account::Principal;
@@ -27,8 +28,9 @@ use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::peer_messages::{PeerMessageTask, SendingPeer, storage_owner_of_peers};
 use muster_protocol::tasks::record::Task;
+use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::directory::PeerDirectory;
 use super::publishing::PeerMessage;
@@ -37,14 +39,14 @@ use crate::agents::addresses::AgentAddress;
 use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::queues::Submission;
-use crate::runtime::cache::Cache;
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
 use crate::services::Core;
 
 /// How many messages from one sender to one agent may wait for the store.
 const WAITING_PER_SENDER_MAX: usize = 200;
-const CACHED_SENDERS_MAX: usize = 65_536;
+/// How many messages of one app may wait for the store on this node.
+const WAITING_PER_APP_MAX: usize = 2_000;
 /// The newest version of the message protocol that needs no signature.
 const UNSIGNED_VERSION: &str = "1.1.0";
 
@@ -61,6 +63,8 @@ pub struct DirectRequest<'a> {
     pub request_id: Option<&'a str>,
     /// The idempotency key, as JSON.
     pub idempotency_key: Option<&'a str>,
+    /// See [`MessageRequest::sending_task_id`].
+    pub sending_task: Option<TaskId>,
 }
 
 /// A direct message to an agent, which may have to be stored.
@@ -68,6 +72,7 @@ struct MessageToAgent {
     app: AppId,
     sender: SendingPeer,
     sending_agent: Option<Principal>,
+    sending_task: Option<TaskId>,
     recipient: AgentId,
     payload: Json,
     key: Option<Hash>,
@@ -106,6 +111,7 @@ impl MessageToAgent {
             app: request.grant.key.app,
             sender,
             sending_agent: request.agent.cloned(),
+            sending_task: request.sending_task,
             recipient,
             payload: Json::from_value(&Payload { data }),
             key,
@@ -114,19 +120,84 @@ impl MessageToAgent {
     }
 }
 
+/// One app's messages that wait for the store.
+#[derive(Default)]
+struct WaitingInApp {
+    count: usize,
+    /// The key is [`SendingPeer::quota_key`].
+    senders: HashMap<[u8; 16], WaitingFromSender>,
+}
+
 /// The messages from one sender to one agent that wait for the store. They are stored one at a time,
 /// so that they keep their order, and so that each sees the exact number of the sender's open tasks.
-struct WaitingMessages {
-    permits: Arc<Semaphore>,
-    /// Resolves when the latest message has been stored or rejected.
+#[derive(Default)]
+struct WaitingFromSender {
+    count: usize,
+    /// Closes when the latest message has been stored or rejected.
     latest_finished: Option<oneshot::Receiver<()>>,
 }
 
-impl Default for WaitingMessages {
-    fn default() -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(WAITING_PER_SENDER_MAX)),
-            latest_finished: None,
+type WaitingMessages = Arc<Mutex<HashMap<AppId, WaitingInApp>>>;
+
+/// A message's place among the waiting messages. Dropping it lets the sender's next message go on.
+struct WaitingPlace {
+    waiting: WaitingMessages,
+    app: AppId,
+    sender: [u8; 16],
+    previous_finished: Option<oneshot::Receiver<()>>,
+    _finished: oneshot::Sender<()>,
+}
+
+impl WaitingPlace {
+    /// Returns `None` if the app or the sender has too many waiting messages.
+    fn take(waiting: &WaitingMessages, app: AppId, sender: [u8; 16]) -> Option<Self> {
+        let mut apps = waiting.lock();
+        let in_app = apps.entry(app).or_default();
+        if in_app.count >= WAITING_PER_APP_MAX {
+            return None;
+        }
+        let from_sender = in_app.senders.entry(sender).or_default();
+        if from_sender.count >= WAITING_PER_SENDER_MAX {
+            return None;
+        }
+
+        in_app.count += 1;
+        from_sender.count += 1;
+        let (finished, receiver) = oneshot::channel();
+        Some(Self {
+            waiting: waiting.clone(),
+            app,
+            sender,
+            previous_finished: from_sender.latest_finished.replace(receiver),
+            _finished: finished,
+        })
+    }
+
+    async fn wait_for_turn(&mut self) {
+        if let Some(previous_finished) = self.previous_finished.take() {
+            // The channel carries no value. It only closes.
+            let _ = previous_finished.await;
+        }
+    }
+}
+
+impl Drop for WaitingPlace {
+    fn drop(&mut self) {
+        let mut apps = self.waiting.lock();
+        let Some(in_app) = apps.get_mut(&self.app) else {
+            return;
+        };
+
+        if let Some(from_sender) = in_app.senders.get_mut(&self.sender) {
+            from_sender.count -= 1;
+            if from_sender.count == 0 {
+                in_app.senders.remove(&self.sender);
+            }
+        }
+
+        in_app.count -= 1;
+        if in_app.count == 0 {
+            apps.remove(&self.app);
         }
     }
 }
@@ -134,8 +205,7 @@ impl Default for WaitingMessages {
 pub struct DirectMessages {
     core: Arc<Core>,
     directory: Arc<PeerDirectory>,
-    /// The key is [`SendingPeer::quota_key`].
-    waiting: Cache<[u8; 16], WaitingMessages>,
+    waiting: WaitingMessages,
 }
 
 impl DirectMessages {
@@ -143,7 +213,7 @@ impl DirectMessages {
         Self {
             core,
             directory,
-            waiting: Cache::new(CACHED_SENDERS_MAX),
+            waiting: Arc::default(),
         }
     }
 
@@ -220,46 +290,37 @@ impl DirectMessages {
         reply: Reply<(), Problem>,
     ) {
         let message = MessageToAgent::new(request, agent, is_connected);
-        let (finished, finished_receiver) = oneshot::channel::<()>();
-        let place = self
-            .waiting
-            .upsert(message.sender.quota_key(agent), |waiting| {
-                let permit = waiting.permits.clone().try_acquire_owned().ok()?;
-                Some((permit, waiting.latest_finished.replace(finished_receiver)))
-            });
-        let Some((permit, previous_finished)) = place else {
-            return reply.send(Err(Problem::RateLimited));
+        let sender = message.sender.quota_key(agent);
+        let Some(mut place) = WaitingPlace::take(&self.waiting, message.app, sender) else {
+            return reply.send(Err(Problem::RecipientBusy));
         };
 
         // A message that has reached a connection is already counted.
         let reservation = (!is_connected).then(|| meter.reserve());
         let core = self.core.clone();
         span::spawn(async move {
-            if let Some(previous_finished) = previous_finished {
-                // The channel carries no value. It only closes.
-                let _ = previous_finished.await;
-            }
-
+            place.wait_for_turn().await;
             let result = store_message(&core, message).await.map_err(to_problem);
             if let (Ok(()), Some(reservation)) = (result, reservation) {
                 reservation.charge();
             }
             reply.send(result);
-            drop((permit, finished));
+            drop(place);
         });
     }
 }
 
+/// The result is never `rate_limited`. Clients repeat such a request, although the message may have
+/// reached the recipient's connections.
 fn to_problem(refusal: Refusal) -> Problem {
     match (refusal.code, refusal.code.http_status()) {
         (ErrorCode::NotFound | ErrorCode::AgentUnavailable, _) => Problem::PeerNotFound,
-        (ErrorCode::LimitReached, _) => Problem::RecipientBusy,
+        (ErrorCode::LimitReached, _) | (_, 429) => Problem::RecipientBusy,
         (ErrorCode::QuotaExceeded, _) => Problem::QuotaExceeded,
         (ErrorCode::IdempotencyMismatch, _) => {
             Problem::Invalid("`idempotencyKey` was already used for a different message.")
         }
         (_, 403) => Problem::ActionNotPermitted,
-        (_, 429) => Problem::RateLimited,
         (_, 503) => Problem::BackendError,
         (_, 500..) => Problem::InternalError,
         _ => Problem::Invalid(
@@ -318,7 +379,7 @@ async fn send_to_mailbox(
         delivery_guarantee: None,
         dedup_key: message.key.map(|key| hex(&key)),
         signature: None,
-        sending_task_id: None,
+        sending_task_id: message.sending_task,
     };
 
     let (reply, receipt) = Reply::channel();

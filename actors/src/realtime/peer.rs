@@ -413,6 +413,7 @@ impl PeerConnection {
             message: self.outgoing_message(data),
             request_id,
             idempotency_key,
+            sending_task: None,
         };
 
         let direct_messages = &self.realtime.direct_messages;

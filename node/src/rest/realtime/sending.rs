@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use muster_actors::realtime::{DirectRequest, PeerMessage};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, given};
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
@@ -25,6 +26,9 @@ pub struct DirectMessageRequest {
     /// A key of 1 to 128 characters. An agent's handler runs only once for a key that is repeated
     /// within a day. A connection receives every copy, with the key as its `requestId`.
     idempotency_key: Option<String>,
+    /// The task whose handler sends this message to another agent. The server uses it to notice
+    /// handlers that reply to each other for ever.
+    sending_task_id: Option<TaskId>,
 }
 
 /// A direct message that was delivered or stored.
@@ -75,6 +79,7 @@ pub async fn send_to_peer(
         },
         request_id: key.as_ref().map(Json::as_str),
         idempotency_key: key.as_ref().map(Json::as_str),
+        sending_task: request.sending_task_id,
     };
 
     let meter = app.realtime.meters.configure(realtime_caller.app());

@@ -103,8 +103,10 @@ export async function sendDirect(
   data: unknown,
   idempotencyKey: string,
   onRepeat: RepeatListener,
+  sendingTaskId?: string,
 ): Promise<void> {
-  await request(api, realtimePath("peers", peerId, "send"), { data: data ?? null, idempotencyKey }, onRepeat);
+  const body = { data: data ?? null, idempotencyKey, sendingTaskId };
+  await request(api, realtimePath("peers", peerId, "send"), body, onRepeat);
 }
 
 export async function listPeers(api: Api, channel: string): Promise<Peer[]> {

@@ -141,7 +141,11 @@ export class Resumption {
       this.#peers.delete(id);
     }
 
-    for (const peer of joined.map(peerOf)) {
+    for (const entry of joined) {
+      // A very long list of peers has no metadata, which does not mean that the metadata has changed.
+      if (entry.metadata === undefined && this.#peers.has(entry.peerId)) continue;
+
+      const peer = peerOf(entry);
       // Another process of the same agent has the same peer id.
       if (peer.id === this.#ownPeerId) continue;
       if (JSON.stringify(this.#peers.get(peer.id)) !== JSON.stringify(peer)) events.push({ type: "joined", peer });

@@ -166,7 +166,7 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
     let wasKeyRejected = false;
 
     while (!this.#hasEnded) {
-      const key = await this.#api.key.current();
+      const key = await this.#nextKey();
       if (this.#hasEnded) return;
       const error = await this.#read(open(url, key));
       if (this.#hasEnded) return;
@@ -182,6 +182,16 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
       if (this.#isFull()) await this.#until(() => this.#unread.length === 0);
       else await backOff(this.#failures);
       this.#failures += 1;
+    }
+  }
+
+  async #nextKey(): Promise<string> {
+    try {
+      return await this.#api.key.current();
+    } catch (error) {
+      // The outage that has broken the connection may also keep a key function from fetching a new key.
+      if (this.#hasSubscribed) return this.#api.key.latest;
+      throw error;
     }
   }
 

@@ -51,7 +51,7 @@ export async function sendToPeer(attempt: Attempt, peerId: string | null, rawVal
   const data = checkedJson("the data to send", rawValue) ?? null;
   const name = `send to peer ${peerId}`;
   await requestStep(attempt, { name, about: data, isEffect: true }, async () =>
-    sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name)),
+    sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name), attempt.task.id),
   );
 }
 

@@ -144,6 +144,13 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
     handlers: Object.fromEntries(handlers),
   });
 
+  if (handlers.get(ON_DIRECT) && !agent.handlers?.[ON_DIRECT]?.peers) {
+    console.warn(
+      `the server at ${api.url} is too old to give the direct messages of realtime peers to a handler. Upgrade every ` +
+        "node, and then restart this worker.",
+    );
+  }
+
   // An older server drops the handlers and the options that it does not know.
   const isIgnored = ([name, terms]: [string, Fields | null]): boolean => {
     const stored = agent.handlers?.[name];
