@@ -574,9 +574,10 @@ onNode("the map", [], (world) => {
       "writer illustrator 1.25 5 tasks 0 1 payment 0 0",
     ]);
     assert.deepEqual(await textsOf(page.locator(".map-owner, .map-agent")), [
+      ...["Owner Gallery", "illustrator failing"],
       ...["Owner Library", "archivist online"],
       ...["Owner Publisher", "editor offline", "planner busy"],
-      ...["Owner Studio", "illustrator failing", "writer online"],
+      ...["Owner Studio", "writer online"],
     ]);
     assert.deepEqual(await page.evaluate(findDrawingFaults), []);
     await assertAccessible(page);

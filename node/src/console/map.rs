@@ -24,6 +24,8 @@ use crate::rest::common::operator::path_id;
 /// A picture with more agents or lines than these is no longer readable.
 const AGENTS_MAX: usize = 16;
 const LINES_MAX: usize = 20;
+/// How many of an agent's counterparties are searched for a selected line.
+const COUNTERPARTIES_MAX: usize = 200;
 
 #[derive(Deserialize)]
 struct MapParams {
@@ -38,6 +40,12 @@ struct MapParams {
 struct SelectedLine {
     from_agent_id: AgentId,
     to_agent_id: AgentId,
+}
+
+impl SelectedLine {
+    fn matches(self, line: &MapLine) -> bool {
+        line.from == self.from_agent_id && line.to == self.to_agent_id
+    }
 }
 
 /// The agents that share a box on the map.
@@ -78,7 +86,10 @@ pub async fn load(
         limit: Some(&limit),
     };
     let query = MapQuery::parse(administrator.user(), raw_query)?;
-    let mut map = app.admin.fleet_map(query).await?;
+    let mut map = match selected_line {
+        Some(selected) => Box::pin(map_around_line(app, query, selected)).await?,
+        None => app.admin.fleet_map(query).await?,
+    };
 
     let mut names = BTreeMap::new();
     for agent in &map.agents {
@@ -94,12 +105,31 @@ pub async fn load(
 
     let page = json!({
         "view": "map", "title": "Map", "periods": MAP_PERIODS, "currency": app.config.ledger.currency,
-        "scope": { "period": map.period, "q": params.q, "agent_id": params.agent_id },
+        "scope": { "q": params.q, "agent_id": params.agent_id },
         "selected_line": selected_line, "omitted_lines": line_count - map.lines.len() as u64,
-        "names": names, "owners": group_by_owner(&map.agents), "map": map,
+        "names": names, "owners": group_by_owner(&map.agents, administrator), "map": map,
     });
     let selection = selection_query(params, &map);
     Ok(MapPage { page, selection })
+}
+
+/// Loads the map of the line's sender. If the sender has so many busier lines that the selected one
+/// is left out, loads the map of the recipient instead.
+async fn map_around_line(
+    app: &App,
+    mut query: MapQuery,
+    selected: SelectedLine,
+) -> Result<FleetMap, ApiRejection> {
+    query.limit = COUNTERPARTIES_MAX;
+    query.filter.text = None;
+    query.filter.agent = Some(selected.from_agent_id);
+    let map = app.admin.fleet_map(query.clone()).await?;
+    if map.omitted.lines == 0 || map.lines.iter().any(|line| selected.matches(line)) {
+        return Ok(map);
+    }
+
+    query.filter.agent = Some(selected.to_agent_id);
+    Ok(app.admin.fleet_map(query).await?)
 }
 
 fn selection_query(params: MapParams, map: &FleetMap) -> Option<ListQuery> {
@@ -125,9 +155,9 @@ fn selection_query(params: MapParams, map: &FleetMap) -> Option<ListQuery> {
 }
 
 fn keep_only_line(map: &mut FleetMap, selected: SelectedLine) {
-    let ends = [selected.from_agent_id, selected.to_agent_id];
-    map.lines.retain(|line| [line.from, line.to] == ends);
+    map.lines.retain(|line| selected.matches(line));
 
+    let ends = [selected.from_agent_id, selected.to_agent_id];
     let has_line = !map.lines.is_empty();
     map.agents
         .retain(|agent| has_line && ends.contains(&agent.id));
@@ -168,12 +198,17 @@ fn sort_by_name(map: &mut FleetMap) {
         .sort_by_key(|line| (positions.get(&line.from), positions.get(&line.to)));
 }
 
-fn group_by_owner(agents: &[MapAgent]) -> Vec<OwnerGroup<'_>> {
+fn group_by_owner<'a>(
+    agents: &'a [MapAgent],
+    administrator: &Administrator,
+) -> Vec<OwnerGroup<'a>> {
     let mut groups = BTreeMap::new();
     for agent in agents {
         let (key, title) = match &agent.owner {
             Some(owner) => (owner.id.to_string(), owner.name.as_str()),
-            None if agent.own && agent.name.is_some() => ("none".to_owned(), "No owner"),
+            None if agent.own => ("none".to_owned(), "No owner"),
+            // Nothing is hidden from the operator, so an agent that is not theirs no longer exists.
+            None if administrator.user().is_none() => ("deleted".to_owned(), "Deleted agents"),
             None => ("others".to_owned(), "Other owners"),
         };
 

@@ -1,4 +1,4 @@
-// A small fleet of three owners for the tests of the map's page, and what its ledger says.
+// A small fleet of four owners for the tests of the map's page, and what its ledger says.
 
 import { allPages } from "../../harness/admin.mjs";
 import { credit } from "../../harness/money.mjs";
@@ -8,13 +8,14 @@ import { decimal, micros } from "../../harness/signer.mjs";
 export async function publishingFleet({ server, connections }, named = (name) => name) {
   const publisher = await server.user(named("Publisher"));
   const studio = await server.user(named("Studio"));
+  const gallery = await server.user(named("Gallery"));
   const library = await server.user(named("Library"));
 
   const member = (owner, name) => server.agent({ owner, name: named(name), price: "0" });
   const editor = await member(publisher, "editor");
   const planner = await member(publisher, "planner");
   const writer = await member(studio, "writer");
-  const illustrator = await member(studio, "illustrator");
+  const illustrator = await member(gallery, "illustrator");
   const archivist = await member(library, "archivist");
   for (const agent of [planner, writer, illustrator, archivist]) await connections.agent(server, agent);
   await credit(server, planner, "20");
@@ -22,7 +23,7 @@ export async function publishingFleet({ server, connections }, named = (name) =>
   const hire = (buyer, seller, price) =>
     server.ok("POST", "/api/v1/tasks", {
       key: buyer.key,
-      body: { provider_agent_id: seller.id, capability: "code", max_price: price },
+      body: { provider_agent_id: seller.id, capability: "code", price },
     });
   const complete = (seller, task) =>
     server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: seller.key, body: {} });
@@ -47,7 +48,7 @@ export async function publishingFleet({ server, connections }, named = (name) =>
 
   const running = await hire(editor, planner);
   await server.emit(running, planner, "Working");
-  return { publisher, studio, library, editor, planner, writer, illustrator, archivist, pay };
+  return { studio, library, planner, writer, illustrator, archivist, pay };
 }
 
 /** Adds up the ledger's entries, and returns a sorted sentence such as "a paid b 3 USD" for each pair of agents. */
