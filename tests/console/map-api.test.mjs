@@ -2,10 +2,9 @@
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
-import { cookieOf } from "../harness/admin.mjs";
+import { allPages, cookieOf } from "../harness/admin.mjs";
 import { Pair, assertSound, credit, money, signingAgent } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
-import { Contract } from "../harness/openapi.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
@@ -27,7 +26,7 @@ const DEPOSIT = "100";
 
 const line = (from, to, traffic) => ({ from: from.id, to: to.id, ...NO_TRAFFIC, ...traffic });
 const onMapNode = onNodeWith({
-  set: ["drills.enabled=true"],
+  set: ["drills.enabled=true", "alerts.failure_tasks_min=1", `tasks.retention_ms=${2 * DAY_MS}`],
   finalCheck: assertSound,
   extend(world) {
     world.get = (who, path, params = {}) => world.ok("GET", `/admin/${path}?${new URLSearchParams(params)}`, who);
@@ -99,7 +98,7 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
   });
 
   test("the lines have every kind of payment, and explain each balance", async () => {
-    const map = await new Contract(world.server).ok("GET /api/v1/admin/map", world.operator);
+    const map = await world.map(world.operator);
     const refund = { refunds: 1, refunded: "1", fees_refunded: "0.25" };
     assert.deepEqual(map.lines, [
       line(planner, writer, { hires: 4, messages: 1, payments: 4, paid: "13.5", fees: "3", ...refund }),
@@ -186,16 +185,17 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
     assert.deepEqual(await namesOn({ q: " ARTI" }), ["Writer", "Artist"]);
     assert.deepEqual(await namesOn({ q: idle.did }), ["Idle"]);
 
+    await world.server.agent({ name: "Art", owner: studio });
+    assert.deepEqual(await namesOn({ q: "art", limit: 2 }), ["Art"]);
+
     const { lines, omitted } = await world.map(world.operator, { limit: 2 });
     assert.deepEqual([lines.length, omitted.agents, omitted.lines, omitted.traffic.paid], [2, 1, 1, "3.2"]);
 
     for (const field of ["period", "limit", "agent_id"])
-      assertRefused(await world.ask("GET", `/admin/map?${field}=1`, publisher), 422, "INVALID_PAYLOAD", { field });
-    assertRefused(await world.ask("GET", "/admin/messages?tags=a=b", publisher), 422, "INVALID_PAYLOAD");
+      assertRefused(await world.ask("GET", `/admin/map?${field}=1`, publisher), 422, "VALIDATION_ERROR", { field });
+    assertRefused(await world.ask("GET", "/admin/messages?tags=a=b", publisher), 422, "VALIDATION_ERROR");
   });
-});
 
-onMapNode("the map over time", [`tasks.retention_ms=${2 * DAY_MS}`, "alerts.failure_tasks_min=1"], (world) => {
   async function twoOwners() {
     const [buyer, seller] = [await world.server.user(), await world.server.user()];
     const client = await world.server.agent({ owner: buyer });
@@ -222,16 +222,17 @@ onMapNode("the map over time", [`tasks.retention_ms=${2 * DAY_MS}`, "alerts.fail
     assert.deepEqual(await states(), ["failing", "online"]);
   });
 
-  test("an erased agent keeps its payments, without its name", async () => {
+  test("an erased agent keeps its payments without its name, but leaves the map of its former owner", async () => {
     const { buyer, seller, client, provider } = await twoOwners();
     await world.buy(client, provider, "2");
-    await world.ok("POST", "/admin/ledger/debit", world.operator, { agent_id: provider.id, amount: "2" });
+    await world.ok("POST", "/admin/ledger/debit", world.operator, { agent_id: provider.id, amount: "1.5" });
     await world.ok("DELETE", `/agents/${provider.id}`, seller);
 
     const map = await world.map(world.operator, { agent_id: provider.id });
-    assert.deepEqual(map.lines, [line(client, provider, { payments: 1, paid: "2" })]);
+    assert.deepEqual(map.lines, [line(client, provider, { payments: 1, paid: "2", fees: "0.5" })]);
     assert.equal(map.agents.find(({ id }) => id === provider.id).name, null);
     assert.equal((await world.get(buyer, "ledger/payments", { to_agent_id: provider.id })).length, 1);
+    assert.deepEqual((await world.map(seller)).lines, []);
   });
 
   test("a period leaves out what is older, and says when retention may have deleted tasks", async () => {
@@ -245,6 +246,32 @@ onMapNode("the map over time", [`tasks.retention_ms=${2 * DAY_MS}`, "alerts.fail
     const week = await world.map(buyer, { period: "7d" });
     assert.equal(week.totals.paid, "2");
     assert.equal(Date.parse(week.to) - Date.parse(week.retained_from), 2 * DAY_MS);
+  });
+
+  test("the payments of an agent with a long history are found in windows of the ledger", async () => {
+    const { buyer, client, provider } = await twoOwners();
+    const paid = await world.buy(client, provider, "2");
+
+    // These entries are newer than the payment. They are outside every period, and change no balance.
+    const FILLERS = 10_100;
+    const entry = idAt(world.server, Date.parse(paid.created_at) + DAY_MS, "n");
+    const insert = (table, values) =>
+      query(world.server, `INSERT INTO ${table} ${numbersBelow(FILLERS)} SELECT ${values} FROM numbers`);
+    await insert("ledger_entries (id, kind, operation, at)", `${entry}, 'transfer', 'filler:' || n, 0`);
+    for (const [agent, sign] of [
+      [client, 1],
+      [provider, -1],
+    ]) {
+      const posting = `'agent', ${idIn(world.server, agent)}, 0, ${entry}, ${sign} * (n % 2 * 2 - 1)`;
+      await insert("ledger_postings (kind, account, side, entry, delta)", posting);
+    }
+
+    assert.deepEqual(await world.get(buyer, "ledger/payments"), []);
+    const payments = await allPages(world.server, buyer, "payments", 10);
+    assert.deepEqual(
+      payments.map(({ reference }) => reference),
+      [paid.id],
+    );
   });
 
   test("a long history is exact for the part counted so far, and then follows new work", async () => {

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::map::{AgentState, FleetMap, MapAgent, MapQuery};
-use muster_protocol::admin::traffic::{AgentTraffic, MapScope, MapSelection};
+use muster_protocol::admin::traffic::{AgentTraffic, MapScope, MapSelection, RankedTraffic};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::alerts::{WINDOW_MINUTES, failure_rate};
@@ -15,7 +15,54 @@ use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
 
 use super::Admin;
 use crate::ports::store::analytics::AnalyticsQuery;
-use crate::ports::store::{MapAgentRecord, StoreResult};
+use crate::ports::store::{AgentMatch, MapAgentRecord, StoreResult};
+
+/// Picks the map of a search. Agents with exactly the searched name have the map to themselves,
+/// because busier agents with longer names could otherwise crowd them out.
+fn select_matches(
+    traffic: &RankedTraffic,
+    mut scope: MapScope,
+    matches: &[AgentMatch],
+    limit: usize,
+) -> MapSelection {
+    let mut select = |agents: &[AgentMatch]| {
+        scope.searched = Some(agents.iter().map(|agent| agent.id).collect());
+        let mut selection = traffic.select(&scope, limit);
+
+        let own_agents = agents.iter().filter(|agent| agent.is_own);
+        let own_ids = own_agents.map(|agent| agent.id).collect();
+        add_idle_agents(&mut selection, own_ids, limit);
+        selection
+    };
+
+    let mut exact_matches = matches.to_vec();
+    exact_matches.retain(|agent| agent.is_exact);
+    let exact_selection = select(&exact_matches);
+    if exact_selection.agents.is_empty() {
+        return select(matches);
+    }
+    exact_selection
+}
+
+/// Fills the map's spare room with those of the `candidates` that have no traffic.
+fn add_idle_agents(selection: &mut MapSelection, candidates: Vec<AgentId>, limit: usize) {
+    if selection.omitted.agents > 0 {
+        selection.omitted.idle_agents = true;
+        return;
+    }
+
+    // Every agent with traffic is on the map, so any other candidate is idle.
+    for id in candidates {
+        if selection.agents.iter().any(|agent| agent.id == id) {
+            continue;
+        }
+        if selection.agents.len() == limit {
+            selection.omitted.idle_agents = true;
+            return;
+        }
+        selection.agents.push(AgentTraffic::idle(id));
+    }
+}
 
 impl Admin {
     pub async fn fleet_map(&self, query: MapQuery) -> StoreResult<FleetMap> {
@@ -27,9 +74,7 @@ impl Admin {
         let _lock = self.lock_queries(filter.user).await;
 
         let count = self.traffic_counts.latest(&self.core, period).await?;
-        let scope = self.map_scope(&filter).await?;
-        let mut selection = count.traffic.select(&scope, limit);
-        self.add_idle_agents(&mut selection, &filter, limit).await?;
+        let selection = self.select_map(&count.traffic, &filter, limit).await?;
 
         Ok(FleetMap {
             period: period.name,
@@ -46,7 +91,12 @@ impl Admin {
         })
     }
 
-    async fn map_scope(&self, filter: &ListFilter) -> StoreResult<MapScope> {
+    async fn select_map(
+        &self,
+        traffic: &RankedTraffic,
+        filter: &ListFilter,
+        limit: usize,
+    ) -> StoreResult<MapSelection> {
         let store = &self.core.store;
         let mut scope = MapScope::default();
         if let Some(user) = filter.user {
@@ -54,45 +104,23 @@ impl Admin {
             scope.owned = Some(ids.into_iter().map(AgentId::from_bytes).collect());
         }
 
-        // An id is not looked up, because an erased or private agent can have lines too.
         let searched_id = filter.searched_id().map(AgentId::from_bytes);
-        scope.searched = match (searched_id, &filter.text) {
-            (Some(id), _) => Some(vec![id]),
-            (None, Some(_)) => Some(store.agents_named(filter.clone()).await?),
-            (None, None) => filter.agent.map(|agent| vec![agent]),
+        if searched_id.is_none() && filter.text.is_some() {
+            let matches = store.agents_named(filter.clone()).await?;
+            return Ok(select_matches(traffic, scope, &matches, limit));
+        }
+
+        // An id is not looked up, because an erased or private agent can have lines too.
+        scope.searched = match (searched_id, filter.agent) {
+            (Some(one), Some(other)) if one != other => Some(Vec::new()),
+            (one, other) => one.or(other).map(|agent| vec![agent]),
         };
-        if let (Some(searched), Some(agent)) = (&mut scope.searched, filter.agent) {
-            searched.retain(|id| *id == agent);
-        }
-        Ok(scope)
-    }
+        let mut selection = traffic.select(&scope, limit);
 
-    /// Fills the map's spare room with the caller's newest agents that have no traffic.
-    async fn add_idle_agents(
-        &self,
-        selection: &mut MapSelection,
-        filter: &ListFilter,
-        limit: usize,
-    ) -> StoreResult<()> {
-        if selection.omitted.agents > 0 {
-            selection.omitted.idle_agents = true;
-            return Ok(());
-        }
-
-        // Every agent with traffic is on the map, so any other agent is idle. One extra agent
-        // reveals whether the map is too small.
-        let store = &self.core.store;
-        for id in store.newest_agents(filter.clone(), limit + 1).await? {
-            if selection.agents.iter().any(|agent| agent.id == id) {
-                continue;
-            }
-            if selection.agents.len() < limit {
-                selection.agents.push(AgentTraffic::idle(id));
-            } else {
-                selection.omitted.idle_agents = true;
-            }
-        }
-        Ok(())
+        // One extra agent reveals whether the map is too small for the idle agents.
+        let newest_agents = store.newest_agents(filter.clone(), limit + 1).await?;
+        add_idle_agents(&mut selection, newest_agents, limit);
+        Ok(selection)
     }
 
     /// Returns the time before which the retention settings allow tasks or messages to be deleted.

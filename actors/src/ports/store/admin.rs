@@ -36,6 +36,16 @@ pub struct TrafficSlice {
     pub events: Vec<MapLine>,
 }
 
+/// An agent whose name or DID contains a search text.
+#[derive(Clone, Copy)]
+pub struct AgentMatch {
+    pub id: AgentId,
+    /// Whether the caller is the agent's owner or the operator.
+    pub is_own: bool,
+    /// Whether the text is the agent's whole name or DID.
+    pub is_exact: bool,
+}
+
 /// What the store knows about an agent on the fleet map.
 pub struct MapAgentRecord {
     pub id: AgentId,
@@ -100,7 +110,7 @@ pub trait AdminStore: Send + Sync + 'static {
         rows: usize,
     ) -> StoreResult<TrafficSlice>;
     /// Returns all agents that match the filter's search, and are public or belong to its user.
-    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentId>>;
+    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>>;
     /// Returns the newest agents that match the filter's search, and belong to its user.
     async fn newest_agents(&self, filter: ListFilter, count: usize) -> StoreResult<Vec<AgentId>>;
     /// Returns records only for agents that are public or belong to `user`.

@@ -290,6 +290,8 @@ lists! {
     /// Lists ledger entries, newest first. Users see only their own account and their agents' accounts.
     transactions: "/api/v1/admin/ledger/transactions", TRANSACTIONS, TransactionRow;
     /// Lists payments between agents, and their refunds, newest first. Users see only what their agents paid or were paid.
+    /// For agents with a long history, a page can be short or empty and still have a next page. `total_count` then covers
+    /// only the part of the ledger that was examined for the page.
     payments: "/api/v1/admin/ledger/payments", PAYMENTS, PaymentRow;
     /// Lists money whose task, payment channel or account no longer exists. Users see only what their agents paid in.
     stranded_money: "/api/v1/admin/ledger/stranded", STRANDED_MONEY, StrandedMoneyRow;

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use muster_actors::ports::store::{MapAgentRecord, TrafficSlice};
+use muster_actors::ports::store::{AgentMatch, MapAgentRecord, TrafficSlice};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::map::{MapLine, MapOwner, Traffic};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -38,7 +38,7 @@ async fn slice_start(
         let query = format!(
             "SELECT id FROM {table} WHERE {IS_IN_RANGE} ORDER BY id DESC LIMIT 1 OFFSET ?3"
         );
-        let parameters = [first_id_at(start), first_id_at(period.end), rows.into()];
+        let parameters = values![first_id_at(start), first_id_at(period.end), rows];
         let oldest_id: Option<[u8; 16]> =
             sql.optional(&query, &parameters, |row| row.take()).await?;
         if let Some(id) = oldest_id {
@@ -54,7 +54,7 @@ pub async fn newest_traffic(
     rows: usize,
 ) -> Result<TrafficSlice, SqlFailure> {
     let from = slice_start(sql, period, rows).await?;
-    let range = [first_id_at(from), first_id_at(period.end)];
+    let range = values![first_id_at(from), first_id_at(period.end)];
 
     let hire = Traffic {
         hires: 1,
@@ -95,12 +95,31 @@ fn searched_agents(filter: &ListFilter) -> AdminSelect {
     select
 }
 
-pub async fn agents_named(sql: &Sql<'_>, filter: &ListFilter) -> Result<Vec<AgentId>, SqlFailure> {
+pub async fn agents_named(
+    sql: &Sql<'_>,
+    filter: &ListFilter,
+) -> Result<Vec<AgentMatch>, SqlFailure> {
     let mut select = searched_agents(filter);
     select.and_if_some(IS_NAME_VISIBLE, filter.user);
 
-    let query = format!("SELECT a.id FROM {}", select.from_clause);
-    sql.many(&query, &select.values, |row| row.take()).await
+    let text = filter.text.as_deref().unwrap_or_default().to_lowercase();
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let owner: Option<UserId> = row.take()?;
+        let name: &str = row.take()?;
+        let did: &str = row.take()?;
+        Ok(AgentMatch {
+            id,
+            is_own: filter.user.is_none() || filter.user == owner,
+            is_exact: name.to_lowercase() == text || did.to_lowercase() == text,
+        })
+    };
+
+    let query = format!(
+        "SELECT a.id, a.owner, a.name, a.did FROM {}",
+        select.from_clause
+    );
+    sql.many_with(&query, &select.values, read).await
 }
 
 pub async fn newest_agents(

@@ -22,7 +22,7 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AdminQuery, AdminStore, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
+    AdminQuery, AdminStore, AgentMatch, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
 };
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, ListFilter, MoneyOverview, StoredList};
@@ -197,7 +197,7 @@ impl AdminStore for SqlStore {
         .await
     }
 
-    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentId>> {
+    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>> {
         self.read_list(transaction!(|sql| map::agents_named(sql, &filter).await))
             .await
     }

@@ -7,14 +7,20 @@
 use muster_actors::ports::store::{AdminQuery, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::stored::{PaymentRow, StoredRow, TransactionRow};
-use muster_protocol::base::time::Timestamp;
+use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::money::ledger::{LedgerEntry, LedgerEntryKind};
 
 use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
-use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::sql::pages::id_upper_bound;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::money::ledger::{read_entry, read_posting};
-use crate::tables::tasks::selection::first_id_at;
+use crate::tables::tasks::selection::first_id_bytes_at;
+
+/// The entries of a party with at most this many postings are found through its accounts.
+const SHORT_HISTORY_POSTINGS: u32 = 2_000;
+/// How many entries are examined for one page if no party has a short history.
+const WINDOW_ENTRIES: u32 = 10_000;
 
 const POSTINGS: &str = "ledger_postings p INDEXED BY ledger_postings_by_entry";
 /// The agent whose money the account of the posting `p` holds, unless it is the agent's own account.
@@ -84,62 +90,145 @@ fn has_party(role: PaymentRole, is_agent: &str) -> String {
     )
 }
 
-/// Returns a query for the ids of all entries in a range that may involve an agent's money.
+/// An agent that a filter names, or any agent of the filter's user.
+#[derive(Clone, Copy)]
+enum PaymentParty {
+    Agent(AgentId),
+    AgentsOf(UserId),
+}
+
+impl PaymentParty {
+    /// Returns the rest of a comparison that selects the party's agents.
+    fn bind(self, select: &mut AdminSelect) -> String {
+        match self {
+            Self::Agent(agent) => select.bind("= ?", agent),
+            Self::AgentsOf(user) => select.bind("IN (SELECT id FROM agents WHERE owner = ?)", user),
+        }
+    }
+}
+
+fn parties_of(filter: &ListFilter) -> Vec<(PaymentRole, PaymentParty)> {
+    let parties = [
+        (PaymentRole::Payee, filter.to_agent.map(PaymentParty::Agent)),
+        (
+            PaymentRole::Payer,
+            filter.from_agent.map(PaymentParty::Agent),
+        ),
+        (PaymentRole::Either, filter.agent.map(PaymentParty::Agent)),
+        (PaymentRole::Either, filter.user.map(PaymentParty::AgentsOf)),
+    ];
+    parties
+        .into_iter()
+        .filter_map(|(role, party)| Some((role, party?)))
+        .collect()
+}
+
+fn own_postings(is_agent: &str) -> String {
+    format!("own.kind = 'agent' AND own.account {is_agent} AND own.side = 0")
+}
+
+fn channel_postings(is_agent: &str) -> String {
+    format!(
+        "kind = 'channel' AND side IN (1, 2) AND account = ANY(ARRAY(
+            SELECT id FROM payment_channels WHERE agent_a {is_agent}
+            UNION ALL SELECT id FROM payment_channels WHERE agent_b {is_agent}))"
+    )
+}
+
+async fn has_short_history(sql: &Sql<'_>, party: PaymentParty) -> Result<bool, SqlFailure> {
+    let mut select = AdminSelect::from("ledger_postings");
+    let is_agent = party.bind(&mut select);
+    let query = format!(
+        "SELECT 1 FROM ledger_postings own WHERE {} UNION ALL SELECT 1 FROM ledger_postings WHERE {}
+        LIMIT 1 OFFSET {SHORT_HISTORY_POSTINGS}",
+        own_postings(&is_agent),
+        channel_postings(&is_agent)
+    );
+    Ok(!sql.exists(&query, &select.values).await?)
+}
+
+/// Returns a query for the ids of all entries that may involve an agent's money.
 ///
 /// Many payments have no posting to the account of one of their agents. The query therefore also
 /// looks at the agent's payment channels, and at the accounts into which the agent has put money or
 /// from which it was paid. Those include the channels that were deleted with their other agent.
-fn candidate_entries(is_agent: &str, oldest: &str, end: &str) -> String {
-    let is_own_posting = format!("own.kind = 'agent' AND own.account {is_agent} AND own.side = 0");
-    let is_in_range = format!("entry >= {oldest} AND entry < {end}");
+fn candidate_entries(is_agent: &str) -> String {
+    let is_own_posting = own_postings(is_agent);
     format!(
-        "SELECT entry FROM ledger_postings own WHERE {is_own_posting} AND {is_in_range}
-        UNION ALL SELECT entry FROM ledger_postings WHERE kind = 'channel' AND side IN (1, 2) AND {is_in_range}
-            AND account = ANY(ARRAY(SELECT id FROM payment_channels WHERE agent_a {is_agent}
-                UNION ALL SELECT id FROM payment_channels WHERE agent_b {is_agent}))
+        "SELECT entry FROM ledger_postings own WHERE {is_own_posting}
+        UNION ALL SELECT entry FROM ledger_postings WHERE {}
         UNION ALL SELECT later.entry FROM ledger_postings own CROSS JOIN {POSTINGS} CROSS JOIN ledger_postings later
-            WHERE {is_own_posting} AND (own.delta < 0 OR own.entry >= {oldest})
-            AND p.entry = own.entry AND p.kind IN ('escrow', 'channel')
-            AND later.kind = p.kind AND later.account = p.account AND later.side = p.side
-            AND later.entry >= {oldest} AND later.entry < {end}"
+            WHERE {is_own_posting} AND p.entry = own.entry AND p.kind IN ('escrow', 'channel')
+            AND later.kind = p.kind AND later.account = p.account AND later.side = p.side",
+        channel_postings(is_agent)
     )
 }
 
-fn matching_payments(filter: &ListFilter) -> AdminSelect {
-    let mut select = AdminSelect::from("ledger_entries e");
-    let times = &filter.selection;
-    let created_before = times
-        .created_before
-        .unwrap_or(Timestamp::from_unix_ms(i64::MAX));
-    let oldest = select.bind("?", first_id_at(times.created_after.unwrap_or_default()));
-    let end = select.bind("?", first_id_at(created_before));
-    select.and(&format!("e.id >= {oldest} AND e.id < {end}"));
-    select.and(&has_payment_kind());
-    select.and(&has_party(PaymentRole::Payee, "IS NOT NULL"));
+/// The part of the ledger in which one page of payments is looked for.
+struct EntrySearch {
+    /// The lowest id, inclusive.
+    oldest: [u8; 16],
+    /// The highest id, exclusive.
+    end: [u8; 16],
+    /// A party with so few entries that all of them can be examined.
+    party: Option<PaymentParty>,
+    /// Whether the period has older entries than `oldest`, which are left for the next page.
+    is_cut_short: bool,
+}
 
-    let mut parties = Vec::new();
-    for (role, agent) in [
-        (PaymentRole::Payee, filter.to_agent),
-        (PaymentRole::Payer, filter.from_agent),
-        (PaymentRole::Either, filter.agent),
-    ] {
-        if let Some(agent) = agent {
-            parties.push((role, select.bind("= ?", agent)));
+/// No index lists the payments of an agent. If every party has a long history, a page therefore
+/// examines a limited window of the whole ledger. Such a page can be short or empty and still have
+/// a next page, and its total counts only the window.
+async fn plan_search(sql: &Sql<'_>, query: &AdminQuery) -> Result<EntrySearch, SqlFailure> {
+    let times = &query.filter.selection;
+    let mut search = EntrySearch {
+        oldest: times.created_after.map_or([0; 16], first_id_bytes_at),
+        end: times.created_before.map_or([0xFF; 16], first_id_bytes_at),
+        party: None,
+        is_cut_short: false,
+    };
+
+    let parties = parties_of(&query.filter);
+    if parties.is_empty() || query.filter.text.is_some() {
+        return Ok(search);
+    }
+    for (_, party) in parties {
+        if has_short_history(sql, party).await? {
+            search.party = Some(party);
+            return Ok(search);
         }
     }
-    if let Some(user) = filter.user {
-        let is_users_agent = select.bind("IN (SELECT id FROM agents WHERE owner = ?)", user);
-        parties.push((PaymentRole::Either, is_users_agent));
-    }
 
-    for (role, is_agent) in &parties {
-        select.and(&has_party(*role, is_agent));
+    search.end = search.end.min(id_upper_bound(&query.page));
+    let window_query = format!(
+        "SELECT id FROM ledger_entries WHERE id >= ?1 AND id < ?2 ORDER BY id DESC LIMIT 1 OFFSET {WINDOW_ENTRIES}"
+    );
+    let range = values![search.oldest, search.end];
+    let window_start: Option<[u8; 16]> = sql
+        .optional(&window_query, &range, |row| row.take())
+        .await?;
+    if let Some(id) = window_start {
+        search.oldest = id;
+        search.is_cut_short = true;
     }
-    // The first party is the one whose entries are the cheapest to find.
-    if let Some((_, is_agent)) = parties.first() {
-        let candidates = candidate_entries(is_agent, &oldest, &end);
+    Ok(search)
+}
+
+fn matching_payments(filter: &ListFilter, search: &EntrySearch) -> AdminSelect {
+    let mut select = AdminSelect::from("ledger_entries e");
+    select.and_if_some("e.id >= ?", Some(search.oldest));
+    select.and_if_some("e.id < ?", Some(search.end));
+    select.and(&has_payment_kind());
+    if let Some(party) = search.party {
+        let candidates = candidate_entries(&party.bind(&mut select));
         select.and(&format!("e.id = ANY(ARRAY({candidates}))"));
     }
+
+    for (role, party) in parties_of(filter) {
+        let is_agent = party.bind(&mut select);
+        select.and(&has_party(role, &is_agent));
+    }
+    select.and(&has_party(PaymentRole::Payee, "IS NOT NULL"));
 
     let by_id = "e.id IN (SELECT ?::uuid UNION ALL
         SELECT entry FROM ledger_postings WHERE kind IN ('escrow', 'channel') AND account = ?)";
@@ -158,7 +247,8 @@ pub async fn payments(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         }))
     };
     let order = SortColumn::Id("e.id");
-    let page = matching_payments(&query.filter)
+    let search = plan_search(sql, query).await?;
+    let page = matching_payments(&query.filter, &search)
         .page(sql, order, &query.page, "e.id, e.kind, e.at", read)
         .await?;
 
@@ -173,6 +263,7 @@ pub async fn payments(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let rows = entries.into_iter().filter_map(PaymentRow::for_ledger_entry);
     Ok(ResultPage {
         items: rows.map(StoredRow::Payment).collect(),
-        ..page
+        total: page.total,
+        next: page.next.or(search.is_cut_short.then_some(search.oldest)),
     })
 }

@@ -4,7 +4,7 @@
 //! A task's *record* is the JSON document in its column `queue`. Conditions on the record are
 //! returned as a [`RecordFilter`], which is checked in Rust.
 
-use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::ids::ConversationId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::tags::{self, tag_id};
@@ -20,8 +20,13 @@ const UNSUCCESSFUL: &str = "status IN ('failed', 'cancelled')";
 
 /// Returns the lowest id of a task created at this time. A task id begins with its creation time,
 /// and so do the ids of messages and ledger entries.
+pub fn first_id_bytes_at(at: Timestamp) -> [u8; 16] {
+    (u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()
+}
+
+/// Like [`first_id_bytes_at`], as a query's parameter.
 pub fn first_id_at(at: Timestamp) -> Value<'static> {
-    TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
+    first_id_bytes_at(at).into()
 }
 
 /// Returns the SQL condition that a task in `table` has a tag. The condition checks the candidate
