@@ -78,7 +78,7 @@ export const CHANNEL_CASES = {
     await subscriber.events(1);
 
     await subscriber.outage(() => publish("live/a", 2));
-    assert.match(await subscriber.failure(), /may have missed messages/);
+    assert.match(await subscriber.failure(), /history with `muster app namespace`/);
   },
 
   async "a subscription reports peers and direct messages, and ends when its agent is unbound"(market) {

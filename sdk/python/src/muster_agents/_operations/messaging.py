@@ -74,7 +74,7 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, peer, data)
-        await realtime.send_to_peer(attempt.api, peer, data, key, "send_again")
+        await realtime.send_to_peer(attempt.api, peer, data, key, "send_again", attempt.task["id"])
 
     step = Step(f"send to peer {checked_str('a peer id', peer)}")
     await request_once(attempt, step, post, data, is_effect=True)

@@ -10,7 +10,7 @@ from typing import Any, Literal, cast
 
 from .._shared.channels import Peer, Publication
 from .._shared.errors import MusterError, Unauthorized
-from .._shared.values import Object
+from .._shared.values import Object, without_none
 from .api import DELIVERY_UNKNOWN, Api, path_of
 
 log = logging.getLogger("muster_agents")
@@ -73,11 +73,13 @@ async def publish(api: Api, channel: str, data: Any, key: str, on_doubt: OnDoubt
     return {"seq": response.get("seq")}
 
 
-async def send_to_peer(api: Api, peer: str, data: Any, key: str, on_doubt: OnDoubt) -> None:
+async def send_to_peer(
+    api: Api, peer: str, data: Any, key: str, on_doubt: OnDoubt, sending_task_id: str | None = None
+) -> None:
+    """The server uses `sending_task_id` to notice handlers that reply to each other for ever."""
+    body = {"data": data, "idempotencyKey": key, **without_none(sendingTaskId=sending_task_id)}
     async with _explaining_rejection(api):
-        await _post_message(
-            api, _path("peers", peer, "send"), {"data": data, "idempotencyKey": key}, on_doubt
-        )
+        await _post_message(api, _path("peers", peer, "send"), body, on_doubt)
 
 
 async def peers(api: Api, channel: str) -> list[Peer]:

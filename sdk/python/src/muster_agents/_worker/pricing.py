@@ -4,6 +4,7 @@ A task counts as paid if the server has set aside enough of the client's money f
 money are in millionths of a unit (*micros*).
 """
 
+import logging
 from collections.abc import Collection
 from typing import Any
 
@@ -16,6 +17,8 @@ from .._shared.options import Amount
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
 from .task import Task
+
+log = logging.getLogger("muster_agents")
 
 
 def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
@@ -111,6 +114,14 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
                 "server_too_old",
             )
     _require_newer_options(api, agent.get("handlers", {}), registrations)
+
+    # The handler still receives the messages of agents, so a worker that needs only those must be able to start.
+    if handlers.get("on:direct") and not agent["handlers"].get("on:direct", {}).get("peers"):
+        log.warning(
+            "the server at %s is too old to give the direct messages of realtime peers to a handler. Upgrade "
+            "every node, and then restart this worker.",
+            api.url,
+        )
     return str(agent["id"])
 
 

@@ -91,15 +91,17 @@ pub async fn publish(
     parse_response("a publication", explained(api, response).await?)
 }
 
+/// The server uses `sending_task_id` to notice handlers that reply to each other for ever.
 pub async fn send_to_peer(
     api: &Api,
     peer: &str,
     data: &Value,
     key: &str,
     on_doubt: OnDoubt,
+    sending_task_id: Option<&str>,
 ) -> Result {
     let path = format!("/v1/peers/{}/send", percent_encoded(peer));
-    let body = json!({ "data": data, "idempotencyKey": key });
+    let body = json!({ "data": data, "idempotencyKey": key, "sendingTaskId": sending_task_id });
     let response = post_message(api, &path, &body, on_doubt).await;
     explained(api, response).await.map(drop)
 }
@@ -136,7 +138,7 @@ impl Client {
     /// `delivery_unknown` if the response was lost.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = serde_json::to_value(data)?;
-        send_to_peer(&self.api, peer, &data, &random_key(), OnDoubt::Fail).await
+        send_to_peer(&self.api, peer, &data, &random_key(), OnDoubt::Fail, None).await
     }
 
     /// Returns the peers that are subscribed to a realtime channel.

@@ -158,7 +158,9 @@ impl Task {
         let step = Step::new(&format!("send to peer {peer}")).with_effect(digest(data.clone()));
         let sending = async {
             let key = self.idempotency_key().await?;
-            requests::send_to_peer(&self.0.api, peer, &data, &key, OnDoubt::SendAgain).await
+            let task_id = Some(self.id());
+            requests::send_to_peer(&self.0.api, peer, &data, &key, OnDoubt::SendAgain, task_id)
+                .await
         };
         request_step(self, step, sending).await
     }

@@ -255,6 +255,14 @@ fn ignored_option(agent: &RegisteredAgent, entry: &HandlerEntry) -> Option<&'sta
     }
 }
 
+fn accepts_peers(agent: &RegisteredAgent) -> bool {
+    let stored = agent
+        .handlers
+        .as_ref()
+        .and_then(|handlers| handlers.get(ON_DIRECT));
+    stored.is_some_and(|settings| settings["peers"] == true)
+}
+
 pub async fn register(
     api: &Api,
     entries: &[HandlerEntry],
@@ -306,6 +314,16 @@ pub async fn register(
             );
             return Err(Error::coded("server_too_old", message));
         }
+    }
+
+    // The handler still receives the messages of agents, so a worker that needs only those must be
+    // able to start.
+    if entries.iter().any(|entry| entry.name == ON_DIRECT) && !accepts_peers(&agent) {
+        log::warn!(
+            "the server at {} is too old to give the direct messages of realtime peers to a handler. \
+             Upgrade every node, and then restart this worker.",
+            api.url
+        );
     }
 
     Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent.id, seed)))
