@@ -81,7 +81,7 @@ class _Connection:
             while True:
                 self._is_key_accepted = False
                 try:
-                    async with await open_socket(self._api, path) as socket:
+                    async with open_socket(self._api, path) as socket:
                         await self._read_until_full(socket)
                     await self.changed.until(lambda: not self.unread)
                 except SOCKET_ERRORS as error:

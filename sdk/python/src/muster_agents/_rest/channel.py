@@ -8,8 +8,8 @@ import itertools
 import json
 import logging
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from socket import SHUT_RDWR
 from typing import Literal, TypedDict
 
@@ -54,15 +54,16 @@ def _unauthorized_error(error: InvalidStatus) -> Unauthorized:
     return Unauthorized(message, "unauthorized")
 
 
-async def open_socket(api: Api, path: str) -> ClientConnection:
-    """Opens a WebSocket to the server with the current key."""
+@asynccontextmanager
+async def open_socket(api: Api, path: str) -> AsyncIterator[ClientConnection]:
+    """Opens a WebSocket to the server with the current key, and closes it when the block exits."""
     try:
         key = await api.key.current()
     except Exception as error:
         raise Unavailable(f"the `key` function failed: {error}", "unreachable") from error
 
     proxy_options: Object = {"proxy_ssl": api.proxy_tls} if api.proxy_tls else {}
-    return await connect(
+    async with connect(
         f"ws{api.url.removeprefix('http')}{path}",
         additional_headers=bearer(key),
         ssl=tls_context() if api.url.startswith("https") else None,
@@ -76,7 +77,8 @@ async def open_socket(api: Api, path: str) -> ClientConnection:
         ping_interval=3,
         ping_timeout=10,
         **proxy_options,
-    )
+    ) as socket:
+        yield socket
 
 
 class Channel:
@@ -124,7 +126,7 @@ class Channel:
 
         while True:
             try:
-                async with await open_socket(self._api, f"{self._path}/websocket?vsn=2.0.0") as self._socket:
+                async with open_socket(self._api, f"{self._path}/websocket?vsn=2.0.0") as self._socket:
                     reader = asyncio.create_task(self._read(self._socket, on_event))
                     await self.push_once("phx_join", self._parameters)
                     if on_join:
