@@ -86,5 +86,7 @@ onNode("the page of the map", [], (world) => {
 
     const omitted = helpers.find(({ id }) => !shown.includes(id));
     assert.deepEqual(agentsIn(await open(owner, { q: omitted.name })), idsOf(hub, omitted));
+    const selected = await open(owner, { from_agent_id: hub.id, to_agent_id: omitted.id });
+    assert.deepEqual(linesIn(selected), [`${hub.id} ${omitted.id}`]);
   });
 });

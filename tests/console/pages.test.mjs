@@ -583,6 +583,10 @@ onNode("the map", [], (world) => {
     await assertAccessible(page);
     await picture(page, "map");
 
+    // A page that is slow to render is updated less and less often. Reloading it starts again at one second.
+    await page.reload();
+    await isLive(page);
+
     // A payment changes a label. It moves neither the agents nor the keyboard's focus.
     const positions = () => page.locator(".map-agent").evaluateAll((views) => views.map((view) => view.style.cssText));
     const positionsBefore = await positions();
