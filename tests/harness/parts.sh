@@ -14,6 +14,7 @@ files_of() {
       lines tests/rest/{http2,hangups,openapi}.test.mjs tests/phoenix/{websocket-frames,longpoll-clients}.test.mjs
       lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults,providers}.test.mjs
       lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
+      lines tests/libraries/channel-patterns.test.mjs
       ;;
     access) lines tests/access/{access,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
     hosted)

@@ -1,5 +1,6 @@
 // The TypeScript library's worker and client for the cases in ../lib/fleet-cases.mjs, which describes this program.
 
+import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, Fatal, NoDeal, Worker } from "muster-agents";
@@ -62,7 +63,8 @@ const INSTRUCTIONS = {
   receive: async (task, name) => (await task.receive(name)).body,
   discover: async (...args) => listed(await discover(...args)),
   async negotiate(...args) {
-    const { agreementId, providerAgentId, capability, amount } = await negotiate(...args);
+    const { agreementId, providerAgentId, capability, amount, numericAmount } = await negotiate(...args);
+    assert.equal(numericAmount, Number(amount));
     return { agreement_id: agreementId, provider_agent_id: providerAgentId, capability, amount };
   },
   call: async (task, target, input, options) => task.call(await targetOf(task, target), input, options),
