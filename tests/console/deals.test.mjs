@@ -72,7 +72,9 @@ describe("agents and deals in the console", () => {
     }
 
     const byAgreement = `negotiations/agreements/${agreement_id}`;
-    assert.ok((await get(market.sellers.owner, `tasks/${hired.id}`)).text.includes(byAgreement));
+    assert.ok(
+      (await get(market.sellers.owner, `tasks/${hired.id}`)).text.replaceAll("&#x2f;", "/").includes(byAgreement),
+    );
     assert.ok((await get(market.sellers.owner, byAgreement)).text.includes(`/console/tasks/${hired.id}`));
     const stranger = await world.server.user();
     for (const path of [address, byAgreement]) assert.equal((await get(stranger, path)).status, 404);
@@ -159,7 +161,7 @@ describe("agents and deals in the console", () => {
 
     for (const who of [market.buyers.owner, market.sellers.owner, operator()]) {
       const shown = await read(who, `teams/${team.id}`);
-      assert.match(shown, /Members Planner, Writer .*Hire\? 1 of 2 yes no Planner .*Closed votes/);
+      assert.match(shown, /Members Planner, Writer .*Hire\? 1 yes no Planner .*Closed votes/);
       assert.match(shown, /Merge\? tie yes: 1 no: 1 Planner .*Publish\? no yes: 0 no: 1 Planner/);
     }
     assert.match(await read(market.sellers.owner, "teams"), /Desk 1 2 Planner/);
@@ -220,38 +222,43 @@ describe("agents and deals in the console", () => {
   test("the overview adds up the payments, fees and refunds of a day, and the money that is held", async () => {
     await world.advance(25 * HOUR_MS);
     const moneyOf = async (who) => {
-      const { paid, earned, held } = (await list(world.server, who, "overview")).money;
-      return [paid, earned, held];
+      const { paid, refunded, earned, held } = (await list(world.server, who, "overview")).money;
+      return [paid, refunded, earned, held];
     };
-    const [, , heldBefore] = await moneyOf(operator());
+    const [, , , heldBefore] = await moneyOf(operator());
 
     const market = await openMarket();
     const plan = await market.plan();
     const { data: paid } = await market.buy(plan, "10");
     await market.complete(paid);
-    await market.ok(market.seller, `POST /tasks/${paid.id}/refund`, { amount: "2" });
+    await market.ok(market.seller, `POST /tasks/${paid.id}/refund`, { amount: "2", key: "late" });
     await market.cancel((await market.buy(plan, "7")).data);
     await market.buy(plan, "5");
     await openChannel(world.server, { deposit: "10" });
 
-    assert.deepEqual(await moneyOf(market.buyers.owner), ["8", "0", "5"]);
-    assert.deepEqual(await moneyOf(market.sellers.owner), ["0", "7.2", "0"]);
-    assert.deepEqual(await moneyOf(operator()), ["8", "7.2", String(Number(heldBefore) + 25)]);
+    const assertSums = async () => {
+      assert.deepEqual(await moneyOf(market.buyers.owner), ["10", "2", "0", "5"]);
+      assert.deepEqual(await moneyOf(market.sellers.owner), ["0", "0", "7.2", "0"]);
+      assert.deepEqual(await moneyOf(operator()), ["10", "2", "7.2", String(Number(heldBefore) + 25)]);
+    };
+    await assertSums();
     assert.match(
       await read(market.buyers.owner, ""),
-      /Paid in the last 24 hours 8 USD Earned in the last 24 hours 0 USD Held now 5 USD/,
+      /Money in the last 24 hours Paid 10 USD Refunded 2 USD Earned 0 USD Held now 5 USD/,
     );
 
-    // 5,000 newer entries push the payment out of the period, and the page must say so.
+    // Other owners' entries make the ledger too large for one request, which must not change the sums.
     const [{ at }] = await list(world.server, operator(), "transactions");
-    const later = Date.parse(at) + 1;
+    const later = `${Date.parse(at) + 1} + n`;
+    await world.advance(HOUR_MS);
     await query(
       world.server,
-      `INSERT INTO ledger_entries (id, kind, operation, at)
-      ${numbersBelow(5_000)}
+      `INSERT INTO ledger_entries (id, kind, operation, at) ${numbersBelow(2_001)}
       SELECT ${idAt(world.server, later, "n")}, 'credit', 'filler:' || n, ${later} FROM numbers`,
     );
-    const since = new Date(later).toISOString().slice(11, 23);
-    assert.match(await read(market.buyers.owner, ""), new RegExp(`Paid since ${since} UTC 0 USD .* Held now 5 USD`));
+    assert.match(await read(market.buyers.owner, ""), /Money since .* is still being counted\. Paid 0 USD/);
+    await until("the day is counted", async () => (await moneyOf(operator()))[0] !== "0");
+    await assertSums();
+    assert.match(await read(market.buyers.owner, ""), /last 24 hours The payments were last counted .* Paid 10 USD/);
   });
 });

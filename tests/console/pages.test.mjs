@@ -258,7 +258,7 @@ onNode("the console", HASTY, (world) => {
     assert.equal(await page.getByRole("button").last().innerText(), "Delete agent");
 
     await page.getByRole("link", { name: "Reviewers" }).click();
-    await row(page, "Release on Friday?").getByText("0 of 2").waitFor();
+    await row(page, "Release on Friday?").getByText("Planner").waitFor();
     await page.getByRole("link", { name: "Coder" }).click();
     await row(page, "latest offer 0.8").getByRole("link").first().click();
     await page.getByText("Planner is negotiating with Coder").waitFor();

@@ -28,10 +28,15 @@ pub struct MapPeriod {
 }
 
 impl MapPeriod {
+    pub const DAY: Self = Self {
+        name: "24h",
+        duration_ms: 24 * HOUR_MS,
+    };
+
     fn parse(name: &str) -> Result<Self, Refusal> {
         let (name, hours) = match name {
             "1h" => ("1h", 1),
-            "24h" => ("24h", 24),
+            "24h" => return Ok(Self::DAY),
             "7d" => ("7d", 7 * 24),
             "30d" => ("30d", 30 * 24),
             _ => {

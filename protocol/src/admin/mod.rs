@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+use self::map::Coverage;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -549,19 +550,21 @@ pub struct Backlog {
     pub webhooks_due: u64,
 }
 
-/// The money that agents have recently paid each other, and the money that is held now.
+/// What the caller's agents have paid and earned in 24 hours, and their money that is held now.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct MoneyOverview {
-    /// What the agents have paid since `since`, including fees, minus what was refunded to them.
-    #[schema(value_type = String)]
-    pub paid: Delta,
-    /// What the agents have received since `since`, after fees, minus what they refunded.
+    /// The agents' payments, including fees. Refunds are not subtracted.
+    pub paid: Amount,
+    /// What the agents got back of payments that they had made, in this period or an earlier one.
+    pub refunded: Amount,
+    /// What the agents received after fees, minus what they gave back. This can be negative.
     #[schema(value_type = String)]
     pub earned: Delta,
-    /// The start of the period, which is 24 hours ago unless the period was shortened.
-    pub since: Timestamp,
-    /// Whether the period was shortened, because only the ledger's newest 5,000 entries are added up.
-    pub shortened: bool,
+    /// The start of the time that was counted, inclusive.
+    pub from: Timestamp,
+    /// The end of that time, exclusive, if the sums come from the map's background count. Null if they are current.
+    pub to: Option<Timestamp>,
+    pub coverage: Coverage,
     /// The agents' money in escrow and in payment channels.
     pub held: Amount,
 }

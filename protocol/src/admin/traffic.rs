@@ -199,6 +199,24 @@ pub struct RankedTraffic {
 }
 
 impl RankedTraffic {
+    /// Returns the sums of the lines from and to these agents, in that order. `None` stands for all agents.
+    #[must_use]
+    pub fn sent_and_received(&self, agents: Option<&[AgentId]>) -> (Traffic, Traffic) {
+        let graph = &self.graph;
+        let Some(agents) = agents else {
+            return (graph.totals, graph.totals);
+        };
+
+        let mut sent = Traffic::default();
+        let mut received = Traffic::default();
+        for agent in agents.iter().filter_map(|id| graph.agents_by_id.get(id)) {
+            let sums = &graph.agents[*agent].sums;
+            sent.include(&sums.sent);
+            received.include(&sums.received);
+        }
+        (sent, received)
+    }
+
     /// Picks at most `limit` agents, and the busiest lines between them.
     #[must_use]
     pub fn select(&self, scope: &MapScope, limit: usize) -> MapSelection {

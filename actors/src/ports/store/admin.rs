@@ -9,7 +9,8 @@ use std::ops::Range;
 use async_trait::async_trait;
 use muster_protocol::admin::map::{MapLine, MapOwner};
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, ListFilter, MoneyOverview, StoredList};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
@@ -73,12 +74,15 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
-    /// Adds up the ledger's payments since `since`, or since a later time if there are too many.
-    async fn money_overview(
+    /// Lists the payments and refunds since a time. Returns `None` if the ledger has more than
+    /// `entries_max` entries since then.
+    async fn payments_since(
         &self,
-        user: Option<UserId>,
         since: Timestamp,
-    ) -> StoreResult<MoneyOverview>;
+        entries_max: usize,
+    ) -> StoreResult<Option<Vec<MapLine>>>;
+    /// Adds up the money that the user's agents have in escrow and in payment channels.
+    async fn held_money(&self, user: Option<UserId>) -> StoreResult<Amount>;
     /// Finds the tasks that were created with an agreement, newest first. Only the buyer's next
     /// 10,000 tasks after the agreement are examined.
     async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>>;

@@ -2,26 +2,22 @@
 //! moved. An *agreement* is the result of a price negotiation. The *holder* of an escrow or channel
 //! account is the agent whose money it is.
 
-use std::collections::HashSet;
-
 use muster_actors::ports::store::{AdminQuery, COUNTED_MAX};
-use muster_protocol::admin::MoneyOverview;
-use muster_protocol::admin::stored::{PaymentRow, StoredRow, TeamRow};
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::admin::map::MapLine;
+use muster_protocol::admin::stored::{StoredRow, TeamRow};
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::{Delta, LedgerEntryKind};
 use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::teams::Team;
 
 use super::select::{AdminSelect, SortColumn};
 use super::{AdminPageResult, payments};
-use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::sql::{Row, Sql, SqlFailure};
 use crate::tables::json_markers;
 use crate::tables::money::stranded::ACCOUNTS_WITH_MONEY;
 use crate::tables::tasks::selection::first_id_at;
 
-/// The most ledger entries that the overview adds up.
-const ENTRIES_MAX: usize = 5_000;
 /// The node that creates a task may have a slower clock than the node that made its agreement.
 const CLOCK_MARGIN_MS: i64 = 5_000;
 
@@ -81,61 +77,31 @@ pub async fn agreement_tasks(
     Ok(candidates.into_iter().flatten().collect())
 }
 
-pub async fn money_overview(
+pub async fn payments_since(
     sql: &Sql<'_>,
-    user: Option<UserId>,
-    wanted_since: Timestamp,
-) -> Result<MoneyOverview, SqlFailure> {
-    // An entry's id begins with its time. A busy ledger gets a shorter period, whose sums are exact.
-    let newest_omitted = format!(
-        "SELECT at FROM ledger_entries WHERE id >= ?1 ORDER BY id DESC LIMIT 1 OFFSET {ENTRIES_MAX}"
+    since: Timestamp,
+    entries_max: usize,
+) -> Result<Option<Vec<MapLine>>, SqlFailure> {
+    let values = [first_id_at(since)];
+    let excess_entry = format!(
+        "SELECT 1 FROM ledger_entries WHERE id >= ?1 ORDER BY id LIMIT 1 OFFSET {entries_max}"
     );
-    let omitted_at: Option<Timestamp> = sql
-        .optional(&newest_omitted, &[first_id_at(wanted_since)], |row| {
-            row.take()
-        })
-        .await?;
-    let since = omitted_at.map_or(wanted_since, |at| at.plus_ms(1));
-
-    let mut users_agents: HashSet<AgentId> = HashSet::new();
-    if let Some(user) = user {
-        let list = "SELECT id FROM agents WHERE owner = ?1";
-        let ids: Vec<AgentId> = sql.many(list, &values![user], |row| row.take()).await?;
-        users_agents.extend(ids);
-    }
-    let is_counted = |agent: AgentId| user.is_none() || users_agents.contains(&agent);
-
-    let in_period = "e.id >= ?1 AND p.entry >= ?1";
-    let entries = payments::read_entries(sql, in_period, &[first_id_at(since)]).await?;
-    let mut paid: i64 = 0;
-    let mut earned: i64 = 0;
-    for payment in entries.into_iter().filter_map(PaymentRow::for_ledger_entry) {
-        let is_refund = payment.kind == LedgerEntryKind::Reversal;
-        let sign = if is_refund { -1 } else { 1 };
-        if is_counted(payment.from.id) {
-            paid = paid.saturating_add(sign * payment.amount.micros());
-        }
-        if is_counted(payment.to.id) {
-            let after_fee = payment.amount.saturating_sub(payment.fee);
-            earned = earned.saturating_add(sign * after_fee.micros());
-        }
+    if sql.exists(&excess_entry, &values).await? {
+        return Ok(None);
     }
 
+    let entries = payments::read_entries(sql, "e.id >= ?1 AND p.entry >= ?1", &values).await?;
+    let lines = entries.iter().filter_map(MapLine::for_ledger_entry);
+    Ok(Some(lines.collect()))
+}
+
+pub async fn held_money(sql: &Sql<'_>, user: Option<UserId>) -> Result<Amount, SqlFailure> {
     let mut accounts = AdminSelect::from(ACCOUNTS_WITH_MONEY);
     accounts.and("l.holder IS NOT NULL AND l.balance > 0");
     accounts.restrict_to_user(user, &[], &["l.holder"]);
-    let sum_held = format!(
+    let sum = format!(
         "SELECT coalesce(sum(l.balance), 0)::bigint FROM {}",
         accounts.from_clause
     );
-
-    Ok(MoneyOverview {
-        paid: Delta(paid),
-        earned: Delta(earned),
-        since,
-        shortened: omitted_at.is_some(),
-        held: sql
-            .one(&sum_held, &accounts.values, |row| row.take())
-            .await?,
-    })
+    sql.one(&sum, &accounts.values, |row| row.take()).await
 }

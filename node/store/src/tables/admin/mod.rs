@@ -24,8 +24,10 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{
     AdminQuery, AdminStore, AgentMatch, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
 };
+use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, ListFilter, MoneyOverview, StoredList};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
@@ -137,15 +139,23 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn money_overview(
+    async fn payments_since(
         &self,
-        user: Option<UserId>,
         since: Timestamp,
-    ) -> StoreResult<MoneyOverview> {
-        self.read_list(transaction!(
-            |sql| deals::money_overview(sql, user, since).await
-        ))
-        .await
+        entries_max: usize,
+    ) -> StoreResult<Option<Vec<MapLine>>> {
+        self.read_list(transaction!(|sql| deals::payments_since(
+            sql,
+            since,
+            entries_max
+        )
+        .await))
+            .await
+    }
+
+    async fn held_money(&self, user: Option<UserId>) -> StoreResult<Amount> {
+        self.read_list(transaction!(|sql| deals::held_money(sql, user).await))
+            .await
     }
 
     async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>> {
