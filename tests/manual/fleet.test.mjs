@@ -41,7 +41,7 @@ test("the first payment takes at most eight commands, and only muster and Python
   assert.doesNotMatch(guide, /\b(jq|openssl|curl)\b|\$ export/);
 });
 
-test("the guide's writer makes the offers of the guide's table", async (t) => {
+test("the guide's writer makes the offers of the guide's table", { timeout: 300_000 }, async (t) => {
   const server = await servers.start();
   const fleet = await ExampleFleet.setUp(t, server);
   async function serve(agent, code) {
@@ -49,8 +49,8 @@ test("the guide's writer makes the offers of the guide's table", async (t) => {
     await fleet.start(agent, "worker.py").says(/Serving/);
   }
   await Promise.all([serve("writer", await guideFile(PAGE, "writer/writer.py")), serve("planner", BARGAINER)]);
-  const { key } = fleet.agents.planner;
-  const client = new Client({ url: server.url, key });
+  const { user, planner } = fleet.agents;
+  const client = new Client({ url: server.url, key: user.key });
 
   const rows = guide.match(/^\| \d.*/gm);
   assert.equal(rows.length, 4);
@@ -58,7 +58,7 @@ test("the guide's writer makes the offers of the guide's table", async (t) => {
     const [, offer, limit, offers, price] = row.replaceAll("`", "").split(/ ?\| ?/);
     const task = await client.submit("bargain", { offer, limit, capability: "write" });
     assert.equal(await task.result(), price);
-    const [latest] = await server.ok("GET", "/api/v1/negotiations", { key });
+    const [latest] = await server.ok("GET", "/api/v1/negotiations", { key: planner.key });
     assert.equal(latest.offers.map(({ amount }) => amount).join(", "), offers);
   }
 });
