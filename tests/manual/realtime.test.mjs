@@ -57,7 +57,7 @@ describe("docs/realtime.md", () => {
       }),
     );
 
-    const client = new Client({ url: server.url, key: worker.key });
+    const client = new Client({ url: server.url, key: nodeReader.key });
     await until("both readers are there", async () => (await client.peers("drafts")).length === 2);
     await client.submit("draft", "Tides");
     for (const { id } of [nodeReader, pythonReader]) {

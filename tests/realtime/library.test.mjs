@@ -17,7 +17,7 @@ describe("channels in the TypeScript library", () => {
   /** Returns a new app with one agent, and a client of that agent. */
   async function setUp(url = world.server.url) {
     const app = await App.make(world.server);
-    const agent = await world.server.agent({ owner: app.owner });
+    const agent = await world.server.agent({ owner: app.owner, price: "0" });
     await app.owned("PATCH", "", { agents: [agent.id] });
     await app.namespace("kept/", HISTORY);
     return { app, agent, client: new Client({ url, key: agent.key }) };
@@ -129,7 +129,8 @@ describe("channels in the TypeScript library", () => {
   });
 
   test("a browser replies to a worker's publication, and the handler answers", async (t) => {
-    const { app, agent, client } = await setUp();
+    const { app, agent } = await setUp();
+    const client = new Client({ url: world.server.url, key: (await world.server.agent({ owner: app.owner })).key });
     const worker = new Worker({ url: world.server.url, key: agent.key });
     worker.task("draft", (task) => task.publish("kept/inbox", task.text));
     worker.on("direct", async (task) => {
