@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import { before, describe, test } from "node:test";
-import { HASTY, LISTS, allPages, endpointOf, list, populate } from "../harness/admin.mjs";
+import { HASTY, LISTS, allPages, cookieOf, endpointOf, list, populate } from "../harness/admin.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { onNode } from "../harness/node.mjs";
 import { Contract } from "../harness/openapi.mjs";
+import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { until } from "../harness/server.mjs";
 import { metric } from "../harness/streams.mjs";
@@ -218,5 +219,17 @@ describe("the admin endpoints on a cluster", () => {
       "an agent on another node has its time",
       async () => (await list(world.one, app.owner, "agents", { status: "online" }))[0]?.online_since,
     );
+  });
+
+  test("the console shows a process whose sockets are on different nodes as one row", async () => {
+    const fleet = await Fleet.make(world.one, world.open);
+    const agent = await fleet.agent();
+    for (const at of world.nodes) await fleet.worker({ agent, at, process_id: "one" });
+
+    const headers = { cookie: await cookieOf(world.one, fleet.owner.token) };
+    const { text } = await world.one.request("GET", "/console/connections", { headers });
+    assert.equal(text.match(/<tr data-key/g).length, 1);
+    const names = world.nodes.map(({ name }) => name).sort();
+    assert.match(text, new RegExp(`3 sockets.*${names.join(", ")}`, "s"));
   });
 });

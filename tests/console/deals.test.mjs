@@ -79,7 +79,9 @@ describe("agents and deals in the console", () => {
     const stranger = await world.server.user();
     for (const path of [address, byAgreement]) assert.equal((await get(stranger, path)).status, 404);
 
-    await submit(world.server, `tasks/${hired.id}/delete`, {}, await formHeaders(operator()));
+    await market.cancel(plan.task, market.backend);
+    const deletion = await submit(world.server, `tasks/${hired.id}/delete`, {}, await formHeaders(operator()));
+    assert.equal(deletion.status, 303, await deletion.text());
     assert.match(await read(operator(), address), /The agreement is in use\. A task is not listed here if it was/);
   });
 
