@@ -102,7 +102,8 @@ onNode("the admin endpoints", HASTY, (world) => {
     assert.equal((await own("webhooks"))[0].attempts[0].status, 503);
     assert.equal(Number((await own("balances", { agent_id: mine.client.id }))[0].held), 25);
     const { queue_age_ms, webhooks_due: _, money, ...counts } = await own("overview");
-    assert.deepEqual([money.paid, money.earned, money.held], ["1", "1", "25"]);
+    assert.ok((await own("transactions")).every(({ kind }) => kind !== "escrow_release"));
+    assert.deepEqual([money.paid, money.earned, money.held], ["0", "0", "25"]);
     assert.ok(queue_age_ms >= 1_500);
     assert.deepEqual(counts, {
       agents: 3,
