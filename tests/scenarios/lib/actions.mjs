@@ -270,9 +270,18 @@ function mustRetryAtOnce(run, last) {
   return last?.error?.type === "deadline_exceeded" && openTurn(run) && run.log.some(hasLostChild);
 }
 
-/** Retries share a limit on prices. One retry shows that it holds, and further ones would get no further. */
+/**
+ * Retries share a limit on prices. One retry shows that it holds, and further ones would get no further. A retry that
+ * only advises to start over can lie between the two failures, so every earlier task counts.
+ */
 function cannotPay(run, task) {
-  return isOverPaidBudget(task) && run.tasks.some((one) => one.id === task.retry_of && isOverPaidBudget(one));
+  if (!isOverPaidBudget(task)) return false;
+
+  const originalOf = (retry) => run.tasks.find(({ id }) => id === retry.retry_of);
+  for (let earlier = originalOf(task); earlier; earlier = originalOf(earlier)) {
+    if (isOverPaidBudget(earlier)) return true;
+  }
+  return false;
 }
 
 /** Whether a task and the tasks below it have used a whole budget themselves. */
