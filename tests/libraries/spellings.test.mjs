@@ -78,7 +78,8 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
       assert.equal(timeline.find(({ event }) => event === "task_claimed").worker_name, "Büro #2");
 
       const connections = await project.get("/admin/connections", project.owner.token);
-      const workers = connections.flatMap(({ worker }) => worker ?? []);
+      const sockets = connections.filter(({ protocol }) => protocol === "phoenix");
+      const workers = sockets.map(({ worker }) => worker);
       assert.equal(new Set(workers.map(({ process_id }) => process_id)).size, 1);
       assert.equal(workers[0].name, "Büro #2");
     });
