@@ -94,6 +94,8 @@ describe("agents and deals in the console", () => {
       record(1, `negotiate with ${market.seller.id}`),
       record(2, `muster:deal:${session_id}`, { kind: "event" }),
       record(3, `muster:deal:${randomUUID()}`, { kind: "event" }),
+      record(4, market.seller.id, { kind: "call" }),
+      record(5, `${market.seller.id}[1]`, { kind: "call" }),
     ]);
 
     const address = `tasks/${plan.task.id}`;
@@ -105,7 +107,7 @@ describe("agents and deals in the console", () => {
         shown,
         /Step negotiate with Writer .*Wait in the negotiation between Planner and Writer, agreed at 3/,
       );
-      assert.match(shown, /Wait for the other agents to answer/);
+      assert.match(shown, /Wait for the other agents to answer .*Call Writer .*Call Writer\[1\]/);
       assert.doesNotMatch(shown, /muster:deal|callback URL/);
     }
     assert.match(await read(market.buyers.owner, address), /Child \S+ by Writer:/);

@@ -19,7 +19,7 @@ use crate::rest::admin::lists::ListQuery;
 /// Each lookup is a query. The waits for older deals get a label without details.
 const NEGOTIATION_LOOKUPS_MAX: usize = 20;
 
-/// Returns the labels by the names of their steps. A label has either `text` and `agent`, or `is_deal`
+/// Returns the labels by the names of their steps. A label has either `text`, or `is_deal`
 /// and `negotiation`.
 pub async fn load(
     app: &App,
@@ -45,24 +45,39 @@ pub async fn load(
         labels.insert(step.name.clone(), label);
     }
 
-    let ids = steps.iter().filter_map(split_agent_id).map(|(_, id)| id);
+    let ids = steps.iter().filter_map(split_at_id).map(|name| name.id);
     let ids: Vec<AgentId> = ids.collect();
     let agents = app.admin.agent_refs(ids, administrator.user()).await?;
     for step in steps {
-        if let Some((text, id)) = split_agent_id(step)
+        if let Some(NameWithId { before, id, after }) = split_at_id(step)
             && let Some(agent) = agents.get(&id)
-            && agent.name.is_some()
+            && let Some(agent_name) = &agent.name
         {
-            labels.insert(step.name.clone(), json!({ "text": text, "agent": agent }));
+            let text = format!("{before}{agent_name}{after}");
+            labels.insert(step.name.clone(), json!({ "text": text }));
         }
     }
     Ok(labels.into())
 }
 
-/// Splits a step's name before its last word, if that word is an id.
-fn split_agent_id(step: &StepView) -> Option<(&str, AgentId)> {
-    let (text, last_word) = step.name.rsplit_once(' ')?;
-    Some((text, last_word.parse().ok()?))
+/// A step's name that has an id as its last word.
+struct NameWithId<'a> {
+    before: &'a str,
+    id: AgentId,
+    /// The index of one of several calls, such as `[2]`, or nothing.
+    after: &'a str,
+}
+
+fn split_at_id(step: &StepView) -> Option<NameWithId<'_>> {
+    let name = step.name.as_str();
+    let word_start = name.rfind(' ').map_or(0, |space| space + 1);
+    let (before, last_word) = name.split_at(word_start);
+    let (id, after) = last_word.split_at(last_word.find('[').unwrap_or(last_word.len()));
+    Some(NameWithId {
+        before,
+        id: id.parse().ok()?,
+        after,
+    })
 }
 
 /// Returns `None` if the id is that of a vote, or if the administrator may not see the negotiation.
