@@ -53,10 +53,10 @@ fn unreadable_data_is_a_gap_and_is_not_requested_again() {
     let mut resumption = Resumption::new(SubscribeOptions::default());
     apply(&mut resumption, r#"{"type":"ack","seq":0}"#);
 
-    let events = apply(
-        &mut resumption,
-        r#"{"type":"message","seq":1,"data":1e999}"#,
-    );
+    // A `Value` can have at most 128 levels.
+    let data = format!("{}{}", "[".repeat(200), "]".repeat(200));
+    let frame = format!(r#"{{"type":"message","seq":1,"data":{data}}}"#);
+    let events = apply(&mut resumption, &frame);
     assert_eq!(events, ["gap unreadable"]);
     assert_eq!(resumption.subscribe_frame()["since"], 1);
 }
