@@ -545,7 +545,7 @@ describe("the OpenAPI document", () => {
     await ask("GET /v1/interventions", { query: { to: "ada" } });
     await ask("GET /v1/interventions/{id}", { id: question.id, query: { wait_ms: 1 } });
     await ask("DELETE /v1/interventions/{id}", { id: question.id });
-    await v1("PUT /agents/me", { key: ownKey, body: { handlers: { "on:direct": { peers: true } } } });
+    await server.ok("PUT", "/api/v1/agents/me", { key: ownKey, body: { handlers: { "on:direct": { peers: true } } } });
     await ask("POST /v1/peers/{peer}/send", {
       peer: `agent-${own}`,
       body: { data: { n: 1 }, from: "backend", idempotencyKey: "k", sendingTaskId: own },
