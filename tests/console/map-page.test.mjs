@@ -82,7 +82,7 @@ onNode("the page of the map", [], (world) => {
     const shown = agentsIn(html);
     assert.deepEqual([shown.length, linesIn(html).length], [16, 15]);
     assert.ok(shown.includes(hub.id) && shown.includes(busiest.id));
-    assert.match(html, /21 hires.*Left out: 5 active agents and 5 lines\./s);
+    assert.match(html, /21 hires.*Left out: 5 active agents and 5 lines, with 0 USD paid\./s);
 
     const omitted = helpers.find(({ id }) => !shown.includes(id));
     assert.deepEqual(agentsIn(await open(owner, { q: omitted.name })), idsOf(hub, omitted));

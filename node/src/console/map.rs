@@ -103,10 +103,16 @@ pub async fn load(
     }
     sort_by_name(&mut map);
 
+    let mut omitted_traffic = map.totals;
+    for line in &map.lines {
+        omitted_traffic.exclude(&line.traffic);
+    }
+
     let page = json!({
         "view": "map", "title": "Map", "periods": MAP_PERIODS, "currency": app.config.ledger.currency,
         "scope": { "q": params.q, "agent_id": params.agent_id },
         "selected_line": selected_line, "omitted_lines": line_count - map.lines.len() as u64,
+        "omitted_paid": omitted_traffic.paid,
         "names": names, "owners": group_by_owner(&map.agents, administrator), "map": map,
     });
     let selection = selection_query(params, &map);
