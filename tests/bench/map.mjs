@@ -19,7 +19,7 @@ const USERS = 10;
 const LARGE_SELLERS = 100;
 const HOUR_MS = 3_600_000;
 const FIRST_LOADS = 3;
-const LOADS = 15;
+const LOADS = 9;
 
 /** Writes the history straight into the store. It spans 20 hours, and ended two hours ago. */
 async function addHistory(server, users) {
@@ -28,17 +28,16 @@ async function addHistory(server, users) {
   const agent = (number) => idAt(server, start, `(${number}) % ${AGENTS}`);
   const ownerCases = users.map((user, index) => `WHEN ${index} THEN CAST(${idIn(server, user)} AS ${idType(server)})`);
   const ownerOf = (number) => `CASE (${number}) % ${USERS} ${ownerCases.join(" ")} END`;
-  // Checking the foreign keys would take PostgreSQL longer than writing the rows.
+  // Foreign keys and triggers would take PostgreSQL far longer than writing the rows.
   const unchecked = urlOf(server) ? "SET session_replication_role = replica;" : "";
-  const insert = (table, count, values, prefix = unchecked) =>
-    query(server, `${prefix} INSERT INTO ${table} ${numbersBelow(count)} SELECT ${values} FROM numbers`);
+  const insert = (table, count, values) =>
+    query(server, `${unchecked} INSERT INTO ${table} ${numbersBelow(count)} SELECT ${values} FROM numbers`);
 
   await insert(
     `agents (id, owner, name, did, capabilities, pricing_model, base_price, protocol_versions, metadata, status,
       reputation, created_at, updated_at)`,
     AGENTS,
     `${agent("n")}, ${ownerOf("n")}, 'Agent ' || n, 'did:test:' || n, '[]', 'fixed', 0, '[]', '{}', 'active', 2.5, ${start}, ${start}`,
-    "",
   );
 
   const client = `n / ${TASKS_PER_AGENT}`;
