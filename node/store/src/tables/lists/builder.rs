@@ -381,13 +381,11 @@ impl ListBuilder {
         }
 
         // Builds the SQL for one step of the intersection. The step starts with the branch's newest
-        // id below `bound`, and looks for it in each index range in turn. If a range lacks the id,
-        // the step continues with that range's next older id.
-        let next_candidate = |bound: Option<&str>| {
-            let mut candidate = format!(
-                "(SELECT id FROM {table} WHERE {index_condition}{} ORDER BY {order} LIMIT 1)",
-                upper_bound(bound)
-            );
+        // id that meets the condition `start`, and looks for it in each index range in turn. If a
+        // range lacks the id, the step continues with that range's next older id.
+        let next_candidate = |start: &str| {
+            let mut candidate =
+                format!("(SELECT id FROM {table} WHERE {start} ORDER BY {order} LIMIT 1)");
             for IndexRange {
                 table,
                 prefix,
@@ -410,13 +408,16 @@ impl ListBuilder {
         //
         // Without `NOT MATERIALIZED`, SQLite would run the recursion to its end before applying the
         // limit.
+        //
+        // SQLite seeks only by the first of two upper bounds. Unless `reached` comes before a time
+        // filter's bound, every step would scan the index from that time again.
         format!(
             "SELECT * FROM (WITH RECURSIVE walk (reached) AS NOT MATERIALIZED
                  (SELECT {} UNION ALL SELECT {} FROM walk WHERE reached IS NOT NULL)
              SELECT reached AS id, reached AS place FROM walk
              WHERE (SELECT {index_condition}{extra_conditions}{conditions} FROM {table} WHERE id = reached) LIMIT {limit}) AS walked",
-            next_candidate(cursor),
-            next_candidate(Some("reached"))
+            next_candidate(&format!("{index_condition}{}", upper_bound(cursor))),
+            next_candidate(&format!("{key} < reached AND {index_condition}"))
         )
     }
 
