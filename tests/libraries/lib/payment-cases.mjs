@@ -165,15 +165,15 @@ export const PAYMENT_CASES = {
     await assert.rejects(resultOf(task), /the map\(\) calls to .* different order/);
   },
 
-  async "a priced handler takes no unpaid work, even if that was submitted before its price"(market) {
+  async "a priced handler rejects a lower price, but an order from before its price keeps its terms"(market) {
     const [buyer, seller] = [await market.member({ funds: "5" }), await market.member({ capabilities: ["draw"] })];
     const submit = (price) => buyer.client.submit(seller.id, doing(["note", "ran"]), { price });
     const early = await submit("1");
     await seller.worker({ ...DRAW, price: "2" });
-    await assert.rejects(resultOf(early), { name: "TaskFailed" });
+    await Promise.all([resultOf(early), market.noted(early, "ran")]);
     await assert.rejects(submit("1.999999"), { code: /invalid_amount/i });
     const paid = await submit("2");
     await Promise.all([resultOf(paid), market.noted(paid, "ran")]);
-    assert.deepEqual([market.notes(early), await buyer.money()], [[], ["3", "0"]]);
+    assert.deepEqual(await buyer.money(), ["2", "0"]);
   },
 };

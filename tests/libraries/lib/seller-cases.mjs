@@ -139,6 +139,10 @@ export const SELLER_CASES = {
     assertNoDeal(await hire(), /./);
     await market.server.setStatus(seller, "banned");
     assertNoDeal(await hire(), /./);
+
+    // Only an empty account can be erased.
+    const body = { agent_id: seller.id, amount: "20", reference: "payout" };
+    await market.server.ok("POST", "/api/v1/admin/ledger/debit", { token: market.server.adminToken, body });
     await market.server.ok("DELETE", `/api/v1/agents/${seller.id}`, { token: seller.owner.token });
     assertNoDeal(await hire(), /./);
   },
