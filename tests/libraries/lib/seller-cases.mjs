@@ -1,6 +1,7 @@
 // How every library gets a prompt answer from any kind of seller. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
+import { until } from "../../harness/server.mjs";
 import { join } from "../../harness/phoenix.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 
@@ -122,7 +123,8 @@ export const SELLER_CASES = {
     const task = await buyer.submit(["list", hire, ["receive", "go"]]);
     const order = await buyer.childOf(task);
     await buyer.sees(`/tasks/${order.id}`, ({ status }) => status === "failed");
-    await buyer.sees(`/tasks/${task.id}`, ({ questions }) => questions.length === 0);
+    // The buyer loses sight of the task while that is back in the queue, so its submitter looks.
+    await until("the question is withdrawn", async () => (await task.get()).questions.length === 0);
 
     await task.notify("go");
     const [failure] = await resultOf(task);
