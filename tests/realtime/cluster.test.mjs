@@ -29,6 +29,20 @@ describe("/v1 on a cluster", () => {
     return connected;
   };
 
+  test("agents that are added to an app at all nodes at once are all bound", async () => {
+    const { id, owner } = await App.make(world.one);
+    const nodes = [...world.nodes, ...world.nodes];
+    const agents = await Promise.all(nodes.map((node) => node.agent({ owner })));
+    const agentIds = agents.map((agent) => agent.id);
+
+    const add = (node, index) =>
+      node.ok("PATCH", `/api/v1/apps/${id}`, { token: owner.token, body: { add_agents: [agentIds[index]] } });
+    await Promise.all(nodes.map(add));
+
+    const updatedApp = await world.one.ok("GET", `/api/v1/apps/${id}`, { token: owner.token });
+    assert.deepEqual(updatedApp.agents.sort(), agentIds.sort());
+  });
+
   test("a subscriber's first frame lists all peers, and they learn of it before its ack", async () => {
     const there = [];
     for (const [n, node] of [...world.nodes, ...world.nodes].entries()) {
