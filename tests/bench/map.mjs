@@ -5,9 +5,11 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { cookieOf } from "../harness/admin.mjs";
+import { StoredHistory } from "../harness/history.mjs";
 import { Server, sleep } from "../harness/server.mjs";
-import { idAt, idIn, numbersBelow, query, urlOf } from "../harness/stored.mjs";
+import { query, urlOf } from "../harness/stored.mjs";
 import { atMost, judged, shown } from "./main-job/report.mjs";
+import { medians } from "./main-job/scenarios.mjs";
 import { System, UNLIMITED } from "./main-job/systems.mjs";
 
 const TASKS = Number(process.env.TEST_TASKS ?? 1_000_000);
@@ -20,63 +22,27 @@ const LARGE_SELLERS = 100;
 const HOUR_MS = 3_600_000;
 const FIRST_LOADS = 3;
 const LOADS = 9;
+const NEW_TASKS = 5;
+const WAIT_MS_MAX = 600_000;
 
 /** Writes the history straight into the store. It spans 20 hours, and ended two hours ago. */
 async function addHistory(server, users) {
   const start = Date.now() - 22 * HOUR_MS;
   const timeOf = (task) => `${start} + (${task}) * ${Math.floor((20 * HOUR_MS) / TASKS)}`;
-  const agent = (number) => idAt(server, start, `(${number}) % ${AGENTS}`);
-  const ownerCases = users.map((user, index) => `WHEN ${index} THEN CAST(${idIn(server, user)} AS ${idType(server)})`);
-  const ownerOf = (number) => `CASE (${number}) % ${USERS} ${ownerCases.join(" ")} END`;
-  // Foreign keys and triggers would take PostgreSQL far longer than writing the rows.
-  const unchecked = urlOf(server) ? "SET session_replication_role = replica;" : "";
-  const insert = (table, count, values) =>
-    query(server, `${unchecked} INSERT INTO ${table} ${numbersBelow(count)} SELECT ${values} FROM numbers`);
-
-  await insert(
-    `agents (id, owner, name, did, capabilities, pricing_model, base_price, protocol_versions, metadata, status,
-      reputation, created_at, updated_at)`,
-    AGENTS,
-    `${agent("n")}, ${ownerOf("n")}, 'Agent ' || n, 'did:test:' || n, '[]', 'fixed', 0, '[]', '{}', 'active', 2.5, ${start}, ${start}`,
-  );
+  const history = new StoredHistory(server, { users, agentCount: AGENTS, start });
+  await history.addAgents();
 
   const client = `n / ${TASKS_PER_AGENT}`;
   const provider = `CASE WHEN n % 10 >= 7 THEN (${client} + 3) % ${LARGE_SELLERS} ELSE ${client} + 1 + n % 2 END`;
-  await insert(
-    "tasks (id, status, client, client_owner, provider, capability, input, created_at, updated_at, ended_at, has_chunks)",
-    TASKS,
-    `${idAt(server, timeOf("n"), "n")}, 'completed', ${agent(client)}, ${ownerOf(client)}, ${agent(provider)}, 'old',
-      '"${"word ".repeat(40)}"', ${timeOf("n")}, ${timeOf("n")}, ${timeOf("n")}, false`,
-  );
+  await history.addTasks(TASKS, { from: client, to: provider, at: timeOf("n") });
 
-  // From here on, `n` is an agent, and `at` is the time of its first task.
-  const at = timeOf(`n * ${TASKS_PER_AGENT}`);
-  await insert(
-    "messages (id, from_agent, to_agent, open, status, guarantee, version, inserted_at, expires_at, kind, payload)",
-    AGENTS,
-    `${idAt(server, at, "n")}, ${agent("n")}, ${agent("n + 1")}, false, 'acknowledged', 'at_least_once', '1.0', ${at},
-      ${start + 100 * HOUR_MS}, 'note', '{}'`,
-  );
-
-  const task = idAt(server, at, `n * ${TASKS_PER_AGENT}`);
-  const accounts = "ledger_accounts (kind, account, side, holder, balance)";
-  await insert(accounts, AGENTS, `'agent', ${agent("n")}, 0, NULL, 0`);
-  await insert(accounts, AGENTS, `'escrow', ${task}, 0, ${agent("n")}, 0`);
-  for (const [step, kind, debited, credited] of [
-    [1, "escrow_hold", `'agent', ${agent("n")}`, `'escrow', ${task}`],
-    [2, "escrow_release", `'escrow', ${task}`, `'agent', ${agent("n + 1")}`],
-  ]) {
-    const entry = idAt(server, `${at} + ${step}`, "n");
-    const postings = "ledger_postings (kind, account, side, entry, delta)";
-    await insert("ledger_entries (id, kind, operation, at)", AGENTS, `${entry}, '${kind}', '${kind}:' || n, ${at}`);
-    await insert(postings, AGENTS, `${debited}, 0, ${entry}, -1000000`);
-    await insert(postings, AGENTS, `${credited}, 0, ${entry}, 1000000`);
-  }
+  // From here on, `n` is an agent, which messages and pays its neighbour at the time of its first task.
+  const firstTask = `n * ${TASKS_PER_AGENT}`;
+  const toNeighbour = { from: "n", to: "n + 1", at: timeOf(firstTask) };
+  await history.addMessages(AGENTS, toNeighbour);
+  await history.addPayments(AGENTS, { ...toNeighbour, task: firstTask });
   if (urlOf(server)) await query(server, "VACUUM ANALYZE");
 }
-
-const idType = (server) => (urlOf(server) ? "uuid" : "BLOB");
-const median = (numbers) => numbers.toSorted((a, b) => a - b)[numbers.length >> 1];
 
 async function loadMs(server, cookie, page) {
   const begun = performance.now();
@@ -93,13 +59,29 @@ async function firstLoadMs(server, cookie) {
   return loadMs(server, cookie, "map");
 }
 
-async function waitUntilCounted(server) {
+async function waitForMap(server, isReady) {
   const begun = performance.now();
-  for (;;) {
+  while (performance.now() - begun < WAIT_MS_MAX) {
     const map = await server.ok("GET", "/api/v1/admin/map", { token: server.adminToken });
-    if (map.coverage !== "counting") return { map, seconds: (performance.now() - begun) / 1000 };
+    if (isReady(map)) return { map, seconds: (performance.now() - begun) / 1000 };
     await sleep(250);
   }
+  assert.fail("the map has not caught up");
+}
+
+/** Returns how long it takes at most until a new task is on the map. */
+async function longestLagSeconds(server) {
+  const client = await server.agent();
+  const provider = await server.agent({ capabilities: ["code"] });
+  const task = { provider_agent_id: provider.id, capability: "code" };
+
+  let longest = 0;
+  for (let added = 1; added <= NEW_TASKS; added += 1) {
+    await server.ok("POST", "/api/v1/tasks", { key: client.key, body: task });
+    const { seconds } = await waitForMap(server, (map) => map.totals.hires === TASKS + added);
+    longest = Math.max(longest, seconds);
+  }
+  return longest;
 }
 
 async function measure(system, store) {
@@ -112,36 +94,41 @@ async function measure(system, store) {
   await addHistory(server, users);
   await server.startAgain();
 
-  const firstLoads = { operator: [], user: [] };
+  const rounds = { operator: [], user: [] };
   for (let n = 0; n < FIRST_LOADS; n += 1)
-    for (const [who, cookie] of Object.entries(cookies)) firstLoads[who].push(await firstLoadMs(server, cookie));
+    for (const [who, cookie] of Object.entries(cookies))
+      rounds[who].push({ "first map": await firstLoadMs(server, cookie) });
 
-  const { map, seconds } = await waitUntilCounted(server);
+  const { map, seconds } = await waitForMap(server, ({ coverage }) => coverage !== "counting");
   assert.deepEqual(
     [map.coverage, map.totals.hires, map.totals.messages, map.totals.paid],
     ["complete", TASKS, AGENTS, `${AGENTS}`],
   );
   console.log(`${store}: ${map.lines.length + map.omitted.lines} lines were counted in ${shown(seconds)} s`);
 
+  const { agents } = await server.ok("GET", "/api/v1/admin/map", users[1]);
   const pages = {
     overview: "",
     map: "map",
-    "map of one agent": `map?agent_id=${(await server.ok("GET", "/api/v1/admin/map", users[1])).agents[0].id}`,
+    "map of one agent": `map?agent_id=${agents.find(({ own }) => own).id}`,
+    "map of a counterparty": `map?agent_id=${agents.find(({ own }) => !own).id}`,
     "map of a search": "map?q=agent+777",
+    "map of a search for one word": "map?q=7777",
   };
   const rows = [];
   for (const [who, cookie] of Object.entries(cookies)) {
-    const times = Object.fromEntries(Object.keys(pages).map((name) => [name, []]));
     for (let n = 0; n < LOADS; n += 1)
-      for (const [name, page] of Object.entries(pages)) times[name].push(await loadMs(server, cookie, page));
+      for (const [name, page] of Object.entries(pages))
+        rounds[who].push({ [name]: await loadMs(server, cookie, page) });
 
-    for (const [page, samples] of Object.entries({ ...times, "first map": firstLoads[who] })) {
-      const ratio = median(samples) / median(times.overview);
-      const goal = ["map", "first map"].includes(page) ? judged(ratio, atMost(2)) : "";
-      rows.push({ who, page, ms: shown(median(samples)), ratio: shown(ratio), goal });
+    const times = medians(rounds[who], 1);
+    for (const [page, ms] of Object.entries(times)) {
+      const ratio = ms / times.overview;
+      rows.push({ who, page, ms: shown(ms), ratio: shown(ratio), goal: judged(ratio, atMost(2)) });
     }
   }
   console.table(rows);
+  console.log(`${store}: a new task was on the map within ${shown(await longestLagSeconds(server))} s`);
 }
 
 const named = ["embedded", "postgres"].filter((store) => process.argv.includes(store));

@@ -10,7 +10,7 @@ import { assertRefused } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
 import { micros } from "../harness/signer.mjs";
 import { idAt, idIn, numbersBelow, query } from "../harness/stored.mjs";
-import { DAY_MS } from "../harness/time.mjs";
+import { DAY_MS, HOUR_MS } from "../harness/time.mjs";
 
 const NO_TRAFFIC = {
   hires: 0,
@@ -185,6 +185,10 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
     assert.deepEqual(await namesOn({ q: " ARTI" }), ["Writer", "Artist"]);
     assert.deepEqual(await namesOn({ q: idle.did }), ["Idle"]);
 
+    await world.server.agent({ name: "Über 100%_!", owner: studio });
+    for (const q of ["über", "%", "0%_!"]) assert.deepEqual(await namesOn({ q }), ["Über 100%_!"], q);
+    assert.deepEqual(await namesOn({ q: "wr_ter" }), []);
+
     await world.server.agent({ name: "Art", owner: studio });
     assert.deepEqual(await namesOn({ q: "art", limit: 2 }), ["Art"]);
 
@@ -222,17 +226,38 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
     assert.deepEqual(await states(), ["failing", "online"]);
   });
 
-  test("an erased agent keeps its payments without its name, but leaves the map of its former owner", async () => {
+  test("an erased agent keeps its payments without its name, also in the sums of its former owner", async () => {
     const { buyer, seller, client, provider } = await twoOwners();
+    const stranger = await world.server.user();
     await world.buy(client, provider, "2");
     await world.ok("POST", "/admin/ledger/debit", world.operator, { agent_id: provider.id, amount: "1.5" });
     await world.ok("DELETE", `/agents/${provider.id}`, seller);
 
-    const map = await world.map(world.operator, { agent_id: provider.id });
-    assert.deepEqual(map.lines, [line(client, provider, { payments: 1, paid: "2", fees: "0.5" })]);
-    assert.equal(map.agents.find(({ id }) => id === provider.id).name, null);
-    assert.equal((await world.get(buyer, "ledger/payments", { to_agent_id: provider.id })).length, 1);
-    assert.deepEqual((await world.map(seller)).lines, []);
+    const lines = [line(client, provider, { payments: 1, paid: "2", fees: "0.5" })];
+    for (const who of [world.operator, buyer, seller]) {
+      const map = await world.map(who, { agent_id: provider.id });
+      const { name, own, owner } = map.agents.find(({ id }) => id === provider.id);
+      assert.deepEqual([map.lines, name, own, owner?.id], [lines, null, false, who === seller ? seller.id : undefined]);
+      assert.equal((await world.get(who, "ledger/payments", { to_agent_id: provider.id })).length, 1);
+    }
+    assert.equal((await world.get(seller, "overview")).money.earned, "1.5");
+
+    await world.ok("POST", "/admin/ledger/debit", world.operator, { agent_id: client.id, amount: "98" });
+    await world.ok("DELETE", `/agents/${client.id}`, buyer);
+    assert.equal((await world.get(buyer, "overview")).money.paid, "2");
+    for (const who of [buyer, seller]) {
+      assert.deepEqual((await world.map(who)).lines, lines);
+      assert.equal((await world.get(who, "ledger/payments")).length, 1);
+    }
+    assert.deepEqual((await world.map(stranger, { agent_id: provider.id })).lines, []);
+    assert.deepEqual(await world.get(stranger, "ledger/payments", { agent_id: provider.id }), []);
+
+    // The record of who owned an agent is erased with that owner, and the other owner's remains.
+    const recordCount = () => query(world.server, "SELECT count(*) FROM meta WHERE key LIKE 'erased_agent:%'");
+    assert.equal(await recordCount(), "2");
+    await world.ok("DELETE", `/admin/users/${seller.id}`, world.operator);
+    assert.equal(await recordCount(), "1");
+    assert.deepEqual((await world.map(buyer)).lines, lines);
   });
 
   test("a period leaves out what is older, and says when retention may have deleted tasks", async () => {
@@ -300,5 +325,19 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
     await until("the whole day is counted", isCompleteWith(OLD_TASKS + 1));
     await world.hire(client, provider, { price: "1" });
     await until("the new task is counted", isCompleteWith(OLD_TASKS + 2));
+
+    // The old tasks were in the newest edge of the count. Later they are in its base, in its oldest edge, and outside it.
+    const isCompleteAfter = (time, hires) => async () =>
+      Date.parse((await world.map(buyer)).to) > time && (await isCompleteWith(hires)());
+    let elapsedMs = 0;
+    for (const [ageMs, hires] of [
+      [HOUR_MS, OLD_TASKS + 2],
+      [DAY_MS - 300_000, OLD_TASKS + 2],
+      [DAY_MS + 300_000, 0],
+    ]) {
+      await world.server.advanceClock(ageMs - elapsedMs);
+      elapsedMs = ageMs;
+      await until(`the count has moved on by ${ageMs} ms`, isCompleteAfter(newest + ageMs, hires));
+    }
   });
 });

@@ -2,19 +2,19 @@
 //! for, and the money that has moved. A `user` of `None` stands for the operator, who sees everything.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use muster_protocol::admin::map::{Coverage, MapPeriod};
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::admin::traffic::TrafficGraph;
+use muster_protocol::admin::traffic::period::PeriodCount;
 use muster_protocol::admin::{AgentRef, ListFilter, MoneyOverview};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::money::ledger::Delta;
 use muster_protocol::money::negotiation::Negotiation;
 use muster_protocol::money::negotiation::agreement::Agreement;
 
 use super::Admin;
-use super::traffic_counts::TrafficCount;
 use crate::ports::store::StoreResult;
 
 /// An agreement can be used again after its task has failed, so it can have many tasks.
@@ -47,7 +47,7 @@ impl Admin {
         agreement: Option<&Agreement>,
         user: Option<UserId>,
     ) -> StoreResult<Vec<TaskRow>> {
-        let ids = match (negotiation.task, agreement) {
+        let mut ids = match (negotiation.task, agreement) {
             (Some(task), _) => vec![task],
             (None, Some(agreement)) => {
                 let _lock = self.lock_queries(user).await;
@@ -56,15 +56,16 @@ impl Admin {
             (None, None) => Vec::new(),
         };
 
-        let mut tasks = Vec::new();
-        for id in ids.into_iter().take(AGREEMENT_TASKS_MAX) {
-            let filter = ListFilter {
-                text: Some(id.to_string()),
-                ..ListFilter::all(user)
-            };
-            let (rows, _) = self.task_rows(filter).await?;
-            tasks.extend(rows.into_iter().find(|row| row.id == id));
+        if ids.is_empty() {
+            return Ok(Vec::new());
         }
+
+        ids.truncate(AGREEMENT_TASKS_MAX);
+        let filter = ListFilter {
+            tasks: Some(ids),
+            ..ListFilter::all(user)
+        };
+        let (tasks, _) = self.task_rows(filter).await?;
         Ok(tasks)
     }
 
@@ -74,43 +75,45 @@ impl Admin {
         let now = self.core.environment.now();
         let from = now.plus_ms(-MapPeriod::DAY.duration_ms);
 
-        // The map's count also reads every task and message, so only a busy ledger justifies it.
-        let payments = store.payments_since(from, LEDGER_ENTRIES_MAX).await?;
-        let is_current = payments.is_some();
-        let count = if let Some(payments) = payments {
-            let mut graph = TrafficGraph::default();
-            for payment in &payments {
-                graph.count(payment);
-            }
-            Arc::new(TrafficCount {
-                from,
-                to: now,
-                coverage: Coverage::Complete,
-                traffic: graph.rank(),
-            })
-        } else {
-            self.traffic_counts
-                .latest(&self.core, MapPeriod::DAY)
-                .await?
+        let held = store.held_money(user).await?;
+        let owned = match user {
+            Some(user) => Some(store.user_agents(user).await?.all()),
+            None => None,
         };
 
-        let mut owned: Option<Vec<AgentId>> = None;
-        if let Some(user) = user {
-            let ids = store.owned_ids(user).await?;
-            owned = Some(ids.into_iter().map(AgentId::from_bytes).collect());
-        }
-        let (sent, received) = count.traffic.sent_and_received(owned.as_deref());
-        let income = received.paid.saturating_sub(received.fees);
-        let given_back = received.refunded.saturating_sub(received.fees_refunded);
+        // The map's count also reads every task and message, so only a busy ledger justifies it.
+        let Some(payments) = store.payments_since(from, LEDGER_ENTRIES_MAX).await? else {
+            let count = self
+                .traffic_counts
+                .latest(&self.core, MapPeriod::DAY)
+                .await?;
+            let count = count.read().await;
+            return Ok(MoneyOverview {
+                to: Some(count.to),
+                ..sum_money(&count, owned.as_deref(), held)
+            });
+        };
 
-        Ok(MoneyOverview {
-            paid: sent.paid,
-            refunded: sent.refunded,
-            earned: Delta(income.micros() - given_back.micros()),
-            from: count.from,
-            to: (!is_current).then_some(count.to),
-            coverage: count.coverage,
-            held: store.held_money(user).await?,
-        })
+        let mut graph = TrafficGraph::default();
+        graph.count_all(&payments);
+        let count = PeriodCount::new(MapPeriod::DAY, from..now, Coverage::Complete, graph);
+        Ok(sum_money(&count, owned.as_deref(), held))
+    }
+}
+
+/// Sums the payments from and to these agents. `None` stands for all agents.
+fn sum_money(count: &PeriodCount, agents: Option<&[AgentId]>, held: Amount) -> MoneyOverview {
+    let (sent, received) = count.traffic.sent_and_received(agents);
+    let income = received.paid.saturating_sub(received.fees);
+    let given_back = received.refunded.saturating_sub(received.fees_refunded);
+
+    MoneyOverview {
+        paid: sent.paid,
+        refunded: sent.refunded,
+        earned: Delta(income.micros() - given_back.micros()),
+        from: count.from,
+        to: None,
+        coverage: count.coverage(),
+        held,
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use muster_protocol::admin::ListFilter;
-use muster_protocol::admin::map::{AgentState, FleetMap, MapAgent, MapQuery};
+use muster_protocol::admin::map::{AgentState, FleetMap, MapAgent, MapOwner, MapQuery};
 use muster_protocol::admin::traffic::{AgentTraffic, MapScope, MapSelection, RankedTraffic};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -15,7 +15,35 @@ use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
 
 use super::Admin;
 use crate::ports::store::analytics::AnalyticsQuery;
-use crate::ports::store::{AgentMatch, MapAgentRecord, StoreResult};
+use crate::ports::store::{AgentMatch, MapAgentRecord, StoreResult, UserAgents};
+
+/// The agents that a map is about.
+enum MapSubject {
+    /// The agents that match a search text.
+    Matches(Vec<AgentMatch>),
+    /// The agents with the `searched` ids, or all agents. The `newest` of them fill any spare room.
+    Ids {
+        searched: Option<Vec<AgentId>>,
+        newest: Vec<AgentId>,
+    },
+}
+
+fn select_map(
+    traffic: &RankedTraffic,
+    mut scope: MapScope,
+    subject: MapSubject,
+    limit: usize,
+) -> MapSelection {
+    match subject {
+        MapSubject::Matches(matches) => select_matches(traffic, scope, &matches, limit),
+        MapSubject::Ids { searched, newest } => {
+            scope.searched = searched;
+            let mut selection = traffic.select(&scope, limit);
+            add_idle_agents(&mut selection, newest, limit);
+            selection
+        }
+    }
+}
 
 /// Picks the map of a search. Agents with exactly the searched name have the map to themselves,
 /// because busier agents with longer names could otherwise crowd them out.
@@ -37,11 +65,13 @@ fn select_matches(
 
     let mut exact_matches = matches.to_vec();
     exact_matches.retain(|agent| agent.is_exact);
-    let exact_selection = select(&exact_matches);
-    if exact_selection.agents.is_empty() {
-        return select(matches);
+    if !exact_matches.is_empty() {
+        let exact_selection = select(&exact_matches);
+        if !exact_selection.agents.is_empty() {
+            return exact_selection;
+        }
     }
-    exact_selection
+    select(matches)
 }
 
 /// Fills the map's spare room with those of the `candidates` that have no traffic.
@@ -73,54 +103,80 @@ impl Admin {
         } = query;
         let _lock = self.lock_queries(filter.user).await;
 
-        let count = self.traffic_counts.latest(&self.core, period).await?;
-        let selection = self.select_map(&count.traffic, &filter, limit).await?;
+        let user_agents = match filter.user {
+            Some(user) => Some(self.core.store.user_agents(user).await?),
+            None => None,
+        };
+        let scope = MapScope {
+            owned: user_agents.as_ref().map(UserAgents::all),
+            searched: None,
+        };
+        let subject = self.find_subject(&filter, limit).await?;
 
-        Ok(FleetMap {
+        let count = self.traffic_counts.latest(&self.core, period).await?;
+        let count = count.read().await;
+        let selection = select_map(&count.traffic, scope, subject, limit);
+        let mut map = FleetMap {
             period: period.name,
             from: count.from,
             to: count.to,
-            coverage: count.coverage,
+            coverage: count.coverage(),
+            recounted_at: count.recounted_at,
             retained_from: self
                 .retained_from(count.to)
                 .filter(|time| *time > count.from),
-            agents: self.describe_agents(&selection.agents, filter.user).await?,
+            agents: Vec::new(),
             lines: selection.lines,
             totals: selection.totals,
             omitted: selection.omitted,
-        })
+        };
+        // The count cannot be refreshed while it is locked.
+        drop(count);
+
+        map.agents = self.describe_agents(&selection.agents, filter.user).await?;
+        if let Some((user, user_agents)) = filter.user.zip(user_agents) {
+            self.add_former_owner(&mut map.agents, user, &user_agents.erased)
+                .await?;
+        }
+        Ok(map)
     }
 
-    async fn select_map(
-        &self,
-        traffic: &RankedTraffic,
-        filter: &ListFilter,
-        limit: usize,
-    ) -> StoreResult<MapSelection> {
+    async fn find_subject(&self, filter: &ListFilter, limit: usize) -> StoreResult<MapSubject> {
         let store = &self.core.store;
-        let mut scope = MapScope::default();
-        if let Some(user) = filter.user {
-            let ids = store.owned_ids(user).await?;
-            scope.owned = Some(ids.into_iter().map(AgentId::from_bytes).collect());
-        }
-
         let searched_id = filter.searched_id().map(AgentId::from_bytes);
         if searched_id.is_none() && filter.text.is_some() {
-            let matches = store.agents_named(filter.clone()).await?;
-            return Ok(select_matches(traffic, scope, &matches, limit));
+            return Ok(MapSubject::Matches(
+                store.agents_named(filter.clone()).await?,
+            ));
         }
 
         // An id is not looked up, because an erased or private agent can have lines too.
-        scope.searched = match (searched_id, filter.agent) {
+        let searched = match (searched_id, filter.agent) {
             (Some(one), Some(other)) if one != other => Some(Vec::new()),
             (one, other) => one.or(other).map(|agent| vec![agent]),
         };
-        let mut selection = traffic.select(&scope, limit);
-
         // One extra agent reveals whether the map is too small for the idle agents.
-        let newest_agents = store.newest_agents(filter.clone(), limit + 1).await?;
-        add_idle_agents(&mut selection, newest_agents, limit);
-        Ok(selection)
+        let newest = store.newest_agents(filter.clone(), limit + 1).await?;
+        Ok(MapSubject::Ids { searched, newest })
+    }
+
+    /// Names the user as the owner of those `agents` that the user has erased.
+    async fn add_former_owner(
+        &self,
+        agents: &mut [MapAgent],
+        user: UserId,
+        erased: &[AgentId],
+    ) -> StoreResult<()> {
+        if erased.is_empty() {
+            return Ok(());
+        }
+
+        let name = self.core.store.user(user).await?.name;
+        let owner = MapOwner { id: user, name };
+        for agent in agents.iter_mut().filter(|agent| erased.contains(&agent.id)) {
+            agent.owner = Some(owner.clone());
+        }
+        Ok(())
     }
 
     /// Returns the time before which the retention settings allow tasks or messages to be deleted.

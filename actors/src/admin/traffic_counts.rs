@@ -5,18 +5,23 @@
 //!
 //! A period is read in *slices* of time, newest first. A request reads at most one small slice. If
 //! the period has more, the node counts it in the background and keeps the result in memory. All
-//! viewers share that result, and the node recounts it for as long as somebody asks for it.
+//! viewers share that result. While somebody watches, the node often *refreshes* the edges of the
+//! period (see [`PeriodCount`]), and less often *recounts* all of it.
 
 use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_protocol::admin::map::{Coverage, MapPeriod};
-use muster_protocol::admin::traffic::{RankedTraffic, TrafficGraph};
+use muster_protocol::admin::traffic::TrafficGraph;
+use muster_protocol::admin::traffic::period::{PeriodCount, Refresh, base_range};
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{StoreError, StoreResult, TrafficSlice};
 use crate::runtime;
 use crate::services::Core;
 
@@ -25,151 +30,248 @@ const REQUEST_SLICE_ROWS: usize = 500;
 const BACKGROUND_SLICE_ROWS: usize = 5_000;
 /// A count stops at this many pairs of agents, which take about 100 MB.
 const LINES_MAX: usize = 500_000;
-/// The pause between two counts is this many times as long as a count takes.
-const PAUSE_TO_COUNT_RATIO: u64 = 10;
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A count that nobody has asked for in this time is dropped. Open console pages ask more often.
-const UNUSED_MS: u64 = 120_000;
+/// The pause after a refresh or a recount is this many times as long as that took.
+const PAUSE_TO_WORK_RATIO: u64 = 10;
+const PAUSE_MS_MIN: u64 = 1_000;
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// If the pause between two recounts is longer than this, the map says when the last one was.
+const PROMPT_RECOUNT_PAUSE_MS_MAX: u64 = 10_000;
+/// The store is no longer read when nobody has asked for this long. Open console pages ask more often.
+const WATCHED_MS: u64 = 120_000;
+/// A count that nobody has asked for in this time is dropped.
+const RETAINED_MS: u64 = 3_600_000;
 
-/// The traffic of the whole server from `from` until just before `to`.
-pub(super) struct TrafficCount {
-    pub from: Timestamp,
-    pub to: Timestamp,
-    pub coverage: Coverage,
-    pub traffic: RankedTraffic,
-}
+pub(super) type SharedCount = Arc<RwLock<PeriodCount>>;
 
 /// The state that a period's background task shares with requests.
 struct BackgroundCount {
-    latest: Arc<TrafficCount>,
-    requested_ms: u64,
+    count: SharedCount,
+    requested_ms: AtomicU64,
 }
 
 #[derive(Default)]
 pub(super) struct TrafficCounts {
     /// Each background task owns its count, so the count is freed however the task ends.
-    background: Mutex<HashMap<MapPeriod, Weak<Mutex<BackgroundCount>>>>,
+    background: Mutex<HashMap<MapPeriod, Weak<BackgroundCount>>>,
 }
 
 impl TrafficCounts {
-    pub async fn latest(
-        &self,
-        core: &Arc<Core>,
-        period: MapPeriod,
-    ) -> StoreResult<Arc<TrafficCount>> {
+    pub async fn latest(&self, core: &Arc<Core>, period: MapPeriod) -> StoreResult<SharedCount> {
         let requested_ms = core.environment.monotonic_ms();
         let running = self.background.lock().get(&period).and_then(Weak::upgrade);
         if let Some(running) = running {
-            let mut shared = running.lock();
-            shared.requested_ms = requested_ms;
-            return Ok(shared.latest.clone());
+            running.requested_ms.store(requested_ms, Ordering::Relaxed);
+            return Ok(running.count.clone());
         }
 
-        let mut counter = TrafficCounter::new(period, core.environment.now());
-        counter.read_slice(core, REQUEST_SLICE_ROWS).await?;
-        if counter.is_complete() {
-            return Ok(Arc::new(counter.finish(Coverage::Complete)));
+        let newest_part = count_newest_part(core, period).await?;
+        let is_complete = newest_part.coverage() == Coverage::Complete;
+        let count = Arc::new(RwLock::new(newest_part));
+        if is_complete {
+            return Ok(count);
         }
 
-        let newest_part = Arc::new(counter.finish(Coverage::Counting));
         let mut background = self.background.lock();
         // Another request may have started the background task meanwhile.
         let slot = background.entry(period).or_default();
         if slot.strong_count() == 0 {
-            let shared = Arc::new(Mutex::new(BackgroundCount {
-                latest: newest_part.clone(),
-                requested_ms,
-            }));
+            let shared = Arc::new(BackgroundCount {
+                count: count.clone(),
+                requested_ms: AtomicU64::new(requested_ms),
+            });
             *slot = Arc::downgrade(&shared);
-            runtime::spawn(keep_counting(core.clone(), period, shared));
+            let counter = BackgroundCounter {
+                core: core.clone(),
+                period,
+                shared,
+                recount: None,
+                next_recount_ms: requested_ms,
+                next_refresh_ms: requested_ms + PAUSE_MS_MIN,
+            };
+            runtime::spawn(counter.run());
         }
-        Ok(newest_part)
+        Ok(count)
     }
 }
 
-async fn keep_counting(core: Arc<Core>, period: MapPeriod, shared: Arc<Mutex<BackgroundCount>>) {
-    let clock = &core.environment;
-    loop {
-        let started_ms = clock.monotonic_ms();
-        let unused_ms = started_ms.saturating_sub(shared.lock().requested_ms);
-        if unused_ms > UNUSED_MS || core.is_draining() {
-            return;
-        }
+async fn count_newest_part(core: &Core, period: MapPeriod) -> StoreResult<PeriodCount> {
+    // The end is exclusive, and the records of the current millisecond belong on the map.
+    let to = core.environment.now().plus_ms(1);
+    let range = to.plus_ms(-period.duration_ms)..to;
+    let slice = core.store.newest_traffic(range, REQUEST_SLICE_ROWS).await?;
 
-        match count_period(&core, period).await {
-            Ok(count) => {
-                // Freeing a large count takes a while, so it happens after the lock is released.
-                let previous = std::mem::replace(&mut shared.lock().latest, Arc::new(count));
-                drop(previous);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "could not count the traffic for the fleet map");
-                return;
-            }
-        }
-
-        let elapsed_ms = clock.monotonic_ms().saturating_sub(started_ms);
-        let pause = Duration::from_millis(elapsed_ms * PAUSE_TO_COUNT_RATIO);
-        tokio::time::sleep(pause.max(PAUSE_MIN)).await;
-    }
+    let mut graph = TrafficGraph::default();
+    graph.count_all(&slice.lines);
+    let counted = slice.from..to;
+    Ok(PeriodCount::new(period, counted, Coverage::Counting, graph))
 }
 
-async fn count_period(core: &Core, period: MapPeriod) -> StoreResult<TrafficCount> {
-    let mut counter = TrafficCounter::new(period, core.environment.now());
-    while !counter.is_complete() && counter.graph.line_count() < LINES_MAX {
-        counter.read_slice(core, BACKGROUND_SLICE_ROWS).await?;
-    }
-
-    let coverage = if counter.is_complete() {
-        Coverage::Complete
-    } else {
-        Coverage::Truncated
-    };
-    tokio::task::spawn_blocking(move || counter.finish(coverage))
-        .await
-        .map_err(|error| StoreError::Unavailable(error.to_string()))
-}
-
-/// A count in progress. `graph` has the traffic from `counted_from` until just before `to`.
-struct TrafficCounter {
-    period_start: Timestamp,
+/// A count of the base that is in progress.
+struct Recount {
+    started_at: Timestamp,
+    started_ms: u64,
+    base: Range<Timestamp>,
+    /// `graph` has the traffic from this time until the end of the base.
     counted_from: Timestamp,
-    to: Timestamp,
     graph: TrafficGraph,
 }
 
-impl TrafficCounter {
-    fn new(period: MapPeriod, now: Timestamp) -> Self {
-        // The end is exclusive, and the records of the current millisecond belong on the map.
-        let to = now.plus_ms(1);
-        Self {
-            period_start: to.plus_ms(-period.duration_ms),
-            counted_from: to,
-            to,
+/// The background task of one period.
+struct BackgroundCounter {
+    core: Arc<Core>,
+    period: MapPeriod,
+    shared: Arc<BackgroundCount>,
+    recount: Option<Recount>,
+    next_recount_ms: u64,
+    next_refresh_ms: u64,
+}
+
+impl BackgroundCounter {
+    async fn run(mut self) {
+        loop {
+            let now_ms = self.core.environment.monotonic_ms();
+            let unused_ms = now_ms.saturating_sub(self.shared.requested_ms.load(Ordering::Relaxed));
+            if unused_ms > RETAINED_MS || self.core.is_draining() {
+                return;
+            }
+
+            // A recount advances by one slice at a time, so that it does not delay the refreshes.
+            let is_watched = unused_ms <= WATCHED_MS;
+            let result = if is_watched && now_ms >= self.next_refresh_ms {
+                self.refresh().await
+            } else if self.recount.is_some() || (is_watched && now_ms >= self.next_recount_ms) {
+                self.advance_recount().await
+            } else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                Ok(())
+            };
+
+            if let Err(error) = result {
+                tracing::warn!(%error, "could not count the traffic for the fleet map");
+                self.recount = None;
+                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+            }
+        }
+    }
+
+    /// Returns how long to pause after work that began at `started_ms` and has just ended.
+    fn pause_ms(&self, started_ms: u64) -> u64 {
+        let now_ms = self.core.environment.monotonic_ms();
+        (now_ms.saturating_sub(started_ms) * PAUSE_TO_WORK_RATIO).max(PAUSE_MS_MIN)
+    }
+
+    async fn refresh(&mut self) -> StoreResult<()> {
+        let started_ms = self.core.environment.monotonic_ms();
+        let count = self.shared.count.clone();
+        refresh_count(&self.core, count).await?;
+
+        self.next_refresh_ms = self.core.environment.monotonic_ms() + self.pause_ms(started_ms);
+        Ok(())
+    }
+
+    /// Counts the next slice of the base, and begins a recount if none is in progress.
+    async fn advance_recount(&mut self) -> StoreResult<()> {
+        let mut recount = self.recount.take().unwrap_or_else(|| self.new_recount());
+        let remaining = recount.base.start..recount.counted_from;
+        let store = &self.core.store;
+        let slice = store
+            .newest_traffic(remaining, BACKGROUND_SLICE_ROWS)
+            .await?;
+
+        let recount = compute(move || {
+            recount.graph.count_all(&slice.lines);
+            recount.counted_from = slice.from;
+            recount
+        })
+        .await?;
+
+        if recount.counted_from <= recount.base.start {
+            self.finish_recount(recount, Coverage::Complete).await
+        } else if recount.graph.line_count() >= LINES_MAX {
+            self.finish_recount(recount, Coverage::Truncated).await
+        } else {
+            self.recount = Some(recount);
+            Ok(())
+        }
+    }
+
+    fn new_recount(&self) -> Recount {
+        let started_at = self.core.environment.now();
+        let base = base_range(self.period, started_at);
+        Recount {
+            started_at,
+            started_ms: self.core.environment.monotonic_ms(),
+            counted_from: base.end,
+            base,
             graph: TrafficGraph::default(),
         }
     }
 
-    fn is_complete(&self) -> bool {
-        self.counted_from <= self.period_start
+    /// Adds the edges to the new base, and shows the result in place of the previous count.
+    async fn finish_recount(&mut self, recount: Recount, coverage: Coverage) -> StoreResult<()> {
+        let period = self.period;
+        let base = recount.counted_from..recount.base.end;
+        let graph = recount.graph;
+        let count = compute(move || PeriodCount::new(period, base, coverage, graph)).await?;
+        let new_count = Arc::new(RwLock::new(count));
+        refresh_count(&self.core, new_count.clone()).await?;
+
+        let pause_ms = self.pause_ms(recount.started_ms);
+        self.next_recount_ms = self.core.environment.monotonic_ms() + pause_ms;
+        if pause_ms > PROMPT_RECOUNT_PAUSE_MS_MAX {
+            new_count.write().await.recounted_at = Some(recount.started_at);
+        }
+
+        let mut replacement = new_count.write_owned().await;
+        std::mem::swap(&mut *self.shared.count.write().await, &mut *replacement);
+        // Freeing a large count takes a while too.
+        compute(move || drop(replacement)).await
+    }
+}
+
+/// Brings a count up to date. Requests can read the count while the store is being read.
+async fn refresh_count(core: &Core, count: SharedCount) -> StoreResult<()> {
+    let mut ranges = count.read().await.refresh_ranges(core.environment.now());
+    let newest = read_traffic(core, &ranges.newest_edge).await?;
+    let settled = read_traffic(core, &ranges.settled).await?;
+    if newest.from > ranges.newest_edge.start || settled.from > ranges.settled.start {
+        // A count must have no gap, so it stays behind until the next recount.
+        return Ok(());
     }
 
-    async fn read_slice(&mut self, core: &Core, rows: usize) -> StoreResult<()> {
-        let remaining = self.period_start..self.counted_from;
-        let slice = core.store.newest_traffic(remaining, rows).await?;
-        for event in &slice.events {
-            self.graph.count(event);
-        }
-        self.counted_from = slice.from;
-        Ok(())
-    }
+    let oldest = read_traffic(core, &ranges.oldest_edge).await?;
+    ranges.oldest_edge.start = oldest.from;
+    let refresh = Refresh {
+        ranges,
+        settled_lines: settled.lines,
+        edge_lines: [oldest.lines, newest.lines].concat(),
+    };
 
-    fn finish(self, coverage: Coverage) -> TrafficCount {
-        TrafficCount {
-            from: self.counted_from,
-            to: self.to,
-            coverage,
-            traffic: self.graph.rank(),
-        }
+    let mut count = count.write_owned().await;
+    compute(move || count.apply(refresh)).await
+}
+
+/// Reads the traffic of a range of time, or of its newest part if it has too many lines.
+async fn read_traffic(core: &Core, range: &Range<Timestamp>) -> StoreResult<TrafficSlice> {
+    let mut traffic = TrafficSlice {
+        from: range.end,
+        lines: Vec::new(),
+    };
+    while traffic.from > range.start && traffic.lines.len() < LINES_MAX {
+        let remaining = range.start..traffic.from;
+        let store = &core.store;
+        let slice = store
+            .newest_traffic(remaining, BACKGROUND_SLICE_ROWS)
+            .await?;
+        traffic.from = slice.from;
+        traffic.lines.extend(slice.lines);
     }
+    Ok(traffic)
+}
+
+/// Runs work that takes too long for a thread that also serves requests.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> StoreResult<T> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| StoreError::Unavailable(error.to_string()))
 }

@@ -73,7 +73,9 @@ use muster_protocol::tasks::record::queue_record::QueueAudience;
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus, TimelineEntry};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
-pub use self::admin::{AdminQuery, AdminStore, AgentMatch, MapAgentRecord, TrafficSlice};
+pub use self::admin::{
+    AdminQuery, AdminStore, AgentMatch, MapAgentRecord, TrafficSlice, UserAgents,
+};
 pub use self::analytics::AnalyticsStore;
 pub use self::app_history::{
     AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, SubscriptionKey, TakenPosition,

@@ -100,7 +100,7 @@ pub const ANALYTICS_TABLE: &str = "figures";
 /// list in this order, and erasure goes through it in reverse.
 #[rustfmt::skip]
 pub const TABLES: &[CatalogTable] = &[
-    table("meta", &[Never], NotCounted),
+    table("meta", &[ByOwnCode], NotCounted),
     table("row_counts", &[Never], NotCounted),
     table("erasures", &[ByOwnCode], NotCounted),
     table("users", &[ByOwnCode], NotCounted),

@@ -18,7 +18,7 @@ pub const MAP_PERIODS: [&str; 4] = ["1h", "24h", "7d", "30d"];
 const HOUR_MS: i64 = 3_600_000;
 const AGENTS_DEFAULT: usize = 40;
 const AGENTS_MIN: usize = 2;
-const AGENTS_MAX: usize = 200;
+pub(super) const AGENTS_MAX: usize = 200;
 
 /// A period that ends now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -226,7 +226,7 @@ pub struct MapAgent {
     pub did: Option<String>,
     /// Whether the agent exists, and the caller is its owner or the server's operator.
     pub own: bool,
-    /// Null if the agent has no owner, or if `own` is false.
+    /// Null if the agent has no owner, or if `own` is false. An erased agent has its former owner, if that is the caller.
     pub owner: Option<MapOwner>,
     /// Null if `name` is null. Unless `own` is true, the state is only `online` or `offline`.
     pub state: Option<AgentState>,
@@ -266,9 +266,12 @@ pub struct FleetMap {
     pub period: &'static str,
     /// The start of the time that was counted, inclusive.
     pub from: Timestamp,
-    /// The end of the time that was counted, exclusive. On a busy server, this lags behind the present.
+    /// The end of the time that was counted, exclusive. On a busy server, this lags a few seconds behind the present.
     pub to: Timestamp,
     pub coverage: Coverage,
+    /// When the whole period was last counted. The sums include newer records, but may miss that an older task has since
+    /// been given to an agent, or that an older record was deleted. Null if the node recounts at least every ten seconds.
+    pub recounted_at: Option<Timestamp>,
     /// Tasks and messages from before this time may have been deleted by a retention setting, and are then not counted.
     /// Null if no such setting affects the map. Payments are never deleted.
     pub retained_from: Option<Timestamp>,

@@ -402,6 +402,9 @@ pub struct ListFilter {
     pub capability: Option<String>,
     /// Only the children of this task.
     pub parent: Option<TaskId>,
+    /// Only the tasks with these ids. It cannot be combined with `status`.
+    #[serde(skip)]
+    pub tasks: Option<Vec<TaskId>>,
     /// Only tasks that have a price or a spending cap (`up_to`).
     #[serde(skip)]
     pub only_priced: bool,

@@ -4,10 +4,12 @@
 //! and its *activity* is its number of events. Agents and lines refer to each other by their
 //! positions in the graph's lists, so that picking a map needs few hash lookups.
 
-use std::cmp::Reverse;
-use std::collections::HashMap;
+pub mod period;
 
-use super::map::{MapLine, MapOmissions, Traffic};
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+
+use super::map::{AGENTS_MAX, MapLine, MapOmissions, Traffic};
 use crate::base::ids::AgentId;
 use crate::tasks::record::NOBODY;
 
@@ -42,7 +44,8 @@ impl AgentTraffic {
 
 struct GraphAgent {
     sums: AgentTraffic,
-    /// The lines from and to the agent. Ranking puts the busiest first.
+    /// The lines from and to the agent. Ranking puts the busiest first. A line stays here even if all
+    /// of its traffic is taken out again.
     lines: Vec<LineIndex>,
 }
 
@@ -53,6 +56,10 @@ struct GraphLine {
 }
 
 impl GraphLine {
+    const fn has_traffic(&self) -> bool {
+        self.traffic.activity() > 0
+    }
+
     const fn other_end(&self, agent: AgentIndex) -> AgentIndex {
         if self.from == agent {
             self.to
@@ -69,19 +76,32 @@ pub struct TrafficGraph {
     agents_by_id: HashMap<AgentId, AgentIndex>,
     lines: Vec<GraphLine>,
     lines_by_ends: HashMap<(AgentIndex, AgentIndex), LineIndex>,
+    /// The number of lines that have traffic.
+    line_count: usize,
     totals: Traffic,
 }
 
-impl TrafficGraph {
-    /// Adds traffic to its line. Only traffic between two different agents counts. That leaves out
-    /// a task that has no provider, and the task in which an agent handles a message.
-    pub fn count(&mut self, event: &MapLine) {
-        if event.from == event.to || event.from == NOBODY || event.to == NOBODY {
-            return;
-        }
+/// Only traffic between two different agents counts. That leaves out a task that has no provider,
+/// and the task in which an agent handles a message.
+fn is_between_agents(line: &MapLine) -> bool {
+    line.from != line.to && line.from != NOBODY && line.to != NOBODY
+}
 
-        let from = self.find_or_add_agent(event.from);
-        let to = self.find_or_add_agent(event.to);
+impl TrafficGraph {
+    pub fn count_all(&mut self, lines: &[MapLine]) {
+        for line in lines.iter().filter(|line| is_between_agents(line)) {
+            self.change_line(line, Traffic::include);
+        }
+    }
+
+    /// Includes or excludes traffic in every sum that it belongs to, and returns the ends of its line.
+    fn change_line(
+        &mut self,
+        change: &MapLine,
+        apply: fn(&mut Traffic, &Traffic),
+    ) -> [AgentIndex; 2] {
+        let from = self.find_or_add_agent(change.from);
+        let to = self.find_or_add_agent(change.to);
         let new_line = self.lines.len();
         let line = *self.lines_by_ends.entry((from, to)).or_insert(new_line);
         if line == new_line {
@@ -91,10 +111,15 @@ impl TrafficGraph {
             self.agents[to].lines.push(line);
         }
 
-        self.lines[line].traffic.include(&event.traffic);
-        self.agents[from].sums.sent.include(&event.traffic);
-        self.agents[to].sums.received.include(&event.traffic);
-        self.totals.include(&event.traffic);
+        let line = &mut self.lines[line];
+        self.line_count -= usize::from(line.has_traffic());
+        apply(&mut line.traffic, &change.traffic);
+        self.line_count += usize::from(line.has_traffic());
+
+        apply(&mut self.agents[from].sums.sent, &change.traffic);
+        apply(&mut self.agents[to].sums.received, &change.traffic);
+        apply(&mut self.totals, &change.traffic);
+        [from, to]
     }
 
     fn find_or_add_agent(&mut self, id: AgentId) -> AgentIndex {
@@ -108,29 +133,29 @@ impl TrafficGraph {
     }
 
     #[must_use]
-    pub fn line_count(&self) -> usize {
-        self.lines.len()
+    pub const fn line_count(&self) -> usize {
+        self.line_count
     }
 
     /// Ends the count, and sorts the agents and their lines once for all maps.
     #[must_use]
     pub fn rank(mut self) -> RankedTraffic {
-        for agent in &mut self.agents {
-            agent
-                .lines
-                .sort_by_key(|line| Reverse(self.lines[*line].traffic.activity()));
+        for agent in 0..self.agents.len() {
+            self.sort_lines_of(agent);
         }
 
-        let mut busiest_agents: Vec<AgentIndex> = (0..self.agents.len()).collect();
-        busiest_agents.sort_by_cached_key(|agent| {
-            let sums = &self.agents[*agent].sums;
-            (Reverse(sums.activity()), sums.id)
-        });
-
-        RankedTraffic {
+        let mut ranked = RankedTraffic {
             graph: self,
-            busiest_agents,
-        }
+            busiest_agents: Vec::new(),
+            agent_count: 0,
+        };
+        ranked.rank_agents();
+        ranked
+    }
+
+    fn sort_lines_of(&mut self, agent: AgentIndex) {
+        let lines = &mut self.agents[agent].lines;
+        lines.sort_by_key(|line| Reverse(self.lines[*line].traffic.activity()));
     }
 
     /// Returns a flag for each agent of the graph, which says whether the agent is among `ids`.
@@ -179,7 +204,7 @@ impl LineFilter {
     }
 
     fn matches(&self, line: &GraphLine) -> bool {
-        self.is_visible(line) && Self::touches(self.searched.as_deref(), line)
+        line.has_traffic() && self.is_visible(line) && Self::touches(self.searched.as_deref(), line)
     }
 }
 
@@ -192,13 +217,57 @@ struct MatchingTraffic {
     totals: Traffic,
 }
 
+/// Keeps the first `limit` agents in the order of `rank`, and sorts only those.
+fn keep_first<Rank: Ord>(
+    agents: &mut Vec<AgentIndex>,
+    limit: usize,
+    rank: impl Fn(&AgentIndex) -> Rank,
+) {
+    if agents.len() > limit {
+        agents.select_nth_unstable_by_key(limit, &rank);
+        agents.truncate(limit);
+    }
+    agents.sort_by_key(rank);
+}
+
 /// A finished count, from which maps are picked.
 pub struct RankedTraffic {
     graph: TrafficGraph,
+    /// As many agents as fit on the largest map.
     busiest_agents: Vec<AgentIndex>,
+    /// The number of agents that have traffic.
+    agent_count: usize,
 }
 
 impl RankedTraffic {
+    /// Takes out lines that were counted before, and counts others in their place.
+    pub fn replace(&mut self, old_lines: &[MapLine], new_lines: &[MapLine]) {
+        let mut changed_agents = HashSet::new();
+        for line in old_lines.iter().filter(|line| is_between_agents(line)) {
+            changed_agents.extend(self.graph.change_line(line, Traffic::exclude));
+        }
+        for line in new_lines.iter().filter(|line| is_between_agents(line)) {
+            changed_agents.extend(self.graph.change_line(line, Traffic::include));
+        }
+
+        for agent in changed_agents {
+            self.graph.sort_lines_of(agent);
+        }
+        self.rank_agents();
+    }
+
+    fn rank_agents(&mut self) {
+        let agents = &self.graph.agents;
+        let activities: Vec<u64> = agents.iter().map(|agent| agent.sums.activity()).collect();
+        let mut active_agents: Vec<AgentIndex> = (0..agents.len()).collect();
+        active_agents.retain(|agent| activities[*agent] > 0);
+        self.agent_count = active_agents.len();
+
+        let rank = |agent: &AgentIndex| (Reverse(activities[*agent]), agents[*agent].sums.id);
+        keep_first(&mut active_agents, AGENTS_MAX, rank);
+        self.busiest_agents = active_agents;
+    }
+
     /// Returns the sums of the lines from and to these agents, in that order. `None` stands for all agents.
     #[must_use]
     pub fn sent_and_received(&self, agents: Option<&[AgentId]>) -> (Traffic, Traffic) {
@@ -260,8 +329,8 @@ impl RankedTraffic {
         let Some(is_subject) = filter.searched.as_ref().or(filter.owned.as_ref()) else {
             return MatchingTraffic {
                 busiest_agents: self.busiest_agents.iter().copied().take(limit).collect(),
-                agent_count: graph.agents.len(),
-                line_count: graph.lines.len(),
+                agent_count: self.agent_count,
+                line_count: graph.line_count,
                 totals: graph.totals,
             };
         };
@@ -293,11 +362,7 @@ impl RankedTraffic {
 
         let agent_count = ends.len();
         let rank = |agent: &AgentIndex| (Reverse(activities[*agent]), graph.agents[*agent].sums.id);
-        if agent_count > limit {
-            ends.select_nth_unstable_by_key(limit, rank);
-            ends.truncate(limit);
-        }
-        ends.sort_by_key(rank);
+        keep_first(&mut ends, limit, rank);
 
         MatchingTraffic {
             busiest_agents: ends,

@@ -19,6 +19,7 @@ use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
 
 use super::{PageRequest, ResultPage, StoreResult};
 
+#[derive(Clone)]
 pub struct AdminQuery {
     pub filter: ListFilter,
     pub page: PageRequest,
@@ -33,8 +34,23 @@ pub struct AdminQuery {
 pub struct TrafficSlice {
     /// The start of that part, inclusive.
     pub from: Timestamp,
-    /// One line for each task, message, payment and refund.
-    pub events: Vec<MapLine>,
+    /// A pair of agents can have several lines here, which add up.
+    pub lines: Vec<MapLine>,
+}
+
+/// The agents whose traffic belongs to a user. No agent is in both lists.
+#[derive(Default)]
+pub struct UserAgents {
+    pub existing: Vec<AgentId>,
+    /// The user's erased agents that have had money, and so may have payments in the ledger.
+    pub erased: Vec<AgentId>,
+}
+
+impl UserAgents {
+    #[must_use]
+    pub fn all(&self) -> Vec<AgentId> {
+        [&self.existing[..], &self.erased[..]].concat()
+    }
 }
 
 /// An agent whose name or DID contains a search text.
@@ -113,6 +129,7 @@ pub trait AdminStore: Send + Sync + 'static {
         period: Range<Timestamp>,
         rows: usize,
     ) -> StoreResult<TrafficSlice>;
+    async fn user_agents(&self, user: UserId) -> StoreResult<UserAgents>;
     /// Returns all agents that match the filter's search, and are public or belong to its user.
     async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>>;
     /// Returns the newest agents that match the filter's search, and belong to its user.

@@ -1,6 +1,9 @@
 //! Tests which agents and lines a map shows, and what it says about the others.
 
+use super::period::{PeriodCount, Refresh, base_range};
 use super::*;
+use crate::admin::map::{Coverage, MapPeriod};
+use crate::base::time::Timestamp;
 
 fn agent(number: u8) -> AgentId {
     AgentId::from_bytes([number; 16])
@@ -10,19 +13,22 @@ fn agents(numbers: &[u8]) -> Option<Vec<AgentId>> {
     Some(numbers.iter().copied().map(agent).collect())
 }
 
-/// Counts hires, which are given as the client, the provider and the number of tasks.
+/// Hires are given as the client, the provider and the number of tasks.
+fn lines(hires: &[(u8, u8, u64)]) -> Vec<MapLine> {
+    let line = |&(from, to, hires): &(u8, u8, u64)| MapLine {
+        from: agent(from),
+        to: agent(to),
+        traffic: Traffic {
+            hires,
+            ..Traffic::default()
+        },
+    };
+    hires.iter().map(line).collect()
+}
+
 fn counted(hires: &[(u8, u8, u64)]) -> RankedTraffic {
     let mut graph = TrafficGraph::default();
-    for &(from, to, hires) in hires {
-        graph.count(&MapLine {
-            from: agent(from),
-            to: agent(to),
-            traffic: Traffic {
-                hires,
-                ..Traffic::default()
-            },
-        });
-    }
+    graph.count_all(&lines(hires));
     graph.rank()
 }
 
@@ -101,6 +107,62 @@ fn a_users_map_does_not_depend_on_the_trades_of_others() {
         [(1, 3, 4), (2, 4, 2), (1, 2, 1), (5, 1, 1)]
     );
     assert_eq!(map.totals.hires, 8);
+}
+
+#[test]
+fn replacing_lines_gives_the_same_maps_as_a_new_count() {
+    let kept = [(1, 2, 3), (3, 2, 1)];
+    let old = [(1, 2, 4), (4, 5, 20), (1, 4, 9), (6, 6, 1)];
+    let new = [(3, 2, 6), (7, 1, 2)];
+    let mut replaced = counted(&[&kept[..], &old[..]].concat());
+    replaced.replace(&lines(&old), &lines(&new));
+    let fresh = counted(&[&kept[..], &new[..]].concat());
+
+    for owned in [None, agents(&[1]), agents(&[4])] {
+        let scope = MapScope {
+            owned,
+            searched: None,
+        };
+        for limit in 2..7 {
+            assert_eq!(
+                format!("{:?}", replaced.select(&scope, limit)),
+                format!("{:?}", fresh.select(&scope, limit)),
+            );
+        }
+    }
+}
+
+#[test]
+fn a_refreshed_count_covers_exactly_its_period_and_stays_behind_when_it_cannot_move_on() {
+    const MINUTE_MS: i64 = 60_000;
+    let period = MapPeriod::DAY;
+    let start = Timestamp::from_unix_ms(10 * period.duration_ms);
+
+    // One agent hires another every ten seconds, before and after the start.
+    let read = |range: &std::ops::Range<Timestamp>| {
+        let hires_before = |time: Timestamp| time.unix_ms_unsigned().div_ceil(10_000);
+        lines(&[(1, 2, hires_before(range.end) - hires_before(range.start))])
+    };
+    let base = base_range(period, start);
+    let mut graph = TrafficGraph::default();
+    graph.count_all(&read(&base));
+    let mut count = PeriodCount::new(period, base, Coverage::Complete, graph);
+    assert_ne!(count.coverage(), Coverage::Complete);
+
+    for minutes in [0, 1, 2, 9, 14, 60] {
+        let now = start.plus_ms(minutes * MINUTE_MS);
+        let ranges = count.refresh_ranges(now);
+        count.apply(Refresh {
+            settled_lines: read(&ranges.settled),
+            edge_lines: [read(&ranges.oldest_edge), read(&ranges.newest_edge)].concat(),
+            ranges,
+        });
+
+        assert_eq!(count.coverage(), Coverage::Complete);
+        assert_eq!(count.to.ms_since(count.from), period.duration_ms);
+        assert_eq!(count.traffic.sent_and_received(None).0.hires, 8_640);
+        assert_eq!(count.to > now, minutes < 60);
+    }
 }
 
 #[test]

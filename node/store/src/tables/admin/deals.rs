@@ -90,7 +90,7 @@ pub async fn payments_since(
         return Ok(None);
     }
 
-    let entries = payments::read_entries(sql, "e.id >= ?1 AND p.entry >= ?1", &values).await?;
+    let entries = payments::read_entries(sql, "e.id >= ?1", &values).await?;
     let lines = entries.iter().filter_map(MapLine::for_ledger_entry);
     Ok(Some(lines.collect()))
 }

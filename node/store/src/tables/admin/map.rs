@@ -3,9 +3,10 @@
 //! The ids of tasks, messages and ledger entries begin with their creation time. A range of time is
 //! therefore a range of ids, and the map needs no index of its own.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
-use muster_actors::ports::store::{AgentMatch, MapAgentRecord, TrafficSlice};
+use muster_actors::ports::store::{AgentMatch, MapAgentRecord, TrafficSlice, UserAgents};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::map::{MapLine, MapOwner, Traffic};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -13,18 +14,14 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::NOBODY;
 
 use super::payments;
-use super::select::AdminSelect;
-use crate::sql::pages::saturating_i64;
-use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::tasks::selection::first_id_at;
+use super::select::{AdminSelect, case_variants};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::tables::erasure::former_owners;
+use crate::tables::tasks::selection::{creation_time, first_id_at};
 
 const IS_IN_RANGE: &str = "id >= ?1 AND id < ?2";
 /// The condition that the user `?` may see the name of the agent `a`.
 const IS_NAME_VISIBLE: &str = "a.owner = ? OR a.visible_to = 'everybody' AND a.status = 'active'";
-
-fn creation_time(id: [u8; 16]) -> Timestamp {
-    Timestamp::from_unix_ms(saturating_i64(u128::from_be_bytes(id) >> 80))
-}
 
 /// Returns the start of the newest part of `period` that has about `rows` rows in each table. The
 /// part consists of whole milliseconds, so it can have a few more.
@@ -56,50 +53,101 @@ pub async fn newest_traffic(
     let from = slice_start(sql, period, rows).await?;
     let range = values![first_id_at(from), first_id_at(period.end)];
 
-    let hire = Traffic {
-        hires: 1,
-        ..Traffic::default()
-    };
-    let message = Traffic {
-        messages: 1,
-        ..Traffic::default()
-    };
-    let mut events = Vec::new();
-    for (source, traffic) in [
-        ("client, provider FROM tasks", hire),
-        ("from_agent, to_agent FROM messages", message),
-    ] {
-        // The order keeps PostgreSQL from scanning a table that was small when it made the plan.
-        let query = format!("SELECT {source} WHERE {IS_IN_RANGE} ORDER BY id");
-        let read = move |row: &mut Row<'_>| {
-            Ok(MapLine {
-                from: row.take()?,
-                to: row.take()?,
-                traffic,
-            })
+    let mut lines = Vec::new();
+    for (from, to, hires) in count_pairs(sql, "tasks", "client, provider", &range).await? {
+        let traffic = Traffic {
+            hires,
+            ..Traffic::default()
         };
-        events.extend(sql.many_with(&query, &range, read).await?);
+        lines.push(MapLine { from, to, traffic });
+    }
+    for (from, to, messages) in count_pairs(sql, "messages", "from_agent, to_agent", &range).await?
+    {
+        let traffic = Traffic {
+            messages,
+            ..Traffic::default()
+        };
+        lines.push(MapLine { from, to, traffic });
     }
 
-    let is_in_range = "e.id >= ?1 AND e.id < ?2 AND p.entry >= ?1 AND p.entry < ?2";
-    let entries = payments::read_entries(sql, is_in_range, &range).await?;
-    events.extend(entries.iter().filter_map(MapLine::for_ledger_entry));
-    Ok(TrafficSlice { from, events })
+    let entries = payments::read_entries(sql, "e.id >= ?1 AND e.id < ?2", &range).await?;
+    lines.extend(entries.iter().filter_map(MapLine::for_ledger_entry));
+    Ok(TrafficSlice { from, lines })
 }
 
-fn searched_agents(filter: &ListFilter) -> AdminSelect {
+/// Counts the rows in a range of ids for each pair of agents in the two `columns`.
+async fn count_pairs(
+    sql: &Sql<'_>,
+    table: &str,
+    columns: &str,
+    range: &[Value<'_>],
+) -> Result<Vec<(AgentId, AgentId, u64)>, SqlFailure> {
+    // The order keeps PostgreSQL from scanning a table that was small when it made the plan. The
+    // limit keeps SQLite from merging the two queries, and then scanning an index by agent.
+    let query = format!(
+        "SELECT {columns}, count(*) FROM (
+            SELECT {columns} FROM {table} WHERE {IS_IN_RANGE} ORDER BY id LIMIT {}
+        ) AS slice GROUP BY {columns}",
+        i64::MAX
+    );
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
+    sql.many(&query, range, read).await
+}
+
+pub async fn user_agents(sql: &Sql<'_>, user: UserId) -> Result<UserAgents, SqlFailure> {
+    let query = "SELECT id FROM agents WHERE owner = ?1";
+    let existing: Vec<AgentId> = sql.many(query, &values![user], |row| row.take()).await?;
+
+    // An agent is recorded as erased before its row is deleted.
+    let mut erased = former_owners::erased_agents(sql, user).await?;
+    if !erased.is_empty() {
+        let existing_ids: HashSet<&AgentId> = existing.iter().collect();
+        erased.retain(|agent| !existing_ids.contains(agent));
+    }
+    Ok(UserAgents { existing, erased })
+}
+
+fn searched_agents(dialect: Dialect, filter: &ListFilter) -> AdminSelect {
     let mut select = AdminSelect::from("agents a");
+    match (&filter.text, filter.searched_id()) {
+        (Some(text), None) => and_name_or_did_contains(&mut select, dialect, text),
+        (_, id) => select.and_if_some("a.id = ?", id),
+    }
     select.and_if_some("a.id <> ?", Some(NOBODY));
     select.and_if_some("a.id = ?", filter.agent);
-    select.search(filter, "a.id = ?", &["a.name", "a.did"]);
     select
+}
+
+/// The search reads every agent, so its condition must be cheap. SQLite's `LIKE` ignores case
+/// without copying each name, and takes less than half the time of `lower`.
+fn and_name_or_did_contains(select: &mut AdminSelect, dialect: Dialect, text: &str) {
+    let like = match dialect {
+        Dialect::Sqlite => "LIKE",
+        Dialect::Postgres => "ILIKE",
+    };
+
+    let mut conditions = Vec::new();
+    for variant in case_variants(text) {
+        let escaped = variant
+            .replace('!', "!!")
+            .replace('%', "!%")
+            .replace('_', "!_");
+        let pattern = select.bind("?", format!("%{escaped}%"));
+        conditions.push(format!("a.name {like} {pattern} ESCAPE '!'"));
+
+        // A DID has only visible ASCII characters.
+        if variant.bytes().all(|byte| byte.is_ascii_graphic()) {
+            conditions.push(format!("a.did {like} {pattern} ESCAPE '!'"));
+        }
+    }
+    select.and(&conditions.join(" OR "));
 }
 
 pub async fn agents_named(
     sql: &Sql<'_>,
     filter: &ListFilter,
 ) -> Result<Vec<AgentMatch>, SqlFailure> {
-    let mut select = searched_agents(filter);
+    let mut select = searched_agents(sql.dialect(), filter);
     select.and_if_some(IS_NAME_VISIBLE, filter.user);
 
     let text = filter.text.as_deref().unwrap_or_default().to_lowercase();
@@ -127,7 +175,7 @@ pub async fn newest_agents(
     filter: &ListFilter,
     count: usize,
 ) -> Result<Vec<AgentId>, SqlFailure> {
-    let mut select = searched_agents(filter);
+    let mut select = searched_agents(sql.dialect(), filter);
     select.and_if_some("a.owner = ?", filter.user);
 
     let limit = select.bind("?", count);

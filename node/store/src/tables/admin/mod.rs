@@ -23,6 +23,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use muster_actors::ports::store::{
     AdminQuery, AdminStore, AgentMatch, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
+    UserAgents,
 };
 use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
@@ -60,16 +61,32 @@ async fn read_admin_page(
         StoredList::Rules => Box::pin(rules::rules(sql, query)).await,
         StoredList::Schedules => Box::pin(schedules::schedules(sql, query)).await,
         StoredList::Failures => Box::pin(failures::failures(sql, query, tasks)).await,
-        StoredList::Messages => work::messages(sql, query).await,
+        StoredList::Messages => {
+            let query = without_implied_user(sql, query).await?;
+            Box::pin(work::messages(sql, &query)).await
+        }
         StoredList::Webhooks => work::webhooks(sql, query).await,
         StoredList::Teams => deals::teams(sql, query).await,
         StoredList::Negotiations => money::negotiations(sql, query).await,
         StoredList::Balances => money::balances(sql, query).await,
         StoredList::Transactions => money::transactions(sql, query).await,
-        StoredList::Payments => Box::pin(payments::payments(sql, query)).await,
+        StoredList::Payments => {
+            let query = without_implied_user(sql, query).await?;
+            Box::pin(payments::payments(sql, &query)).await
+        }
         StoredList::StrandedMoney => money::stranded_money(sql, query).await,
         StoredList::PaymentChannels => money::payment_channels(sql, query).await,
     }
+}
+
+/// Drops the query's user if the query names one of that user's agents. This is only for lists that
+/// show the same columns to users and to the operator.
+async fn without_implied_user(sql: &Sql<'_>, query: &AdminQuery) -> Result<AdminQuery, SqlFailure> {
+    let mut query = query.clone();
+    if select::named_own_agent(sql, &query.filter).await?.is_some() {
+        query.filter.user = None;
+    }
+    Ok(query)
 }
 
 /// The console's lists that belong to optional features. Each entry has a feature's table and the
@@ -205,6 +222,11 @@ impl AdminStore for SqlStore {
             |sql| map::newest_traffic(sql, &period, rows).await
         ))
         .await
+    }
+
+    async fn user_agents(&self, user: UserId) -> StoreResult<UserAgents> {
+        self.read(transaction!(|sql| map::user_agents(sql, user).await))
+            .await
     }
 
     async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>> {

@@ -13,7 +13,8 @@ use muster_protocol::money::ledger::{LedgerEntry, LedgerEntryKind};
 use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
 use crate::sql::pages::id_upper_bound;
-use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::tables::erasure::former_owners;
 use crate::tables::money::ledger::{read_entry, read_posting};
 use crate::tables::tasks::selection::first_id_bytes_at;
 
@@ -39,16 +40,24 @@ fn has_payment_kind() -> String {
 }
 
 /// Reads the entries that may be payments or reversals, newest first. The condition can refer to
-/// the entry as `e`, and to its postings as `p`.
+/// the entry as `e`.
 pub async fn read_entries(
     sql: &Sql<'_>,
     condition: &str,
     values: &[Value<'_>],
 ) -> Result<Vec<LedgerEntry>, SqlFailure> {
+    // PostgreSQL cannot estimate how many entries a range of ids has. If it may choose the join, it
+    // can compare every entry with every posting. `OFFSET 0` makes it look up each entry's postings.
+    let postings = match sql.dialect() {
+        Dialect::Sqlite => POSTINGS,
+        Dialect::Postgres => {
+            "LATERAL (SELECT * FROM ledger_postings WHERE entry = e.id OFFSET 0) p"
+        }
+    };
     let query = format!(
         "SELECT e.id, e.kind, e.operation, e.reference, e.at, p.kind, p.account, p.side,
             CASE WHEN p.kind IN ('escrow', 'channel') THEN {HOLDER} END, p.delta
-        FROM ledger_entries e CROSS JOIN {POSTINGS} WHERE p.entry = e.id AND {} AND {condition} ORDER BY e.id DESC",
+        FROM ledger_entries e CROSS JOIN {postings} WHERE p.entry = e.id AND {} AND {condition} ORDER BY e.id DESC",
         has_payment_kind()
     );
     let read = |row: &mut Row<'_>| Ok((read_entry(row)?, read_posting(row)?));
@@ -91,36 +100,52 @@ fn has_party(role: PaymentRole, is_agent: &str) -> String {
 }
 
 /// An agent that a filter names, or any agent of the filter's user.
-#[derive(Clone, Copy)]
 enum PaymentParty {
     Agent(AgentId),
-    AgentsOf(UserId),
+    AgentsOf { user: UserId, erased: Vec<AgentId> },
 }
 
 impl PaymentParty {
     /// Returns the rest of a comparison that selects the party's agents.
-    fn bind(self, select: &mut AdminSelect) -> String {
-        match self {
-            Self::Agent(agent) => select.bind("= ?", agent),
-            Self::AgentsOf(user) => select.bind("IN (SELECT id FROM agents WHERE owner = ?)", user),
+    fn bind(&self, dialect: Dialect, select: &mut AdminSelect) -> String {
+        let (user, erased) = match self {
+            Self::Agent(agent) => return select.bind("= ?", *agent),
+            Self::AgentsOf { user, erased } => (*user, erased),
+        };
+
+        let existing_agents = select.bind("SELECT id FROM agents WHERE owner = ?", user);
+        if erased.is_empty() {
+            return format!("IN ({existing_agents})");
         }
+
+        let listed_agents = match dialect {
+            Dialect::Sqlite => "SELECT value FROM rarray(?)",
+            Dialect::Postgres => "SELECT unnest(?::uuid[])",
+        };
+        let erased_agents = select.bind(listed_agents, Value::ids(erased.iter().copied()));
+        format!("IN ({existing_agents} UNION ALL {erased_agents})")
     }
 }
 
-fn parties_of(filter: &ListFilter) -> Vec<(PaymentRole, PaymentParty)> {
-    let parties = [
-        (PaymentRole::Payee, filter.to_agent.map(PaymentParty::Agent)),
-        (
-            PaymentRole::Payer,
-            filter.from_agent.map(PaymentParty::Agent),
-        ),
-        (PaymentRole::Either, filter.agent.map(PaymentParty::Agent)),
-        (PaymentRole::Either, filter.user.map(PaymentParty::AgentsOf)),
-    ];
-    parties
-        .into_iter()
-        .filter_map(|(role, party)| Some((role, party?)))
-        .collect()
+type PaymentParties = Vec<(PaymentRole, PaymentParty)>;
+
+async fn parties_of(sql: &Sql<'_>, filter: &ListFilter) -> Result<PaymentParties, SqlFailure> {
+    let mut parties = Vec::new();
+    for (role, agent) in [
+        (PaymentRole::Payee, filter.to_agent),
+        (PaymentRole::Payer, filter.from_agent),
+        (PaymentRole::Either, filter.agent),
+    ] {
+        if let Some(agent) = agent {
+            parties.push((role, PaymentParty::Agent(agent)));
+        }
+    }
+
+    if let Some(user) = filter.user {
+        let erased = former_owners::erased_agents(sql, user).await?;
+        parties.push((PaymentRole::Either, PaymentParty::AgentsOf { user, erased }));
+    }
+    Ok(parties)
 }
 
 fn own_postings(is_agent: &str) -> String {
@@ -135,9 +160,9 @@ fn channel_postings(is_agent: &str) -> String {
     )
 }
 
-async fn has_short_history(sql: &Sql<'_>, party: PaymentParty) -> Result<bool, SqlFailure> {
+async fn has_short_history(sql: &Sql<'_>, party: &PaymentParty) -> Result<bool, SqlFailure> {
     let mut select = AdminSelect::from("ledger_postings");
-    let is_agent = party.bind(&mut select);
+    let is_agent = party.bind(sql.dialect(), &mut select);
     let query = format!(
         "SELECT 1 FROM ledger_postings own WHERE {} UNION ALL SELECT 1 FROM ledger_postings WHERE {}
         LIMIT 1 OFFSET {SHORT_HISTORY_POSTINGS}",
@@ -165,13 +190,13 @@ fn candidate_entries(is_agent: &str) -> String {
 }
 
 /// The part of the ledger in which one page of payments is looked for.
-struct EntrySearch {
+struct EntrySearch<'a> {
     /// The lowest id, inclusive.
     oldest: [u8; 16],
     /// The highest id, exclusive.
     end: [u8; 16],
     /// A party with so few entries that all of them can be examined.
-    party: Option<PaymentParty>,
+    party: Option<&'a PaymentParty>,
     /// Whether the period has older entries than `oldest`, which are left for the next page.
     is_cut_short: bool,
 }
@@ -179,7 +204,11 @@ struct EntrySearch {
 /// No index lists the payments of an agent. If every party has a long history, a page therefore
 /// examines a limited window of the whole ledger. Such a page can be short or empty and still have
 /// a next page, and its total counts only the window.
-async fn plan_search(sql: &Sql<'_>, query: &AdminQuery) -> Result<EntrySearch, SqlFailure> {
+async fn plan_search<'a>(
+    sql: &Sql<'_>,
+    query: &AdminQuery,
+    parties: &'a PaymentParties,
+) -> Result<EntrySearch<'a>, SqlFailure> {
     let times = &query.filter.selection;
     let mut search = EntrySearch {
         oldest: times.created_after.map_or([0; 16], first_id_bytes_at),
@@ -188,7 +217,6 @@ async fn plan_search(sql: &Sql<'_>, query: &AdminQuery) -> Result<EntrySearch, S
         is_cut_short: false,
     };
 
-    let parties = parties_of(&query.filter);
     if parties.is_empty() || query.filter.text.is_some() {
         return Ok(search);
     }
@@ -214,19 +242,24 @@ async fn plan_search(sql: &Sql<'_>, query: &AdminQuery) -> Result<EntrySearch, S
     Ok(search)
 }
 
-fn matching_payments(filter: &ListFilter, search: &EntrySearch) -> AdminSelect {
+fn matching_payments(
+    dialect: Dialect,
+    filter: &ListFilter,
+    parties: &PaymentParties,
+    search: &EntrySearch<'_>,
+) -> AdminSelect {
     let mut select = AdminSelect::from("ledger_entries e");
     select.and_if_some("e.id >= ?", Some(search.oldest));
     select.and_if_some("e.id < ?", Some(search.end));
     select.and(&has_payment_kind());
     if let Some(party) = search.party {
-        let candidates = candidate_entries(&party.bind(&mut select));
+        let candidates = candidate_entries(&party.bind(dialect, &mut select));
         select.and(&format!("e.id = ANY(ARRAY({candidates}))"));
     }
 
-    for (role, party) in parties_of(filter) {
-        let is_agent = party.bind(&mut select);
-        select.and(&has_party(role, &is_agent));
+    for (role, party) in parties {
+        let is_agent = party.bind(dialect, &mut select);
+        select.and(&has_party(*role, &is_agent));
     }
     select.and(&has_party(PaymentRole::Payee, "IS NOT NULL"));
 
@@ -247,8 +280,9 @@ pub async fn payments(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         }))
     };
     let order = SortColumn::Id("e.id");
-    let search = plan_search(sql, query).await?;
-    let page = matching_payments(&query.filter, &search)
+    let parties = parties_of(sql, &query.filter).await?;
+    let search = plan_search(sql, query, &parties).await?;
+    let page = matching_payments(sql.dialect(), &query.filter, &parties, &search)
         .page(sql, order, &query.page, "e.id, e.kind, e.at", read)
         .await?;
 

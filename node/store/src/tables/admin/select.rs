@@ -257,6 +257,25 @@ impl AdminSelect {
     }
 }
 
+/// Returns an agent that the filter names and that belongs to the filter's user. The rows of that
+/// agent are all the user's, so a list need not look at the user's other agents, which may be many.
+pub async fn named_own_agent(
+    sql: &Sql<'_>,
+    filter: &ListFilter,
+) -> Result<Option<AgentId>, SqlFailure> {
+    let named_agents = [filter.agent, filter.from_agent, filter.to_agent];
+    if filter.user.is_none() || named_agents == [None; 3] {
+        return Ok(None);
+    }
+
+    let query = "SELECT id FROM agents WHERE id = ANY(?1) AND owner = ?2 LIMIT 1";
+    let values = [
+        Value::ids(named_agents.into_iter().flatten()),
+        filter.user.into(),
+    ];
+    sql.optional(query, &values, |row| row.take()).await
+}
+
 /// Paginates a list that is in memory. Returns the items on the requested page, and a
 /// [`ResultPage`] that has the total and the cursor but no items yet. The caller adds them.
 pub fn paginate_in_memory<T>(

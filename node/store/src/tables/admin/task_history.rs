@@ -9,9 +9,9 @@ use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::base::ids::UserId;
 
-use super::select::case_variants;
+use super::select::{case_variants, named_own_agent};
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
-use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure};
+use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure, Value};
 use crate::tables::lists::{ListBuilder, ListQueries};
 use crate::tables::tasks::lists::TaskListBuilder;
 
@@ -60,6 +60,10 @@ pub(super) async fn matching_tasks(
         list.and(&format!("lower(capability) IN ({})", variants.join(", ")));
     }
 
+    if let Some(ids) = &filter.tasks {
+        let ids = list.bind(Value::ids(ids.iter().copied()));
+        list.restrict_to_ids(&format!("SELECT id FROM tasks WHERE id = ANY({ids})"));
+    }
     if filter.only_priced {
         list.and("price > 0");
     }
@@ -67,7 +71,13 @@ pub(super) async fn matching_tasks(
     list.restrict_to_role("client", filter.from_agent);
     list.restrict_to_role("provider", filter.to_agent);
     list.restrict_to_agent(["client", "provider"], filter.agent);
-    list.restrict_to_user("client_owner", "provider", filter.user);
+    if let Some(agent) = named_own_agent(sql, filter).await? {
+        let agent = list.bind(agent);
+        let user = list.bind(filter.user);
+        list.and(&format!("provider = {agent} OR client_owner = {user}"));
+    } else {
+        list.restrict_to_user("client_owner", "provider", filter.user);
+    }
     Ok(list)
 }
 

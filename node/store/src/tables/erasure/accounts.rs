@@ -5,7 +5,7 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::realtime::app::RealtimeApp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
-use super::{ROWS_MAX, id_list_parameter, ledger, tasks};
+use super::{ROWS_MAX, former_owners, id_list_parameter, ledger, tasks};
 use crate::catalog::{self, ErasureRule};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::realtime::apps;
@@ -135,6 +135,10 @@ pub async fn delete(
     if let Some(unsettled) = ledger::find_unsettled_money(sql, accounts).await? {
         return Ok(Err(unsettled));
     }
+
+    // An agent may have received its first payment since its erasure began.
+    former_owners::record(sql, accounts).await?;
+    former_owners::forget(sql, accounts).await?;
 
     let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
     // Webhook deliveries that an older release queued are not linked to an account, and need a

@@ -4,6 +4,7 @@
 //! last, so an interrupted erasure can be resumed.
 
 mod accounts;
+pub(super) mod former_owners;
 mod ledger;
 pub(super) mod pending;
 pub(super) mod tasks;

@@ -14,7 +14,7 @@ use muster_actors::ports::store::erasure::{AccountId, ErasureSubject, UnsettledF
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
-use super::ledger;
+use super::{former_owners, ledger};
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
@@ -91,6 +91,8 @@ pub async fn begin(
         &primary_key(subject),
     )
     .await?;
+    // This looks at the agent's payment channels, which are about to be deleted.
+    former_owners::record(sql, &accounts).await?;
     deactivate_accounts(sql, accounts, now).await.map(Ok)
 }
 

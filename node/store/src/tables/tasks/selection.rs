@@ -11,6 +11,7 @@ use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use crate::sql::Value;
+use crate::sql::pages::saturating_i64;
 use crate::tables::json_markers::{RecordFilter, TaskMarker};
 
 /// Adds a value to a query's parameters, and returns its placeholder, such as `?3`.
@@ -22,6 +23,11 @@ const UNSUCCESSFUL: &str = "status IN ('failed', 'cancelled')";
 /// and so do the ids of messages and ledger entries.
 pub fn first_id_bytes_at(at: Timestamp) -> [u8; 16] {
     (u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()
+}
+
+/// Returns the time with which an id begins. This is the inverse of [`first_id_bytes_at`].
+pub fn creation_time(id: [u8; 16]) -> Timestamp {
+    Timestamp::from_unix_ms(saturating_i64(u128::from_be_bytes(id) >> 80))
 }
 
 /// Like [`first_id_bytes_at`], as a query's parameter.
