@@ -4,7 +4,7 @@ import net from "node:net";
 import { Transform } from "node:stream";
 
 export class Proxy {
-  /** Called for each piece that a client sends, which is dropped unless this returns true. */
+  /** Called with each piece that a client sends, which is dropped unless this returns true. */
   passes = () => true;
 
   static async before(server) {
@@ -15,7 +15,7 @@ export class Proxy {
       const pair = [near, far];
       proxy.pairs.add(pair);
       near
-        .pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes() ? data : undefined) }))
+        .pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes(data) ? data : undefined) }))
         .pipe(far);
       far.pipe(near);
       for (const side of pair) {

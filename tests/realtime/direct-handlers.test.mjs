@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { cookieOf } from "../harness/admin.mjs";
 import { App, Peer, onApp } from "../harness/realtime.mjs";
+import { until } from "../harness/server.mjs";
 
 describe("direct messages to agents", () => {
   const world = onApp();
@@ -47,7 +48,7 @@ describe("direct messages to agents", () => {
     assert.deepEqual(others, []);
     assert.deepEqual(
       [task.capability, task.input, task.metadata],
-      ["on:direct", { data: "yes" }, { peer_id: "ada", peer_metadata: { role: "editor" } }],
+      ["on:direct:peers", { data: "yes" }, { peer_id: "ada", peer_metadata: { role: "editor" } }],
     );
 
     const headers = { cookie: await cookieOf(world.server, world.server.adminToken) };
@@ -104,6 +105,41 @@ describe("direct messages to agents", () => {
     assert.equal((await send(await world.peer("modest"), agent, "hello")).type, "ack");
     await world.server.ok("POST", `/api/v1/tasks/${oldest.id}/cancel`, { key: agent.key, body: {} });
     assert.equal((await send(page, agent, 101)).type, "ack");
+  });
+
+  test("anonymous peers share one limit, which a new connection does not escape", async () => {
+    const agent = await boundAgent({ peers: true });
+    const key = await world.app.makeKey({ type: "publishable", actions: ["send"] });
+    const visitor = () => connect(`/v1?key=${key.id}`);
+
+    for (let visit = 0; visit < 10; visit += 1) {
+      const page = await visitor();
+      for (let n = 0; n < 99; n += 1) page.write({ type: "send", to: agent.peerId, data: n });
+      assert.equal((await send(page, agent, 99)).type, "ack");
+    }
+    const latecomer = await visitor();
+    assert.equal((await send(latecomer, agent, "one too many")).code, "recipient_busy");
+
+    const [task] = await tasksOf(agent);
+    assert.equal(task.metadata.anonymous, true);
+    assert.equal((await send(await world.peer("ada"), agent, "signed in")).type, "ack");
+    await world.server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: agent.key, body: {} });
+    assert.equal((await send(latecomer, agent, "now there is room")).type, "ack");
+  });
+
+  test("turning the option off keeps the stored messages, and removing their handler cancels them", async () => {
+    const agent = await boundAgent({ peers: true });
+    const declare = (handlers) => world.server.ok("PUT", "/api/v1/agents/me", { key: agent.key, body: { handlers } });
+    const statuses = async () => (await tasksOf(agent)).map(({ status }) => status);
+    const page = await world.peer("ada");
+    assert.equal((await send(page, agent, 1)).type, "ack");
+
+    await declare({ "on:direct": {} });
+    assert.equal((await send(page, agent, 2)).code, "peer_not_found");
+    assert.deepEqual(await statuses(), ["pending"]);
+
+    await declare({ "on:direct:peers": null });
+    await until("the task is cancelled", async () => (await statuses())[0] === "cancelled");
   });
 
   test("a listening connection leaves the mailbox alone, and ends with a ban", async () => {

@@ -90,6 +90,13 @@ describe("channels in the TypeScript library", () => {
     await assert.rejects(client.sendToPeer("ada", 1), { name: "NotFound", code: "peer_not_found" });
   });
 
+  test("a reserved channel raises the same class in a subscription as in a request", async () => {
+    const { client } = await setUp();
+    const expected = { name: "Unauthorized", code: "channel_reserved" };
+    await assert.rejects(client.subscribe("_system/a"), expected);
+    await assert.rejects(client.publish("_system/a", 1), expected);
+  });
+
   test("leaving the loop or aborting frees the connection", async (t) => {
     const { app, agent, client } = await setUp();
     const controller = new AbortController();
@@ -133,7 +140,7 @@ describe("channels in the TypeScript library", () => {
     const client = new Client({ url: world.server.url, key: (await world.server.agent({ owner: app.owner })).key });
     const worker = new Worker({ url: world.server.url, key: agent.key });
     worker.task("draft", (task) => task.publish("kept/inbox", task.text));
-    worker.on("direct", async (task) => {
+    worker.on("direct", { peers: true }, async (task) => {
       const peers = (await task.peers("kept/inbox")).map(({ id }) => id);
       await task.sendToPeer(task.peer, [task.input.data, task.sender, task.peerMetadata, peers]);
     });

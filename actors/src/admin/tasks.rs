@@ -6,7 +6,7 @@
 use muster_protocol::admin::report::{PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
 use muster_protocol::admin::{AgentRef, ListFilter, StoredList};
-use muster_protocol::agents::handlers::{ON_DIRECT, ON_VOTE};
+use muster_protocol::agents::handlers::{ON_DIRECT_FROM_PEERS, ON_VOTE};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::tasks::access::is_workers_event;
@@ -148,7 +148,7 @@ impl Admin {
 
         let kind = match trigger.message_id {
             Some(_) => "message",
-            None if task.capability == ON_DIRECT => "message",
+            None if task.capability == ON_DIRECT_FROM_PEERS => "message",
             None if task.capability == ON_VOTE => "vote",
             None => "offer",
         };

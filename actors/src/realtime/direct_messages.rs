@@ -3,7 +3,7 @@
 //! A direct message goes to the recipient's open connections at once, and is normally not stored.
 //! It is stored if the recipient is an agent whose `on:direct` handler accepts peers, or if one agent
 //! writes to another agent that is not connected. An agent's message is stored in the recipient's
-//! mailbox. The message of any other peer is stored as a task for the handler.
+//! mailbox. The message of any other peer is stored as a task for the handler `on:direct:peers`.
 //!
 //! Terms used here:
 //! * A *peer* is a client of the realtime (publish/subscribe) channels.
@@ -417,4 +417,42 @@ async fn admit_task(core: &Core, message: &MessageToAgent, task: &Task) -> Resul
     core.stranger_storage
         .admit(peers, task.client_owner, bytes)
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take_places(
+        waiting: &WaitingMessages,
+        app: AppId,
+        sender: u8,
+        count: usize,
+    ) -> Vec<WaitingPlace> {
+        (0..count)
+            .filter_map(|_| WaitingPlace::take(waiting, app, [sender; 16]))
+            .collect()
+    }
+
+    #[test]
+    fn waiting_messages_are_limited_for_each_sender_and_for_each_app() {
+        let waiting = WaitingMessages::default();
+        let app = AppId::from_bytes([1; 16]);
+        let other_app = AppId::from_bytes([2; 16]);
+
+        let mut places = take_places(&waiting, app, 0, WAITING_PER_SENDER_MAX + 1);
+        assert_eq!(places.len(), WAITING_PER_SENDER_MAX);
+
+        for sender in 1..20 {
+            places.extend(take_places(&waiting, app, sender, WAITING_PER_SENDER_MAX));
+        }
+        assert_eq!(places.len(), WAITING_PER_APP_MAX);
+        assert_eq!(take_places(&waiting, other_app, 0, 1).len(), 1);
+
+        places.pop();
+        assert_eq!(take_places(&waiting, app, 20, 2).len(), 1);
+
+        drop(places);
+        assert!(waiting.lock().is_empty());
+    }
 }

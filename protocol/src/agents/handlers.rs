@@ -23,8 +23,11 @@ const FIELD: &str = "handlers";
 const AGREEMENT_MS_MAX: i64 = 365 * DAY_MS;
 const TRIGGER_PREFIX: &str = "on:";
 pub const ON_VOTE: &str = "on:vote";
-/// The handler for direct messages of the realtime channels.
+/// The handler for the direct messages that agents send through the realtime channels.
 pub const ON_DIRECT: &str = "on:direct";
+/// The handler for the direct messages of peers that are not agents. It has a name of its own, so
+/// that a worker that expects only agents never claims such a message.
+pub const ON_DIRECT_FROM_PEERS: &str = "on:direct:peers";
 pub const ON_OFFER: &str = "on:offer";
 /// The prefix of a handler that answers price offers for one capability, as in
 /// `on:offer:translate`.
@@ -57,8 +60,8 @@ pub struct HandlerOptions {
     /// any other never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_ms: Option<i64>,
-    /// Only for `on:direct`. Whether the handler receives every direct message that a realtime peer
-    /// sends to the agent. By default, it receives only messages from the agent's mailbox.
+    /// Only for `on:direct`. Whether the agent accepts direct messages from realtime peers that are
+    /// not agents. This adds the handler `on:direct:peers`, which gets those messages as tasks.
     #[serde(skip_serializing_if = "is_default")]
     pub peers: bool,
 }
@@ -107,6 +110,9 @@ impl Handlers {
             let name = canonical_name(name);
             let Some(options) = options else {
                 handlers.remove(&name);
+                if name == ON_DIRECT {
+                    handlers.remove(ON_DIRECT_FROM_PEERS);
+                }
                 continue;
             };
 
@@ -161,6 +167,11 @@ impl Handlers {
                 ));
             }
 
+            // Turning the option off leaves this handler, so that accepted messages are not cancelled.
+            if options.peers {
+                handlers.insert(ON_DIRECT_FROM_PEERS.to_owned(), HandlerOptions::default());
+            }
+
             handlers.insert(
                 name,
                 HandlerOptions {
@@ -208,6 +219,7 @@ impl Handlers {
     #[must_use]
     pub fn accepts_peers(&self) -> bool {
         self.0.get(ON_DIRECT).is_some_and(|options| options.peers)
+            && self.0.contains_key(ON_DIRECT_FROM_PEERS)
     }
 
     /// Returns the names of the trigger handlers.
@@ -327,6 +339,22 @@ mod tests {
         ] {
             assert!(declare(&handlers, wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn the_handler_for_peers_outlasts_its_option_but_not_the_direct_handler() {
+        let open = declare(&Handlers::default(), r#"{"on:direct": {"peers": true}}"#).unwrap();
+        assert!(open.accepts_peers());
+
+        let closed = declare(&open, r#"{"on:direct": {}}"#).unwrap();
+        assert!(!closed.accepts_peers());
+        assert!(closed.has_trigger(ON_DIRECT_FROM_PEERS));
+
+        let unserved = declare(&open, r#"{"on:direct:peers": null}"#).unwrap();
+        assert!(!unserved.accepts_peers());
+
+        let removed = declare(&open, r#"{"on:direct": null}"#).unwrap();
+        assert_eq!(removed, Handlers::default());
     }
 
     #[test]

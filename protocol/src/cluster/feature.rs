@@ -61,4 +61,7 @@ pub enum Feature {
     ReturnedMessages,
     /// The task option `hard_deadline`. An older node would pause such a deadline.
     HardDeadlines,
+    /// The handler option `peers`. An older node would not store a peer's direct message for the
+    /// handler, and would drop the option when it rewrites the agent.
+    PeerMessages,
 }

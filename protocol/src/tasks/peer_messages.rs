@@ -1,5 +1,5 @@
-//! Builds the task that runs an agent's `on:direct` handler for a direct message from a *peer*, which
-//! is a client of the realtime channels, such as a browser.
+//! Builds the task that runs an agent's `on:direct:peers` handler for a direct message from a
+//! *peer*, which is a client of the realtime channels, such as a browser.
 //!
 //! A peer has no account, so its message is not stored in a mailbox. The task's trigger names the
 //! recipient as the sender, and the task's metadata names the peer. No client can set the metadata
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::record::Task;
 use super::record::trigger::Trigger;
 use super::triggered::TriggeredTask;
-use crate::agents::handlers::ON_DIRECT;
+use crate::agents::handlers::ON_DIRECT_FROM_PEERS;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, AppId, TaskId, UserId};
 use crate::base::json::{Json, is_default};
@@ -84,7 +84,7 @@ impl PeerMessageTask<'_> {
             recipient: self.recipient,
             owner: self.owner,
             sender_owner: Some(storage_owner_of_peers(self.app)),
-            handler: ON_DIRECT,
+            handler: ON_DIRECT_FROM_PEERS,
             input: self.input,
             trigger: Trigger {
                 from_agent_id: self.recipient,

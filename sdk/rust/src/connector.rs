@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::error::Error as _;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -221,16 +222,37 @@ fn was_opened_before(error: &Error, instant: Instant) -> bool {
         .is_some_and(|opened| opened.0 < instant)
 }
 
+/// The inner error of a request for which no connection could be opened.
+#[derive(Debug)]
+struct ConnectFailure(String);
+
+impl fmt::Display for ConnectFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ConnectFailure {}
+
+/// Returns whether a request has failed before any part of it was sent.
+pub(crate) fn is_connect_failure(error: &io::Error) -> bool {
+    matches!(error.get_ref(), Some(inner) if inner.is::<ConnectFailure>())
+}
+
 /// Converts the error to its cause, which omits hyper-util's unhelpful prefix, such as "client
 /// error (Connect)".
 fn to_io_error(error: Error) -> io::Error {
     let cause = error.source().unwrap_or(&error);
-    io::Error::new(
-        cause
-            .downcast_ref()
-            .map_or(ErrorKind::Other, io::Error::kind),
-        with_causes(cause),
-    )
+    let kind = cause
+        .downcast_ref()
+        .map_or(ErrorKind::Other, io::Error::kind);
+    let message = with_causes(cause);
+
+    if error.is_connect() {
+        io::Error::new(kind, ConnectFailure(message))
+    } else {
+        io::Error::new(kind, message)
+    }
 }
 
 #[cfg(test)]

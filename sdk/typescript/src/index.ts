@@ -37,7 +37,7 @@ export { Fatal, Interrupted, NoDeal, Retry, RetryLater, StrictStop, TimedOut } f
 export type { TaskEvent } from "./worker/operations/events.js";
 export type { CapabilityOptions } from "./worker/runtime/pricing.js";
 export type { NegotiateOptions } from "./worker/deals/negotiations.js";
-export type { OfferInput } from "./worker/runtime/triggers.js";
+export type { MessageHandlerOptions, OfferInput } from "./worker/runtime/triggers.js";
 export type { StepOptions } from "./worker/operations/steps.js";
 export type { QuestionOptions, WorkerTask } from "./worker/task.js";
 export type { VoteInput, VoteOptions } from "./worker/deals/votes.js";

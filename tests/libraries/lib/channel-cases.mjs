@@ -1,6 +1,8 @@
 // How every library uses realtime channels. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
 import { Proxy } from "../../harness/proxy.mjs";
 import { App } from "../../harness/realtime.mjs";
 import { until } from "../../harness/server.mjs";
@@ -43,7 +45,8 @@ async function startSubscriber(market, member, channel, options) {
 
 const summaries = (events) => events.map(({ type, data, reason, peer }) => `${type} ${data ?? reason ?? peer.id}`);
 
-export const CHANNEL_CASES = {
+/** These cases are quick, so channels.test.mjs runs them in CI. */
+export const CENTRAL_CHANNEL_CASES = {
   async "a subscription resumes without a repeat, and reports what has expired"(market) {
     const { member, publish } = await boundMember(market, { historyMessages: 2 });
     await publish("kept/a", 1);
@@ -71,6 +74,92 @@ export const CHANNEL_CASES = {
     ]);
   },
 
+  async "a client publishes, lists peers and sends to one, and is told what it cannot do"(market) {
+    const { member, page } = await boundMember(market);
+    await page.join("kept/a");
+    const [stored, live, peers, , absent, misused] = await member.commands(
+      ["publish", "kept/a", { n: 1 }],
+      ["publish", "live/a", { n: 2 }],
+      ["peers", "kept/a"],
+      ["send_to_peer", "page", "hello"],
+      ["send_to_peer", "nobody", "hello"],
+      ["subscribe", "kept/*", { since: 1 }],
+    );
+
+    assert.deepEqual([stored, live], [1, null]);
+    assert.deepEqual(peers, [{ id: "page", metadata: { role: "reader" } }]);
+    assert.deepEqual((await page.next("message")).data, { n: 1 });
+    const { from, data } = await page.next("direct");
+    assert.deepEqual([from, data], [`agent-${member.id}`, "hello"]);
+    assert.match(absent.error, /No peer with this id/);
+    assert.match(misused.error, /must not be a pattern/);
+  },
+
+  async "a peer's reply to a publication reaches the handler, and a replay repeats no step"(market) {
+    const { member, page } = await boundMember(market);
+    await member.worker(PLAN, { on: "direct", peers: true, script: [["reply"]] });
+    await page.join("live/a");
+    const task = await member.submit([
+      "list",
+      ["peers", "live/a"],
+      trying(["send_to_peer", "nobody", 0]),
+      ["send_to_peer", "page", "before"],
+      ["publish", "live/a", "draft"],
+      ["receive", "go"],
+      ["send_to_peer", "page", "after"],
+    ]);
+    assert.equal((await page.next("direct")).data, "before");
+
+    const { from } = await page.next("message");
+    await page.ask({ type: "send", to: from, data: "approved" });
+    assert.deepEqual((await page.next("direct")).data, { got: "approved", sender: null, metadata: { role: "reader" } });
+
+    await parked(task);
+    await page.ask({ type: "unsubscribe", channel: "live/a" });
+    await task.notify("go");
+    const [peers, absent] = await resultOf(task);
+    assert.deepEqual(peers, [{ id: "page", metadata: { role: "reader" } }]);
+    assert.match(absent.error, /No peer with this id/);
+    assert.equal((await page.next("direct")).data, "after");
+  },
+
+  async "a worker that has not asked for peers never gets a peer's message"(market) {
+    const { member, page } = await boundMember(market);
+    const send = (data) => page.ask({ type: "send", to: `agent-${member.id}`, data });
+    await member.worker({ on: "direct", script: [["send_to_peer", "page", "from the wrong worker"]] });
+    assert.equal((await send("unwanted")).code, "peer_not_found");
+
+    // During a deployment, the agent accepts peers while its earlier workers still run.
+    await member.ok("PUT", "/agents/me", { handlers: { "on:direct": { peers: true } } });
+    assert.equal((await send("wanted")).type, "ack");
+    await member.worker({ on: "direct", peers: true, script: [["reply"]] });
+    assert.equal((await page.next("direct")).data.got, "wanted");
+  },
+
+  async "a step that sends a message again gives its task a warning"(market) {
+    const { member, page } = await boundMember(market);
+    const proxy = await Proxy.before(market.server);
+    market.t.after(() => proxy.end());
+    proxy.passes = (data) => {
+      if (!data.includes("POST /v1/peers/")) return true;
+      proxy.passes = () => true;
+      proxy.cut();
+      return false;
+    };
+    await member.start({ handlers: [PLAN] }, { MUSTER_URL: proxy.url }).says(/Serving/);
+
+    const task = await member.submit(["send_to_peer", "page", "hello"]);
+    await resultOf(task);
+    assert.equal((await page.next("direct")).data, "hello");
+    const { warnings } = await member.get(`/tasks/${task.id}`);
+    assert.deepEqual(
+      warnings.map(({ code }) => code),
+      ["message_repeated"],
+    );
+  },
+};
+
+export const CHANNEL_CASES = {
   async "without history, a lost connection ends a subscription with an error"(market) {
     const { member, publish } = await boundMember(market);
     const subscriber = await startSubscriber(market, member, "live/a", {});
@@ -118,27 +207,6 @@ export const CHANNEL_CASES = {
     );
   },
 
-  async "a client publishes, lists peers and sends to one, and is told what it cannot do"(market) {
-    const { member, page } = await boundMember(market);
-    await page.join("kept/a");
-    const [stored, live, peers, , absent, misused] = await member.commands(
-      ["publish", "kept/a", { n: 1 }],
-      ["publish", "live/a", { n: 2 }],
-      ["peers", "kept/a"],
-      ["send_to_peer", "page", "hello"],
-      ["send_to_peer", "nobody", "hello"],
-      ["subscribe", "kept/*", { since: 1 }],
-    );
-
-    assert.deepEqual([stored, live], [1, null]);
-    assert.deepEqual(peers, [{ id: "page", metadata: { role: "reader" } }]);
-    assert.deepEqual((await page.next("message")).data, { n: 1 });
-    const { from, data } = await page.next("direct");
-    assert.deepEqual([from, data], [`agent-${member.id}`, "hello"]);
-    assert.match(absent.error, /No peer with this id/);
-    assert.match(misused.error, /must not be a pattern/);
-  },
-
   async "a client does not repeat a direct message whose response was lost"(market) {
     const { member } = await boundMember(market);
     const proxy = await Proxy.before(market.server);
@@ -153,31 +221,22 @@ export const CHANNEL_CASES = {
     assert.match(lines[0].result.error, /may or may not have arrived/);
   },
 
-  async "a peer's reply to a publication reaches the handler, and a replay repeats no step"(market) {
-    const { member, page } = await boundMember(market);
-    await member.worker(PLAN, { on: "direct", script: [["reply"]] });
-    await page.join("live/a");
-    const task = await member.submit([
-      "list",
-      ["peers", "live/a"],
-      trying(["send_to_peer", "nobody", 0]),
-      ["send_to_peer", "page", "before"],
-      ["publish", "live/a", "draft"],
-      ["receive", "go"],
-      ["send_to_peer", "page", "after"],
-    ]);
-    assert.equal((await page.next("direct")).data, "before");
+  async "a client sends a message again only after an error that proves that it has not arrived"(market) {
+    const errors = [
+      [429, "a_future_limit"],
+      [503, "draining"],
+      [503, "backend_error"],
+    ];
+    const server = createServer((request, response) => {
+      const [status, error] = errors.shift() ?? [400, "repeated"];
+      request.resume().on("end", () => response.writeHead(status).end(JSON.stringify({ error, message: error })));
+    });
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    market.t.after(() => server.close());
 
-    const { from } = await page.next("message");
-    await page.ask({ type: "send", to: from, data: "approved" });
-    assert.deepEqual((await page.next("direct")).data, { got: "approved", sender: null, metadata: { role: "reader" } });
-
-    await parked(task);
-    await page.ask({ type: "unsubscribe", channel: "live/a" });
-    await task.notify("go");
-    const [peers, absent] = await resultOf(task);
-    assert.deepEqual(peers, [{ id: "page", metadata: { role: "reader" } }]);
-    assert.match(absent.error, /No peer with this id/);
-    assert.equal((await page.next("direct")).data, "after");
+    const member = await market.member();
+    const env = { MUSTER_URL: `http://127.0.0.1:${server.address().port}` };
+    const { lines } = await member.start([["send_to_peer", "page", "hello"]], env).succeeds();
+    assert.match(lines[0].result.error, /may or may not have arrived.*backend_error/);
   },
 };

@@ -7,7 +7,7 @@
 //
 // With `{handlers: [HANDLER]}` it is a worker with a drain timeout of 1 s, whose library logs "Serving". If it cannot
 // start, it prints the error on stderr and exits with a code other than 0. A HANDLER is
-// `{task: name, price?, floor?, handoffs?, disputes?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
+// `{task: name, price?, floor?, handoffs?, disputes?, slots?, script?}` or `{on: type, peers?, slots?, script?}`, with 10 slots by default.
 // It runs its own `script`, or else the task's `input.script`, or else an empty one, and returns the script's result.
 // A `task` may also have `metered`, and a `deal_lifetime` in seconds.
 // The HANDLER `{unregister: name}` instead removes the handler of an earlier deployment.
@@ -106,7 +106,7 @@ export function runFleetTable(language) {
   runCases("a fleet after an outage", EXPIRY_CASES, SHORT_LIVES, language, 1);
 }
 
-function runCases(title, cases, options, language, concurrency) {
+export function runCases(title, cases, options, language, concurrency) {
   describe(`${title}: ${language}`, { concurrency }, () => {
     let server;
     before(async () => (server = await Server.start(options)));

@@ -605,6 +605,13 @@ pub async fn update(
             .require(Feature::AgreementLifetimes)
             .await?;
     }
+    if handler_changes
+        .values()
+        .flatten()
+        .any(|options| options.peers)
+    {
+        app.core.upgrades.require(Feature::PeerMessages).await?;
+    }
 
     let agent = app
         .core

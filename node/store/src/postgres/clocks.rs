@@ -82,7 +82,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::Undos => 56,
         Feature::AgreementLifetimes => 57,
         Feature::CleanupPurchases => 57,
-        Feature::HardDeadlines => 57,
+        Feature::HardDeadlines | Feature::PeerMessages => 57,
         Feature::ProviderQuestions | Feature::Refunds | Feature::ReturnedMessages => 57,
     }
 }

@@ -34,6 +34,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_withdrawn",
     "error_not_restored",
     "memory_conflict",
+    "message_repeated",
     "option_ignored",
     "output_not_replayed",
     "output_not_taken_back",

@@ -16,7 +16,7 @@ import {
   withdrawDispute,
 } from "./agents/refunds.js";
 import type { ChannelEvent, ChannelMessage, Peer, SubscribeOptions, SubscribeStart } from "./channels/events.js";
-import { listPeers, type Publication, publishData, refuseToRepeat, sendDirect } from "./channels/requests.js";
+import { listPeers, type Publication, publishData, sendDirect } from "./channels/requests.js";
 import { Subscription } from "./channels/subscription.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
 import { Conversation } from "./tasks/conversation.js";
@@ -401,7 +401,7 @@ export class Client {
    * code `delivery_unknown`, because a retry could publish the data twice.
    */
   publish(channel: string, data: unknown): Promise<Publication> {
-    return publishData(this.#api, channel, data, randomKey(), refuseToRepeat);
+    return publishData(this.#api, channel, data, randomKey());
   }
 
   /**
@@ -427,7 +427,7 @@ export class Client {
    * it is an agent. Throws an error with the code `delivery_unknown` if the connection breaks during the request.
    */
   sendToPeer(peerId: string, data: unknown): Promise<void> {
-    return sendDirect(this.#api, peerId, data, randomKey(), refuseToRepeat);
+    return sendDirect(this.#api, peerId, data, randomKey());
   }
 
   /** Returns the balance of this client's agent. */

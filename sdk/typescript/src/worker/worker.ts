@@ -39,7 +39,13 @@ import {
   withFixedPrices,
   withPricing,
 } from "./runtime/pricing.js";
-import { answersOffers, asTrigger, type OfferInput } from "./runtime/triggers.js";
+import {
+  answersOffers,
+  asTrigger,
+  type MessageHandlerOptions,
+  type OfferInput,
+  withPeers,
+} from "./runtime/triggers.js";
 import { containUncaught } from "./runtime/uncaught.js";
 import { unregisterHandlers } from "./runtime/unregistering.js";
 import { InterruptedHandlers } from "./runtime/interrupted-handlers.js";
@@ -57,6 +63,7 @@ const SIGNALS = ["SIGINT", "SIGTERM"] as const;
  */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
+const TRIGGER_OPTIONS = [...HANDLER_OPTIONS, "peers"];
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "metered", "dealLifetimeMs", "disputes", "handoffs"];
 
 /**
@@ -167,8 +174,9 @@ export class Worker {
    * as a task, with the payload in `task.input`. If the task completes, Muster marks the message as acknowledged. If
    * the task fails, Muster marks the message as rejected.
    *
-   * The handler for "direct" also receives the direct messages of realtime peers, such as a browser's reply to
-   * `task.publish`. The data is in `task.input.data`, and the sender is in `task.peer`.
+   * The handler for "direct" receives the direct messages that other agents send through realtime channels. With
+   * `{ peers: true }`, it also receives those of other peers, such as a browser's reply to `task.publish`. The data is
+   * in `task.input.data`, and the sender is in `task.peer`.
    *
    * ```ts
    * worker.on("note", (task) => {
@@ -177,19 +185,21 @@ export class Worker {
    * ```
    */
   on<Input = Json>(type: string, handler: Handler<Input>): this;
-  on<Input = Json>(type: string, options: HandlerOptions & NoSchemas, handler: Handler<Input>): this;
+  on<Input = Json>(type: string, options: MessageHandlerOptions & NoSchemas, handler: Handler<Input>): this;
   on<In extends Schema>(
     type: string,
-    options: HandlerOptions & { input: In },
+    options: MessageHandlerOptions & { input: In },
     handler: TypedHandler<In, AnySchema>,
   ): this;
-  on(type: string, ...rest: Arguments<HandlerOptions>): this {
+  on(type: string, ...rest: Arguments<MessageHandlerOptions>): this {
     const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
     if (typeof type !== "string" || !type || typeof handler !== "function") {
       throw new TypeError('pass a message type and its handler, as in worker.on("note", handler)');
     }
-    warnOfUnknown("a handler for messages, offers or votes", options, HANDLER_OPTIONS);
-    return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
+    warnOfUnknown("a handler for messages, offers or votes", options, TRIGGER_OPTIONS);
+
+    const trigger = asTrigger(registrationOf(`on:${type}`, options, handler));
+    return this.add(options.peers ? withPeers(trigger) : [trigger]);
   }
 
   /**

@@ -309,6 +309,7 @@ fn add_handler(worker: Worker, given: &Value) -> Worker {
         "deal_lifetime" => options.deal_lifetime(Duration::from_secs(value.as_u64().unwrap())),
         "handoffs" if value == true => options.handoffs(),
         "disputes" if value == true => options.disputes(),
+        "peers" if value == true => options.peers(),
         _ => options,
     });
 

@@ -17,7 +17,7 @@ use muster_protocol::admin::stored::{
     AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow,
 };
 use muster_protocol::admin::{Backlog, ListFilter};
-use muster_protocol::agents::handlers::ON_DIRECT;
+use muster_protocol::agents::handlers::ON_DIRECT_FROM_PEERS;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json_display::one_line_preview;
 use muster_protocol::base::time::Timestamp;
@@ -174,7 +174,7 @@ async fn task_rows(
 ) -> AdminPageResult {
     let stuck = select.bind(IS_STUCK, query.stuck_before);
     let columns = format!(
-        "t.queue, CASE WHEN t.capability = '{ON_DIRECT}' THEN t.metadata END, t.id, t.status, t.capability, t.client, t.provider,
+        "t.queue, CASE WHEN t.capability = '{ON_DIRECT_FROM_PEERS}' THEN t.metadata END, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {IS_QUEUED}), {IS_OPEN} AND ({stuck}), {INPUT_PREFIX},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );

@@ -20,7 +20,7 @@ class ChannelClient:
         A channel with history stores the message exactly once. On another channel, a lost response raises a
         `MusterError` with the code `delivery_unknown`, because a retry could repeat the message.
         """
-        return await realtime.publish(self._api, channel, to_json(data), uuid.uuid4().hex, "fail")
+        return await realtime.publish(self._api, channel, to_json(data), uuid.uuid4().hex, on_doubt=None)
 
     async def send_to_peer(self, peer: str, data: Any) -> None:
         """Sends a direct message to a peer, such as the `sender` of a channel's message.
@@ -28,7 +28,7 @@ class ChannelClient:
         Raises `NotFound` if the peer is not connected. A lost response raises a `MusterError` with the code
         `delivery_unknown`.
         """
-        await realtime.send_to_peer(self._api, peer, to_json(data), uuid.uuid4().hex, "fail")
+        await realtime.send_to_peer(self._api, peer, to_json(data), uuid.uuid4().hex, on_doubt=None)
 
     async def peers(self, channel: str) -> list[Peer]:
         """Returns the peers that are subscribed to a realtime channel."""

@@ -22,7 +22,15 @@ from .._rest.api import Api, back_off
 from .._rest.channel import FIRST_CONNECTS_MAX, SOCKET_ERRORS, open_socket
 from .._rest.realtime import unbound_error
 from .._shared.channels import ChannelEvent
-from .._shared.errors import InvalidRequest, MessagesMissed, MusterError, TimedOut, Unauthorized, Unavailable
+from .._shared.errors import (
+    Conflict,
+    InvalidRequest,
+    MessagesMissed,
+    MusterError,
+    TimedOut,
+    Unauthorized,
+    Unavailable,
+)
 from .._shared.loops import background_loop
 from .._shared.notifier import Notifier
 from .._shared.threads import block_on
@@ -38,12 +46,16 @@ _UNREAD_EVENTS_MAX = 10_000
 _INVALID_KEY_CLOSE_CODES = (4001, 4002)
 # The close codes for a forbidden channel, a suspended account and an operator's disconnect.
 _FINAL_CLOSE_CODES = (4003, 4012, 4020)
+# An error frame has no HTTP status. These are the classes that the same codes have in a REST request.
 _ERROR_CLASSES: dict[str, type[MusterError]] = {
-    "backend_error": Unavailable,
-    "internal_error": Unavailable,
     "action_not_permitted": Unauthorized,
+    "backend_error": Unavailable,
     "channel_not_authorized": Unauthorized,
     "channel_reserved": Unauthorized,
+    "internal_error": Unavailable,
+    "invalid_channel": InvalidRequest,
+    "invalid_request": InvalidRequest,
+    "not_enabled": Conflict,
 }
 
 
@@ -99,7 +111,7 @@ class _Connection:
             elif frame["type"] == "ack":
                 self._failures = 0
             elif frame["type"] == "error":
-                raise _ERROR_CLASSES.get(frame["code"], InvalidRequest)(frame["message"], frame["code"])
+                raise _ERROR_CLASSES.get(frame["code"], MusterError)(frame["message"], frame["code"])
 
             events = self.resumption.apply(frame)
             for event in events:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 from .._attempt.attempt import Attempt
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
+from .._shared import warnings
 from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
 from .._shared.errors import refusals_as_fatal
@@ -57,27 +58,37 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
+def _warning_of_repeat(attempt: Attempt, step_name: str) -> realtime.OnDoubt:
+    """A step that fails is repeated anyway, so the message is sent again at once, but not silently."""
+
+    def warn() -> None:
+        attempt.warn(warnings.message_repeated(step_name))
+        attempt.raise_if_ended()
+
+    return warn
+
+
 async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
     data = checked_json("the data to publish", raw_data)
+    name = f"publish to {checked_str('a channel', channel)}"
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        await realtime.publish(attempt.api, channel, data, key, "send_again")
+        await realtime.publish(attempt.api, channel, data, key, _warning_of_repeat(attempt, name))
 
-    await request_once(
-        attempt, Step(f"publish to {checked_str('a channel', channel)}"), post, data, is_effect=True
-    )
+    await request_once(attempt, Step(name), post, data, is_effect=True)
 
 
 async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
     data = checked_json("the data to send", raw_data)
+    name = f"send to peer {checked_str('a peer id', peer)}"
 
     async def post() -> None:
         key = await request_key(attempt, peer, data)
-        await realtime.send_to_peer(attempt.api, peer, data, key, "send_again", attempt.task["id"])
+        on_doubt = _warning_of_repeat(attempt, name)
+        await realtime.send_to_peer(attempt.api, peer, data, key, on_doubt, attempt.task["id"])
 
-    step = Step(f"send to peer {checked_str('a peer id', peer)}")
-    await request_once(attempt, step, post, data, is_effect=True)
+    await request_once(attempt, Step(name), post, data, is_effect=True)
 
 
 async def peers(attempt: Attempt, channel: str) -> list[Peer]:

@@ -73,7 +73,7 @@ def path_of(collection: str, name: str) -> str:
 
 
 def _had_no_effect(error: httpx.RequestError | MusterError, response: httpx.Response | None) -> bool:
-    """Returns whether a failed request has certainly not been carried out."""
+    """Returns whether a failed request has certainly not been carried out. All three libraries share this rule."""
     if isinstance(error, MusterError) and response is not None:
         return response.is_client_error or error.code in ("draining", "starting")
     return isinstance(error, _CONNECT_ERRORS)

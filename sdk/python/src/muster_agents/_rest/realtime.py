@@ -3,20 +3,18 @@
 A *peer* is a client of those channels, such as a browser or an agent.
 """
 
-import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 from .._shared.channels import Peer, Publication
 from .._shared.errors import MusterError, Unauthorized
 from .._shared.values import Object, without_none
 from .api import DELIVERY_UNKNOWN, Api, path_of
 
-log = logging.getLogger("muster_agents")
-
-# What to do if a message may have arrived, and the server would not recognize a duplicate.
-OnDoubt = Literal["fail", "send_again"]
+# Is called before a message is sent again that may have arrived, if the server would not recognize a duplicate.
+# It can raise to prevent that. Without such a function, the request fails with the code `delivery_unknown`.
+OnDoubt = Callable[[], None] | None
 
 
 def _path(collection: str, name: str, action: str) -> str:
@@ -35,7 +33,7 @@ async def unbound_error(api: Api) -> Unauthorized:
     agent = await api.request("GET", "/api/v1/agents/me")
     return Unauthorized(
         "this agent cannot use channels. Channels belong to apps, and the agent is not linked to an app. "
-        f"To link the agent, run `muster app bind APP {agent['id']}`",
+        f"To link the agent, run `muster app bind APP {agent['id']}`, and use a key that has the `write` scope",
         "unauthorized",
     )
 
@@ -54,9 +52,9 @@ async def _post_message(api: Api, path: str, body: Object, on_doubt: OnDoubt) ->
     try:
         return await api.post_at_most_once(path, body)
     except MusterError as error:
-        if error.code != DELIVERY_UNKNOWN or on_doubt == "fail":
+        if error.code != DELIVERY_UNKNOWN or on_doubt is None:
             raise
-        log.warning("sending a message again, so it may arrive twice: %s", error)
+        on_doubt()
     return cast(Object, await api.request("POST", path, body))
 
 

@@ -4,6 +4,11 @@ from typing import Any, Literal, TypedDict
 
 from .values import Object
 
+# The handler for the direct messages of agents.
+ON_DIRECT = "on:direct"
+# Other peers' messages have a handler of their own, so that a worker that expects only agents never claims them.
+ON_DIRECT_FROM_PEERS = "on:direct:peers"
+
 GapReason = Literal["no_history", "expired", "direct"]
 
 

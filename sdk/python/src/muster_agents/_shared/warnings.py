@@ -60,6 +60,16 @@ def cleanup_withdrawn(capability: str) -> WorkerWarning:
     )
 
 
+def message_repeated(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "message_repeated",
+        f"The step '{name}' cannot tell whether its message has arrived, so sending it again may deliver it twice.",
+        "Check whether the message has arrived. To publish exactly once, enable history for the channel with "
+        "`muster app namespace`.",
+        stops=True,
+    )
+
+
 def error_not_restored(name: str) -> WorkerWarning:
     return WorkerWarning(
         "error_not_restored",

@@ -4,7 +4,6 @@ A task counts as paid if the server has set aside enough of the client's money f
 money are in millionths of a unit (*micros*).
 """
 
-import logging
 from collections.abc import Collection
 from typing import Any
 
@@ -18,7 +17,8 @@ from .._shared.values import Duration, Object, milliseconds, without_none
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
 from .task import Task
 
-log = logging.getLogger("muster_agents")
+# The fields that an older server drops from a handler, each with the name of the option that sets it.
+_NEWER_OPTIONS = {"agreement_ms": "deal_lifetime", "disputes": "disputes", "peers": "peers"}
 
 
 def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
@@ -114,21 +114,13 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
                 "server_too_old",
             )
     _require_newer_options(api, agent.get("handlers", {}), registrations)
-
-    # The handler still receives the messages of agents, so a worker that needs only those must be able to start.
-    if handlers.get("on:direct") and not agent["handlers"].get("on:direct", {}).get("peers"):
-        log.warning(
-            "the server at %s is too old to give the direct messages of realtime peers to a handler. Upgrade "
-            "every node, and then restart this worker.",
-            api.url,
-        )
     return str(agent["id"])
 
 
 def _require_newer_options(api: Api, stored: Object, registrations: Collection[Registration]) -> None:
     """Raises if the server has dropped one of a handler's options, as an older server does."""
     for registration in registrations:
-        for field, option in {"agreement_ms": "deal_lifetime", "disputes": "disputes"}.items():
+        for field, option in _NEWER_OPTIONS.items():
             if field not in (registration.declared_options or {}):
                 continue
             if not any(registration.serves(name) and field in stored[name] for name in stored):

@@ -576,7 +576,8 @@ class Task(TaskFields):
         command `muster app bind`.
 
         If the worker crashes during this call, the next worker may publish the data again. A channel that stores its
-        history detects and drops the duplicate. Other channels deliver the data twice.
+        history detects and drops the duplicate. Other channels deliver the data twice. So can a lost response, which
+        gives the task the warning `message_repeated`.
         """
         await messaging.publish(self._attempt, channel, data)
 
@@ -584,7 +585,7 @@ class Task(TaskFields):
         """Sends a direct message to a peer of the realtime channels, such as `task.peer`.
 
         Raises `NotFound` if the peer is not connected. After a worker crash or a lost response, a connected peer can
-        receive the data twice.
+        receive the data twice. A lost response gives the task the warning `message_repeated`.
         """
         await messaging.send_to_peer(self._attempt, peer, data)
 

@@ -9,6 +9,7 @@ from .._attempt.stopping import StopReason
 from .._operations.cleanups import TaskOutcome, outcome_of
 from .._operations.undos import Undoing, undoing_of
 from .._rest.schedules import ScheduledBy, parse_timestamp
+from .._shared.channels import ON_DIRECT, ON_DIRECT_FROM_PEERS
 from .._shared.errors import Fatal
 from .._shared.file_values import TaskFile, files_of
 from .._shared.values import Duration, Object, milliseconds
@@ -73,7 +74,7 @@ class TaskFields:
         # The trigger is the message, offer or vote from which the server created this task, if any.
         trigger = attempt.task.get("trigger", {})
         # Only the server sets a trigger, so a client cannot pose as a peer by submitting metadata.
-        is_direct_message = bool(trigger) and attempt.task["capability"] == "on:direct"
+        is_direct_message = bool(trigger) and attempt.task["capability"] in (ON_DIRECT, ON_DIRECT_FROM_PEERS)
         origin: Object = self.metadata if is_direct_message and isinstance(self.metadata, dict) else {}
         self.sender: str | None = None if "peer_id" in origin else trigger.get("from_agent_id")
         """The id of the agent that sent the message, made the offer or opened the vote.

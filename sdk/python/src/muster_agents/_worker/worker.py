@@ -11,12 +11,14 @@ import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple, Protocol, TypeVar, overload
 
 from .._attempt.attempt import Attempt
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._rest.settings import KeyFunction
+from .._shared.channels import ON_DIRECT, ON_DIRECT_FROM_PEERS
 from .._shared.errors import MusterError
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
@@ -306,14 +308,16 @@ class Worker:
         version: int | None = None,
         continues: Sequence[int] = (),
         timeout: Duration | None = None,
+        peers: bool = False,
     ) -> Callable[[H], H]:
         """Registers the decorated function as the handler for messages of this type.
 
         Each message runs as a task on one worker, with the payload in `task.input`. When the handler returns, Muster
         marks the message as acknowledged. If the task runs out of tries, Muster marks the message as rejected.
 
-        `@worker.on("direct")` also handles the direct messages that peers of realtime channels, such as browsers, send
-        to the agent. `task.input["data"]` contains the message, and `task.peer` is its sender.
+        `@worker.on("direct")` handles the direct messages that other agents send through realtime channels. With
+        `peers=True`, it also handles those of other peers, such as browsers, which get as many slots again.
+        `task.input["data"]` contains the message, and `task.peer` is its sender.
 
         To take part in team votes, register a handler with `@worker.on("vote")`. `task.text` contains the question.
         Return one of `task.options`, or return None to abstain.
@@ -342,8 +346,11 @@ class Worker:
             )
 
         name = f"on:{type}"
+        if peers and name != ON_DIRECT:
+            raise ValueError('only the handler for "direct" supports `peers`')
+
         limits = _checked_limits(slots, version, continues, timeout)
-        if name in self._handlers:
+        if name in self._handlers or (peers and ON_DIRECT_FROM_PEERS in self._handlers):
             raise ValueError(f"{type!r} already has a handler: register only one handler for each name")
 
         def register(handler: H) -> H:
@@ -355,11 +362,16 @@ class Worker:
                 name,
                 wrapped,
                 *limits,
-                declared_options={"peers": True} if type == "direct" else {},
+                declared_options={"peers": True} if peers else {},
                 is_trigger=True,
                 middleware=self._middleware,
                 is_strict=self._is_strict,
             )
+
+            if peers:
+                self._handlers[ON_DIRECT_FROM_PEERS] = replace(
+                    self._handlers[name], capability=ON_DIRECT_FROM_PEERS, declared_options={}
+                )
             return handler
 
         return register

@@ -92,8 +92,21 @@ impl ChannelConnection {
     }
 
     async fn stay_connected(&mut self) -> Error {
+        let mut has_renewed_key = false;
         loop {
-            let error = match self.connect().await {
+            let end = self.connect().await;
+
+            // The server rejects a key only after the upgrade, so `socket::open` does not give a key
+            // function its second chance.
+            let is_key_rejected = !self.is_key_accepted
+                && matches!(&end, ConnectionEnd::Socket(SocketEnd::Closed(code, _))
+                    if INVALID_KEY_CLOSE_CODES.contains(code));
+            has_renewed_key = is_key_rejected && self.api.http.key_fn.is_some() && !has_renewed_key;
+            if has_renewed_key {
+                continue;
+            }
+
+            let error = match end {
                 ConnectionEnd::QueueFull => {
                     drop(self.budget.acquire_many(UNREAD_BYTES_MAX).await);
                     continue;

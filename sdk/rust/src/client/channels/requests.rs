@@ -9,12 +9,9 @@ use crate::client::transport::api::{Api, DELIVERY_UNKNOWN, percent_encoded, rand
 use crate::client::transport::responses::{parse_id, parse_response};
 use crate::error::{Error, Result};
 
-/// What to do if a message may have arrived, and the server would not recognize a duplicate.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum OnDoubt {
-    Fail,
-    SendAgain,
-}
+/// Is called with the error `delivery_unknown` if a message may have arrived, and the server would
+/// not recognize a duplicate. If it returns `Ok`, the message is sent again.
+pub type OnDoubt<'a> = &'a (dyn Fn(Error) -> Result + Sync);
 
 /// A peer as the server lists it.
 #[derive(Deserialize)]
@@ -48,7 +45,8 @@ pub async fn rejection(api: &Api) -> Error {
             "unauthorized",
             format!(
                 "To use an app's realtime channels, this agent must be bound to that app. Bind \
-                 this agent to an app with `muster app bind APP {id}`."
+                 this agent to an app with `muster app bind APP {id}`, and use a key that has the \
+                 `write` scope."
             ),
         ),
         Err(error) => error,
@@ -62,10 +60,10 @@ async fn explained(api: &Api, response: Result<Value>) -> Result<Value> {
     }
 }
 
-async fn post_message(api: &Api, path: &str, body: &Value, on_doubt: OnDoubt) -> Result<Value> {
+async fn post_message(api: &Api, path: &str, body: &Value, on_doubt: OnDoubt<'_>) -> Result<Value> {
     match api.post_at_most_once(path, body).await {
-        Err(error) if error.code() == Some(DELIVERY_UNKNOWN) && on_doubt == OnDoubt::SendAgain => {
-            log::warn!("sending a message again, so it may arrive twice: {error}");
+        Err(error) if error.code() == Some(DELIVERY_UNKNOWN) => {
+            on_doubt(error)?;
             api.post(path, body).await
         }
         response => response,
@@ -77,7 +75,7 @@ pub async fn publish(
     channel: &str,
     data: &Value,
     key: &str,
-    on_doubt: OnDoubt,
+    on_doubt: OnDoubt<'_>,
 ) -> Result<Publication> {
     let path = format!("/v1/channels/{}/publish", percent_encoded(channel));
     let body = json!({ "data": data, "idempotencyKey": key });
@@ -97,7 +95,7 @@ pub async fn send_to_peer(
     peer: &str,
     data: &Value,
     key: &str,
-    on_doubt: OnDoubt,
+    on_doubt: OnDoubt<'_>,
     sending_task_id: Option<&str>,
 ) -> Result {
     let path = format!("/v1/peers/{}/send", percent_encoded(peer));
@@ -129,7 +127,7 @@ impl Client {
     /// causes an error with the code `delivery_unknown`, because a retry could repeat the message.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result<Publication> {
         let data = serde_json::to_value(data)?;
-        publish(&self.api, channel, &data, &random_key(), OnDoubt::Fail).await
+        publish(&self.api, channel, &data, &random_key(), &Err).await
     }
 
     /// Sends a direct message to a peer, such as the sender of a channel's message.
@@ -138,7 +136,7 @@ impl Client {
     /// `delivery_unknown` if the response was lost.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = serde_json::to_value(data)?;
-        send_to_peer(&self.api, peer, &data, &random_key(), OnDoubt::Fail, None).await
+        send_to_peer(&self.api, peer, &data, &random_key(), &Err, None).await
     }
 
     /// Returns the peers that are subscribed to a realtime channel.

@@ -36,19 +36,23 @@ pub struct ServerFrame {
     recovered: Option<bool>,
     channel: String,
     from: String,
-    from_metadata: Option<Value>,
-    /// The data is parsed separately, so that unreadable data does not hide the frame's `seq`.
+    /// The metadata and the data are parsed separately, so that an unreadable value does not hide
+    /// the frame's `seq`.
+    from_metadata: Option<Box<RawValue>>,
     data: Option<Box<RawValue>>,
     joined: Vec<ListedPeer>,
     left: Vec<ListedPeer>,
 }
 
 impl ServerFrame {
-    fn parse_data(&self) -> Option<Value> {
-        match &self.data {
-            Some(data) => serde_json::from_str(data.get()).ok(),
-            None => Some(Value::Null),
-        }
+    /// Returns the sender's metadata and the data, or `None` if either is unreadable.
+    fn parse_content(&self) -> Option<(Value, Value)> {
+        let metadata = self.from_metadata.as_deref().map_or("{}", RawValue::get);
+        let data = self.data.as_deref().map_or("null", RawValue::get);
+        Some((
+            serde_json::from_str(metadata).ok()?,
+            serde_json::from_str(data).ok()?,
+        ))
     }
 }
 
@@ -196,11 +200,11 @@ impl Resumption {
         self.position = frame.seq.filter(|_| self.can_resume);
         self.may_skip = false;
 
-        events.push(match frame.parse_data() {
-            Some(data) => ChannelEvent::Message(ChannelMessage {
+        events.push(match frame.parse_content() {
+            Some((metadata, data)) => ChannelEvent::Message(ChannelMessage {
                 channel: frame.channel,
                 from: frame.from,
-                metadata: frame.from_metadata.unwrap_or_else(|| json!({})),
+                metadata,
                 data,
                 seq: frame.seq,
             }),
@@ -210,10 +214,10 @@ impl Resumption {
     }
 
     fn on_direct(&self, frame: ServerFrame) -> ChannelEvent {
-        match frame.parse_data() {
-            Some(data) => ChannelEvent::Direct(DirectMessage {
+        match frame.parse_content() {
+            Some((metadata, data)) => ChannelEvent::Direct(DirectMessage {
                 from: frame.from,
-                metadata: frame.from_metadata.unwrap_or_else(|| json!({})),
+                metadata,
                 data,
             }),
             None => self.gap(GapReason::Unreadable),

@@ -1,7 +1,6 @@
 //! Sends REST requests and reads event streams, with retries while the server is unavailable.
 
 use std::fmt::Display;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +18,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use crate::connector::is_connect_failure;
 use crate::error::{Error, Result};
 use crate::http_client::{ApiProblem, ErrorEnvelope, HttpClient};
 use crate::json::{into_record, object_or_default, or_default, view};
@@ -277,6 +277,8 @@ impl Api {
         })
     }
 
+    /// All three libraries share this rule: a failed request has had no effect if no connection could
+    /// be opened, if the status is 4xx, or if the node says that it is starting or draining.
     async fn exchange_unless_in_doubt(&self, request: Request<Bytes>) -> Result<Value> {
         let in_doubt = |why: &dyn Display| {
             let message = format!("The message may or may not have arrived ({why}).");
@@ -286,7 +288,7 @@ impl Api {
         let _permit = self.concurrency.acquire().await;
         let response = match timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            Ok(Err(error)) if is_connect_failure(&error) => {
                 return Err(self.unreachable(error));
             }
             Ok(Err(error)) => return Err(in_doubt(&error)),

@@ -11,16 +11,19 @@ use serde_json::{Value, json};
 use crate::client::agents::discovery::Discovery;
 use crate::client::agents::methods::send_message;
 use crate::client::channels::events::Peer;
-use crate::client::channels::requests::{self, OnDoubt};
+use crate::client::channels::requests;
 use crate::client::tasks::targets::Target;
 use crate::error::{Error, Result};
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
-/// The name of the handler for direct messages from the peers of realtime channels.
+/// The name of the handler for the direct messages that agents send through realtime channels.
 pub const ON_DIRECT: &str = "on:direct";
+/// The name of the handler for the direct messages of other peers.
+pub const ON_DIRECT_FROM_PEERS: &str = "on:direct:peers";
 
 /// Returns the name of the events that notify a task about its negotiation or vote.
 pub fn deal_event(id: &str) -> String {
@@ -85,7 +88,9 @@ impl Task {
 
     /// Only the server sets a trigger, so a client cannot pose as a peer by submitting metadata.
     fn is_direct_message(&self) -> bool {
-        self.0.task.capability == ON_DIRECT && self.0.task.trigger.from_agent_id.is_some()
+        let task = &self.0.task;
+        [ON_DIRECT, ON_DIRECT_FROM_PEERS].contains(&task.capability.as_str())
+            && task.trigger.from_agent_id.is_some()
     }
 
     /// The id of the message that this task handles.
@@ -137,13 +142,15 @@ impl Task {
     /// the channel.
     ///
     /// If the channel does not store history, a worker crash can cause the data to be published
-    /// twice.
+    /// twice. So can a lost response, which gives the task the warning `message_repeated`.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
-        let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
+        let name = format!("publish to {channel}");
+        let step = Step::new(&name).with_effect(digest(data.clone()));
+        let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let publishing = async {
             let key = self.idempotency_key().await?;
-            requests::publish(&self.0.api, channel, &data, &key, OnDoubt::SendAgain).await?;
+            requests::publish(&self.0.api, channel, &data, &key, &warn).await?;
             Ok(())
         };
         request_step(self, step, publishing).await
@@ -152,15 +159,16 @@ impl Task {
     /// Sends a direct message to a peer of the realtime channels, such as [`Self::peer`]. The error
     /// has the code `peer_not_found` if the peer is not connected.
     ///
-    /// After a worker crash or a lost response, a connected peer can receive the data twice.
+    /// After a worker crash or a lost response, a connected peer can receive the data twice. A lost
+    /// response gives the task the warning `message_repeated`.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
-        let step = Step::new(&format!("send to peer {peer}")).with_effect(digest(data.clone()));
+        let name = format!("send to peer {peer}");
+        let step = Step::new(&name).with_effect(digest(data.clone()));
+        let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let sending = async {
             let key = self.idempotency_key().await?;
-            let task_id = Some(self.id());
-            requests::send_to_peer(&self.0.api, peer, &data, &key, OnDoubt::SendAgain, task_id)
-                .await
+            requests::send_to_peer(&self.0.api, peer, &data, &key, &warn, Some(self.id())).await
         };
         request_step(self, step, sending).await
     }

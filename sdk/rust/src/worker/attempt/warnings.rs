@@ -101,6 +101,16 @@ impl Warning {
         Self::new("cleanup_withdrawn", message, remedy).stopping()
     }
 
+    pub fn message_repeated(name: &str) -> Self {
+        let message = format!(
+            "The step '{name}' cannot tell whether its message has arrived, so sending it again may \
+             deliver it twice."
+        );
+        let remedy = "Check whether the message has arrived. To publish exactly once, enable history for \
+             the channel with `muster app namespace`.";
+        Self::new("message_repeated", message, remedy).stopping()
+    }
+
     pub fn output_not_replayed(name: &str) -> Self {
         let message = format!(
             "The step '{name}' streamed too much output to store, so this retry reuses its result but \

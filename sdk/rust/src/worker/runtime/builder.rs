@@ -124,8 +124,9 @@ impl Worker {
     /// Each message runs as a task on one worker, with the payload as its input. The message is
     /// acknowledged if the task completes, and rejected if the task fails after all its tries.
     ///
-    /// The type `"direct"` also handles the direct messages that peers of realtime channels send to
-    /// the agent. The input's `data` field contains the message, and [`Task::peer`] is its sender.
+    /// The type `"direct"` handles the direct messages that other agents send through realtime
+    /// channels. With [`HandlerOptions::peers`], it also handles those of other peers, such as
+    /// browsers. The input's `data` field contains the message, and [`Task::peer`] is its sender.
     ///
     /// The special type `"vote"` handles team votes. [`Task::text`] contains the question. Return
     /// one of [`Task::options`], or return `None` to abstain.
@@ -147,7 +148,7 @@ impl Worker {
         self.on_with(kind, HandlerOptions::slots(slots), handler)
     }
 
-    /// Like [`Self::on`], with a version or a timeout.
+    /// Like [`Self::on`], with options such as a version or a timeout.
     pub fn on_with<T, F>(
         self,
         kind: &str,

@@ -26,6 +26,7 @@ pub struct HandlerOptions {
     pub(crate) deal_lifetime: Option<Duration>,
     pub(crate) handoffs: bool,
     pub(crate) disputes: bool,
+    pub(crate) peers: bool,
 }
 
 impl HandlerOptions {
@@ -46,6 +47,7 @@ impl HandlerOptions {
             deal_lifetime: None,
             handoffs: false,
             disputes: false,
+            peers: false,
         }
     }
 
@@ -153,6 +155,15 @@ impl HandlerOptions {
     pub fn handoffs(self) -> Self {
         Self {
             handoffs: true,
+            ..self
+        }
+    }
+
+    /// Makes the handler for `"direct"` also receive the direct messages of realtime peers that are
+    /// not agents, such as browsers. Those messages get as many slots again.
+    pub fn peers(self) -> Self {
+        Self {
+            peers: true,
             ..self
         }
     }

@@ -18,7 +18,7 @@ use crate::amount::{Amount, invalid_amount};
 use crate::client::transport::api::Api;
 use crate::client::transport::responses::{parse_id, parse_response};
 use crate::error::{Error, Result};
-use crate::worker::agents::methods::ON_DIRECT;
+use crate::worker::agents::methods::{ON_DIRECT, ON_DIRECT_FROM_PEERS};
 use crate::worker::agents::{selling, votes};
 use crate::worker::attempt::signing::WorkerAgent;
 use crate::worker::replay::records::ROOT;
@@ -97,7 +97,8 @@ pub fn fixed_price_entry(entries: &[HandlerEntry]) -> Option<HandlerEntry> {
 
 /// Turns one of the user's handlers into the handlers that the worker runs. The first is the user's
 /// handler with any wrapper that it needs. If the handler has a `floor` (a minimum price), the
-/// second is a built-in handler that answers price offers.
+/// second is a built-in handler that answers price offers. With the option `peers`, the second is
+/// the user's handler again, under the name that the server gives to the messages of peers.
 pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
     let HandlerEntry {
         name,
@@ -107,6 +108,12 @@ pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
     if options.sticky > Some(STICKY_MAX) {
         return Err(invalid_option(format!(
             "The duration passed to sticky_for() in the handler '{name}' must be at most an hour."
+        )));
+    }
+
+    if options.peers && !(options.is_trigger && name == ON_DIRECT) {
+        return Err(invalid_option(format!(
+            "The handler '{name}' sets peers(), which only the handler for \"direct\" supports."
         )));
     }
 
@@ -138,9 +145,19 @@ pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
 
     let mut entries = vec![HandlerEntry {
         name: name.clone(),
-        options,
-        handler,
+        options: options.clone(),
+        handler: handler.clone(),
     }];
+    if options.peers {
+        entries.push(HandlerEntry {
+            name: ON_DIRECT_FROM_PEERS.to_owned(),
+            options: HandlerOptions {
+                peers: false,
+                ..options
+            },
+            handler,
+        });
+    }
     if let Some((price, floor)) = price.zip(floor) {
         entries.push(HandlerEntry {
             name: format!("{ON_OFFER_FOR}{name}"),
@@ -205,7 +222,7 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
                 handoffs: options.handoffs,
                 metered: options.metered,
                 disputes: options.disputes,
-                peers: options.is_trigger && name == ON_DIRECT,
+                peers: options.peers,
                 agreement_ms: options
                     .deal_lifetime
                     .map(|lifetime| u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX)),
@@ -250,17 +267,11 @@ fn ignored_option(agent: &RegisteredAgent, entry: &HandlerEntry) -> Option<&'sta
         Some("deal_lifetime")
     } else if entry.options.disputes && lacks("disputes") {
         Some("disputes")
+    } else if entry.options.peers && lacks("peers") {
+        Some("peers")
     } else {
         None
     }
-}
-
-fn accepts_peers(agent: &RegisteredAgent) -> bool {
-    let stored = agent
-        .handlers
-        .as_ref()
-        .and_then(|handlers| handlers.get(ON_DIRECT));
-    stored.is_some_and(|settings| settings["peers"] == true)
 }
 
 pub async fn register(
@@ -314,16 +325,6 @@ pub async fn register(
             );
             return Err(Error::coded("server_too_old", message));
         }
-    }
-
-    // The handler still receives the messages of agents, so a worker that needs only those must be
-    // able to start.
-    if entries.iter().any(|entry| entry.name == ON_DIRECT) && !accepts_peers(&agent) {
-        log::warn!(
-            "the server at {} is too old to give the direct messages of realtime peers to a handler. \
-             Upgrade every node, and then restart this worker.",
-            api.url
-        );
     }
 
     Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent.id, seed)))

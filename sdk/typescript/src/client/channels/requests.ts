@@ -1,12 +1,9 @@
 // The REST requests of the realtime channels: publishing, sending to one peer, and listing a channel's peers.
 
-import { InvalidRequest, MusterError, Unauthorized, type Unavailable } from "../errors.js";
-import type { Api } from "../http/api.js";
+import { InvalidRequest, MusterError, Unauthorized } from "../errors.js";
+import { type Api, DELIVERY_UNKNOWN } from "../http/api.js";
 import type { Fields } from "../values.js";
 import type { Peer } from "./events.js";
-
-/** The codes of the temporary errors with which the server rejects a message before it delivers anything. */
-const REJECTED_CODES = ["history_full", "over_message_quota", "queue_full", "rate_limited"];
 
 /** The result of `publish`. */
 export interface Publication {
@@ -20,20 +17,13 @@ export interface PeerEntry {
   metadata?: Fields;
 }
 
-/** Called before a message is sent again that may already have arrived. It can throw to prevent that. */
-export type RepeatListener = (failure: Unavailable) => void;
+/**
+ * Is called before a message is sent again that may have arrived, if the server would not recognize a duplicate. It can
+ * throw to prevent that. Without such a function, the request fails with the code `delivery_unknown`.
+ */
+export type OnDoubt = () => Promise<void>;
 
 export const peerOf = ({ peerId, metadata }: PeerEntry): Peer => ({ id: peerId, metadata: metadata ?? {} });
-
-export const deliveryUnknown = (cause: string): MusterError =>
-  new MusterError(
-    `The message may or may not have arrived, so it was not sent again. Send it again if a duplicate does no harm. ${cause}`,
-    "delivery_unknown",
-  );
-
-export const refuseToRepeat: RepeatListener = (failure) => {
-  throw deliveryUnknown(failure.message);
-};
 
 /** Throws the reason why the realtime channels have rejected the key, which their own error does not give. */
 export async function explainRejectedKey(api: Api): Promise<never> {
@@ -62,18 +52,29 @@ function realtimePath(collection: string, name: string, action: string): string 
   return `/v1/${collection}/${encodeURIComponent(name)}/${action}`;
 }
 
-async function request<T>(api: Api, path: string, body?: object, onRepeat?: RepeatListener): Promise<T> {
-  const beforeRetry = (failure: Unavailable): void => {
-    const hasNotArrived = REJECTED_CODES.includes(failure.code) || failure.details.cause === "ECONNREFUSED";
-    if (!hasNotArrived) onRepeat?.(failure);
-  };
-
+async function explained<T>(api: Api, response: Promise<T>): Promise<T> {
   try {
-    return await api.request<T>(body ? "POST" : "GET", path, body, beforeRetry);
+    return await response;
   } catch (error) {
     if (error instanceof Unauthorized && error.code === "unauthorized") return explainRejectedKey(api);
     throw error;
   }
+}
+
+function request<T>(api: Api, path: string, body?: object): Promise<T> {
+  return explained(api, api.request<T>(body ? "POST" : "GET", path, body));
+}
+
+async function postMessage<T>(api: Api, path: string, body: object, onDoubt: OnDoubt | undefined): Promise<T> {
+  try {
+    return await explained(api, api.postAtMostOnce<T>(path, body));
+  } catch (error) {
+    const isInDoubt = error instanceof MusterError && error.code === DELIVERY_UNKNOWN;
+    if (!isInDoubt || !onDoubt) throw error;
+  }
+
+  await onDoubt();
+  return request(api, path, body);
 }
 
 export async function publishData(
@@ -81,7 +82,7 @@ export async function publishData(
   channel: string,
   data: unknown,
   idempotencyKey: string,
-  onRepeat: RepeatListener,
+  onDoubt?: OnDoubt,
 ): Promise<Publication> {
   const path = realtimePath("channels", channel, "publish");
   try {
@@ -92,7 +93,7 @@ export async function publishData(
   }
 
   // A channel without history rejects an idempotency key, so the server cannot recognize a repeated request.
-  const { seq } = await request<{ seq?: number }>(api, path, { data: data ?? null }, onRepeat);
+  const { seq } = await postMessage<{ seq?: number }>(api, path, { data: data ?? null }, onDoubt);
   return { seq: seq ?? null };
 }
 
@@ -102,11 +103,11 @@ export async function sendDirect(
   peerId: string,
   data: unknown,
   idempotencyKey: string,
-  onRepeat: RepeatListener,
+  onDoubt?: OnDoubt,
   sendingTaskId?: string,
 ): Promise<void> {
   const body = { data: data ?? null, idempotencyKey, sendingTaskId };
-  await request(api, realtimePath("peers", peerId, "send"), body, onRepeat);
+  await postMessage(api, realtimePath("peers", peerId, "send"), body, onDoubt);
 }
 
 export async function listPeers(api: Api, channel: string): Promise<Peer[]> {

@@ -2,12 +2,20 @@
 // events until the application reads them.
 
 import { socketOpener } from "#network";
-import { InvalidRequest, MessagesMissed, MusterError, NotFound, Unauthorized, Unavailable } from "../errors.js";
-import { type Api, backOff } from "../http/api.js";
+import {
+  Conflict,
+  InvalidRequest,
+  MessagesMissed,
+  MusterError,
+  NotFound,
+  Unauthorized,
+  Unavailable,
+} from "../errors.js";
+import { type Api, backOff, deliveryUnknown } from "../http/api.js";
 import type { Socket } from "../http/runtime-interfaces.js";
 import { randomKey } from "../values.js";
 import type { ChannelEvent, SubscribeOptions } from "./events.js";
-import { deliveryUnknown, explainRejectedKey } from "./requests.js";
+import { explainRejectedKey } from "./requests.js";
 import { Resumption, type ServerFrame } from "./resumption.js";
 
 const PING_MS = 10_000;
@@ -20,14 +28,18 @@ const SUBSCRIBE_ID = "subscribe";
 
 const INVALID_KEY_CLOSE_CODES = [4001, 4002];
 const FINAL_CLOSE_CODES = [4003, 4012, 4020];
+/** An error frame has no HTTP status. These are the classes that the same codes have in a REST request. */
 const ERROR_CLASSES: Record<string, typeof MusterError> = {
   action_not_permitted: Unauthorized,
   backend_error: Unavailable,
   channel_not_authorized: Unauthorized,
+  channel_reserved: Unauthorized,
   internal_error: Unavailable,
   invalid_channel: InvalidRequest,
   invalid_request: InvalidRequest,
+  not_enabled: Conflict,
   peer_not_found: NotFound,
+  recipient_busy: Conflict,
 };
 
 function errorOf({ code = "invalid_response", message = code }: ServerFrame): MusterError {

@@ -23,6 +23,10 @@ const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
+/** The code of the error for a request that the server may or may not have carried out. */
+export const DELIVERY_UNKNOWN = "delivery_unknown";
+/** These network errors occur before any part of a request is sent. */
+const CONNECT_ERROR_CODES = ["EAI_AGAIN", "ECONNREFUSED", "ENOTFOUND", "UND_ERR_CONNECT_TIMEOUT"];
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
   403: Unauthorized,
@@ -50,8 +54,6 @@ interface Envelope {
   message?: string;
 }
 
-type RetryListener = (failure: Unavailable) => void;
-
 /** The state of one request or stream across its retries. */
 interface RetryState {
   /**
@@ -76,6 +78,22 @@ export const headersWith = (key: string): Record<string, string> => ({
 export function backOff(failures: number, error?: MusterError): Promise<void> {
   const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
   return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+export const deliveryUnknown = (cause: string): MusterError =>
+  new MusterError(
+    `The message may or may not have arrived, so it was not sent again. Send it again if a duplicate does no harm. ${cause}`,
+    DELIVERY_UNKNOWN,
+  );
+
+/**
+ * Returns whether a failed request has certainly not been carried out. `status` is undefined if there was no response.
+ * All three libraries share this rule.
+ */
+function hadNoEffect(failure: Unavailable, status: number | undefined): boolean {
+  if (status === undefined) return CONNECT_ERROR_CODES.includes(String(failure.details.cause));
+  const isClientError = status >= 400 && status < 500;
+  return isClientError || failure.code === "draining" || failure.code === "starting";
 }
 
 export function pathOf(collection: string, name: string): string {
@@ -108,10 +126,17 @@ export class Api {
     return headersWith(this.key.latest);
   }
 
-  /** `beforeRetry` is called after each temporary failure. It can throw to prevent the retry. */
-  async request<T>(method: string, path: string, body?: object, beforeRetry?: RetryListener): Promise<T> {
-    const envelope = await this.#envelope(method, path, body, beforeRetry);
+  async request<T>(method: string, path: string, body?: object): Promise<T> {
+    const envelope = await this.#envelope(method, path, body);
     return (envelope.data ?? envelope) as T;
+  }
+
+  /**
+   * Sends a request that must not be carried out twice. It is retried only if it has certainly had no effect.
+   * Otherwise the error has the code `DELIVERY_UNKNOWN`.
+   */
+  async postAtMostOnce<T>(path: string, body: object): Promise<T> {
+    return (await this.#envelope("POST", path, body, { isRepeatable: false })) as T;
   }
 
   /** Like `request`, but does not retry if the server is unavailable. */
@@ -267,34 +292,40 @@ export class Api {
     );
   }
 
-  async #envelope(method: string, path: string, body?: object, beforeRetry?: RetryListener): Promise<Envelope> {
+  async #envelope(method: string, path: string, body?: object, { isRepeatable = true } = {}): Promise<Envelope> {
     const init = { method, body: body ? JSON.stringify(body) : null };
     const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       try {
-        return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) });
+        return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) }, { isRepeatable });
       } catch (error) {
-        if (error instanceof Unavailable) beforeRetry?.(error);
         await this.#prepareRetry(error, retryState);
       }
     }
   }
 
-  async #sendOnce(path: string, init: Omit<HttpRequest, "signal">): Promise<Envelope> {
+  async #sendOnce(path: string, init: Omit<HttpRequest, "signal">, { isRepeatable = true } = {}): Promise<Envelope> {
     this.#activeRequests += 1;
     if (this.#activeRequests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
 
+    let status: number | undefined;
     try {
       const connection = new AbortController();
       const sendingMs = init.body instanceof Blob ? init.body.size / UPLOAD_BYTES_PER_MS_MIN : 0;
       const request = this.#fetch(path, { ...init, signal: connection.signal });
       const response = await this.#withTimeout(request, connection, sendingMs);
+      status = response.status;
 
       const envelope = parse(await this.#withTimeout(response.text(), connection));
       const isFromMuster = RESULT_FIELDS.some((field) => field in envelope);
       if (isFromMuster) this.#retryForMs = OUTAGE_MS;
       if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
       return envelope;
+    } catch (error) {
+      if (!isRepeatable && error instanceof Unavailable && !hadNoEffect(error, status)) {
+        throw deliveryUnknown(error.message);
+      }
+      throw error;
     } finally {
       this.#activeRequests -= 1;
       this.#queued.shift()?.();

@@ -68,6 +68,15 @@ export const errorNotRestored = (name: string): Warning => ({
   remedy: "If the handler's decision depends on that error, catch the error inside the step, and return the decision.",
 });
 
+export const messageRepeated = (name: string): Warning => ({
+  code: "message_repeated",
+  message: `The step '${name}' cannot tell whether its message has arrived, so sending it again may deliver it twice.`,
+  remedy:
+    "Check whether the message has arrived. To publish exactly once, enable history for the channel with " +
+    "`muster app namespace`.",
+  stops: true,
+});
+
 export const outputNotReplayed = (name: string): Warning => ({
   code: "output_not_replayed",
   message:

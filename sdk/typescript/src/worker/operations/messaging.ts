@@ -5,16 +5,20 @@
 import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../../client/agents/discovery.js";
 import { sendMessage } from "../../client/agents/messaging.js";
 import type { Peer } from "../../client/channels/events.js";
-import { listPeers, publishData, type RepeatListener, sendDirect } from "../../client/channels/requests.js";
+import { listPeers, type OnDoubt, publishData, sendDirect } from "../../client/channels/requests.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
-import { type Attempt, warn } from "../attempt/attempt.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { messageRepeated } from "../attempt/warnings.js";
 import { Fatal } from "../errors.js";
 import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
+/** The handler for the direct messages of agents. */
 export const ON_DIRECT = "on:direct";
+/** Other peers' messages have a handler of their own, so that a worker that expects only agents never claims them. */
+export const ON_DIRECT_FROM_PEERS = "on:direct:peers";
 
 export function discover(attempt: Attempt, capability: string, filters: DiscoverOptions): Promise<DiscoveredAgent[]> {
   const step = { name: `discover ${capability}`, about: filters };
@@ -30,10 +34,9 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
 }
 
 /** A step that fails is repeated anyway, so the message is sent again at once, but not silently. */
-const warnOfRepeat =
-  (attempt: Attempt, stepName: string): RepeatListener =>
-  (failure) =>
-    warn(`task ${attempt.task.id}: repeating '${stepName}', so its message may arrive twice. ${failure.message}`);
+function warnOfRepeat(attempt: Attempt, stepName: string): OnDoubt {
+  return () => attempt.warnBeforeEffect(messageRepeated(stepName));
+}
 
 export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
   const data = checkedJson("the data to publish", rawValue) ?? null;
@@ -62,7 +65,8 @@ export function peers(attempt: Attempt, channel: string): Promise<Peer[]> {
 /** Returns who has sent the message, offer or vote that a task handles. */
 export function senderOf({ task }: Attempt): { sender: string | null; peer: string | null; peerMetadata: Fields } {
   const sender = task.trigger?.from_agent_id ?? null;
-  if (sender === null || task.capability !== ON_DIRECT) return { sender, peer: null, peerMetadata: {} };
+  const isDirectMessage = task.capability === ON_DIRECT || task.capability === ON_DIRECT_FROM_PEERS;
+  if (sender === null || !isDirectMessage) return { sender, peer: null, peerMetadata: {} };
 
   // Only the server can set the metadata of a task that has a trigger.
   const { peer_id, peer_metadata = {} } = (task.metadata ?? {}) as { peer_id?: string; peer_metadata?: Fields };

@@ -105,6 +105,8 @@ export interface Registration extends HandlerOptions {
   slots: number;
   handler: Handler;
   inputSchema?: object | undefined;
+  // Whether to tell the server that the agent accepts direct messages from peers that are not agents.
+  acceptsPeers?: boolean;
   // The handler's price, and whether the handler accepts tasks that other agents offer in `task_handoff` messages.
   terms?:
     | { price?: string; metered?: boolean; agreement_ms?: number; disputes?: boolean; handoffs: boolean }

@@ -9,12 +9,13 @@ import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Fields } from "../../client/values.js";
 import { requirePrice } from "../deals/charges.js";
-import { ON_DIRECT } from "../operations/messaging.js";
 import type { Handler, HandlerOptions, Registration } from "./consumer.js";
 import { attemptOf } from "../task.js";
 import { bargain, insistOnPrice, ON_OFFER_FIXED, ON_OFFER_FOR } from "./triggers.js";
 
 const BARGAINING_SLOTS = 10;
+/** The fields that an older server drops from a handler. */
+const NEWER_FIELDS = ["agreement_ms", "disputes", "peers"];
 
 /** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
@@ -133,8 +134,8 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   const handlers = new Map<string, Fields | null>();
   for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
 
-  for (const { capability, isTrigger, terms = null } of registrations) {
-    const triggerOptions = capability === ON_DIRECT ? { peers: true } : {};
+  for (const { capability, isTrigger, acceptsPeers, terms = null } of registrations) {
+    const triggerOptions = acceptsPeers ? { peers: true } : {};
     handlers.set(canonicalName(capability), isTrigger ? triggerOptions : terms);
   }
 
@@ -144,25 +145,17 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
     handlers: Object.fromEntries(handlers),
   });
 
-  if (handlers.get(ON_DIRECT) && !agent.handlers?.[ON_DIRECT]?.peers) {
-    console.warn(
-      `the server at ${api.url} is too old to give the direct messages of realtime peers to a handler. Upgrade every ` +
-        "node, and then restart this worker.",
-    );
-  }
-
   // An older server drops the handlers and the options that it does not know.
   const isIgnored = ([name, terms]: [string, Fields | null]): boolean => {
+    if (terms === null) return false;
     const stored = agent.handlers?.[name];
-    return (
-      terms !== null && (!stored || stored.agreement_ms !== terms.agreement_ms || stored.disputes !== terms.disputes)
-    );
+    return !stored || NEWER_FIELDS.some((field) => stored[field] !== terms[field]);
   };
   const [ignored] = [...handlers].find(isIgnored) ?? [];
   if (ignored === undefined) return agent.id;
   throw new MusterError(
     `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
-      "`dealLifetimeMs`, `disputes`, `handoffs` or `worker.on`.",
+      "`dealLifetimeMs`, `disputes`, `handoffs`, `peers` or `worker.on`.",
     "server_too_old",
   );
 }

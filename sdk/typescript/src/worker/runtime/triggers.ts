@@ -9,9 +9,10 @@ import { isKeyError } from "../../client/agents/messaging.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { currentPrice, fixedPriceMove, type Move, sellerMove, type NegotiationState } from "../deals/bargaining.js";
-import { callHandler, type Registration } from "./consumer.js";
+import { callHandler, type HandlerOptions, type Registration } from "./consumer.js";
 import { checkedAmount } from "../replay/encoding.js";
 import { makeMove, type Negotiation, readIfAtRound, negotiationState, signerOf } from "../deals/negotiation-moves.js";
+import { ON_DIRECT, ON_DIRECT_FROM_PEERS } from "../operations/messaging.js";
 import { requestStep } from "../operations/steps.js";
 import { attemptOf, createWorkerTask } from "../task.js";
 import { castBallot } from "../deals/votes.js";
@@ -19,6 +20,15 @@ import { castBallot } from "../deals/votes.js";
 export const ON_OFFER_FOR = "on:offer:";
 /** The server gives this handler the offers for all capabilities that are not negotiable. */
 export const ON_OFFER_FIXED = "on:offer:*";
+
+/** The options of `worker.on` for messages. */
+export interface MessageHandlerOptions extends HandlerOptions {
+  /**
+   * Only for `"direct"`: the handler also receives the direct messages of realtime peers that are not agents, such as
+   * browsers. Those messages get as many slots again.
+   */
+  peers?: boolean | undefined;
+}
 
 /** The input of a handler for `"offer"`. Amounts are decimal strings. */
 export interface OfferInput {
@@ -146,4 +156,16 @@ export function asTrigger(plain: Registration): Registration {
   }
 
   return trigger;
+}
+
+/**
+ * Returns the registrations with which the handler for direct messages receives those of all peers.
+ * @internal
+ */
+export function withPeers(trigger: Registration): Registration[] {
+  if (trigger.capability !== ON_DIRECT) throw new TypeError('only the handler for "direct" supports `peers`');
+  return [
+    { ...trigger, acceptsPeers: true },
+    { ...trigger, capability: ON_DIRECT_FROM_PEERS },
+  ];
 }
