@@ -4,11 +4,12 @@ import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { chown, mkdir, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { createServer, request as forward } from "node:http";
+import { text } from "node:stream/consumers";
 import { after, before, test } from "node:test";
 import { parseEnv } from "node:util";
 import { muster, scratch } from "../harness/cli.mjs";
 import { money } from "../harness/money.mjs";
-import { Server } from "../harness/server.mjs";
+import { Server, until } from "../harness/server.mjs";
 
 let server;
 before(async () => (server = await Server.start()));
@@ -181,6 +182,70 @@ test("runs at the same time share one owner and one app", async (t) => {
   await home.succeeds("app namespaces comb");
   await home.succeeds("init moth --owner attic --app comb");
   await home.fails("app remove comb", /several apps are named comb/);
+});
+
+/** Starts a proxy to the server. `beforePatch` may delay or replace the body of each PATCH request. */
+function interceptPatches(t, beforePatch) {
+  return listen(t, async (request, response) => {
+    const { method } = request;
+    let body = await text(request);
+    if (method === "PATCH") body = JSON.stringify(await beforePatch(JSON.parse(body)));
+
+    const headers = { ...request.headers, "content-length": Buffer.byteLength(body) };
+    const upstream = forward(server.url + request.url, { method, headers }, (answer) =>
+      answer.pipe(response.writeHead(answer.statusCode, answer.headers)),
+    );
+    upstream.end(body);
+  });
+}
+
+async function assertAppHasAgents(appName, agents) {
+  const app = (await asOperator("/apps?limit=100")).find(({ name }) => name === appName);
+  assert.deepEqual(app.agents.sort(), agents.map(({ id }) => id).sort());
+}
+
+test("runs in different folders that bind agents at the same time lose no binding", async (t) => {
+  const first = await DevFolder.open(t);
+  await first.succeeds("init queen --owner nest --app mound");
+
+  // Every run has read the app before any of them changes it.
+  const names = ["scout", "nurse", "guard"];
+  const heldPatches = [];
+  const url = await interceptPatches(t, async (changes) => {
+    heldPatches.push(changes);
+    await until("every run is about to change the app", () => heldPatches.length >= names.length);
+    return changes;
+  });
+
+  const setUp = async (name) => {
+    const home = await DevFolder.open(t, url);
+    await home.succeeds(`init ${name} --owner nest --app mound`);
+    return home.agent(name);
+  };
+  await assertAppHasAgents("mound", [await first.agent("queen"), ...(await Promise.all(names.map(setUp)))]);
+});
+
+test("a node that ignores add_agents gets the whole list, and the command warns", async (t) => {
+  const home = await DevFolder.open(t, await interceptPatches(t, (changes) => ({ ...changes, add_agents: undefined })));
+  for (const name of ["elder", "younger"])
+    assert.match(await home.succeeds(`init ${name} --owner past --app relic`), /list of agents is replaced/);
+  await assertAppHasAgents("relic", [await home.agent("elder"), await home.agent("younger")]);
+});
+
+test("add_agents accepts only free agents of the app's owner, and can be repeated", async () => {
+  const owner = await server.user();
+  const [free, taken, foreign] = [await server.agent({ owner }), await server.agent({ owner }), await server.agent()];
+  const create = (body) => server.ok("POST", "/api/v1/apps", { token: owner.token, body });
+  assert.deepEqual((await create({ name: "full", add_agents: [taken.id] })).agents, [taken.id]);
+
+  const app = await create({ name: "open" });
+  const statuses = [];
+  for (const agent of [free, free, taken, foreign]) {
+    const body = { add_agents: [agent.id] };
+    statuses.push((await server.request("PATCH", `/api/v1/apps/${app.id}`, { token: owner.token, body })).status);
+  }
+  assert.deepEqual(statuses, [200, 200, 422, 422]);
+  await assertAppHasAgents("open", [free]);
 });
 
 test("a user token sets up only that user's agents", async (t) => {

@@ -7,9 +7,10 @@
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use http::Method;
+use muster_agents::http_client::{HttpClient, RequestError};
 use muster_protocol::base::ids::AppId;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::lists;
 use crate::cli::common::output;
@@ -18,6 +19,8 @@ use crate::cli::{
     print_all_pages, request_and_print,
 };
 use crate::config;
+
+pub(crate) const APPS_PATH: &str = "/api/v1/apps";
 
 #[derive(Subcommand)]
 pub(crate) enum AppCommand {
@@ -119,27 +122,74 @@ pub(crate) enum AppCommand {
     },
 }
 
-/// Returns the path of the app with this id or name. Apps' names are not unique, so a name must
-/// match only one of the apps that the token can see.
-async fn app_path(server: &ServerArguments, id_or_name: &str) -> Result<String, RunError> {
-    let id_or_name = id_or_name.trim();
-    let mut ids = Vec::new();
-    if id_or_name.parse::<AppId>().is_err() {
-        let apps = lists::fetch_list(&server.client()?, "/api/v1/apps", "", usize::MAX).await?;
-        for app in apps.rows.iter().filter(|app| app["name"] == id_or_name) {
-            ids.push(output::format_value(&app["id"]));
-        }
-    }
+/// Returns all the apps that the client's token can see, oldest first.
+pub(crate) async fn fetch_apps(client: &HttpClient) -> Result<Vec<Value>, RequestError> {
+    let listing = lists::fetch_list(client, APPS_PATH, "", usize::MAX).await?;
+    Ok(listing.rows)
+}
 
-    if ids.len() > 1 {
+/// Finds the app with this name. Apps' names are not unique, so this fails if several match.
+pub(crate) fn find_app_by_name<'a>(
+    apps: &'a [Value],
+    name: &str,
+) -> Result<Option<&'a Value>, RunError> {
+    let matches: Vec<&Value> = apps.iter().filter(|app| app["name"] == name).collect();
+    if matches.len() > 1 {
+        let ids: Vec<String> = matches
+            .iter()
+            .map(|app| output::format_value(&app["id"]))
+            .collect();
         return Err(format!(
-            "several apps are named {id_or_name}. Pass one of their ids: {}",
+            "several apps are named {name}. In `muster app` commands, pass one of their ids: {}",
             ids.join(", ")
         )
         .into());
     }
-    let id = ids.first().map_or(id_or_name, String::as_str);
-    Ok(format!("/api/v1/apps/{}", encode_path_segment(id)))
+    Ok(matches.first().copied())
+}
+
+/// Returns the ids of the agents that are bound to the app.
+pub(crate) fn bound_agents(app: &Value) -> &[Value] {
+    app["agents"].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Binds one more agent to the app, and keeps the agents that other commands bind meanwhile.
+pub(crate) async fn add_agent_to_app(
+    client: &HttpClient,
+    app: &Value,
+    agent_id: &Value,
+) -> Result<(), RequestError> {
+    let path = format!("{APPS_PATH}/{}", output::format_value(&app["id"]));
+    let addition = json!({ "add_agents": [agent_id] });
+    let updated_app = client.send(Method::PATCH, &path, Some(&addition)).await?;
+    if bound_agents(&updated_app).contains(agent_id) {
+        return Ok(());
+    }
+
+    // A node of an older release ignores `add_agents`, and can only replace the whole list.
+    output::print_to_stderr(
+        "This node cannot add a single agent to an app, so the app's list of agents is replaced. If another \
+         command binds an agent at the same time, check the result with `muster app list`.",
+    );
+    let mut agents = bound_agents(&updated_app).to_vec();
+    agents.push(agent_id.clone());
+    let replacement = json!({ "agents": agents });
+    client
+        .send(Method::PATCH, &path, Some(&replacement))
+        .await?;
+    Ok(())
+}
+
+/// Returns the path of the app with this id or name.
+async fn app_path(server: &ServerArguments, id_or_name: &str) -> Result<String, RunError> {
+    let mut id = id_or_name.trim().to_owned();
+    if id.parse::<AppId>().is_err() {
+        let apps = fetch_apps(&server.client()?).await?;
+        if let Some(app) = find_app_by_name(&apps, &id)? {
+            id = output::format_value(&app["id"]);
+        }
+    }
+    Ok(format!("{APPS_PATH}/{}", encode_path_segment(&id)))
 }
 
 pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
@@ -148,12 +198,12 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             request_and_print(
                 &server,
                 Method::POST,
-                "/api/v1/apps",
+                APPS_PATH,
                 Some(json!({ "name": name })),
             )
             .await
         }
-        AppCommand::List { server } => print_all_pages(&server, "/api/v1/apps").await,
+        AppCommand::List { server } => print_all_pages(&server, APPS_PATH).await,
         AppCommand::Remove { app, server } => {
             let path = app_path(&server, &app).await?;
             request_and_print(&server, Method::DELETE, &path, None).await

@@ -20,6 +20,7 @@ use super::env_file::{
     CLIENT_KEY_VARIABLE, EnvFile, KEY_VARIABLE, SIGNING_KEY_VARIABLE, URL_VARIABLE,
 };
 use super::owner::{TemporaryToken, USERS_PATH};
+use crate::cli::admin::apps::{APPS_PATH, add_agent_to_app, bound_agents, fetch_apps};
 use crate::cli::admin::lists;
 use crate::cli::common::output;
 use crate::cli::common::output::format_value;
@@ -29,7 +30,6 @@ use crate::config;
 /// The name of the user and of the app.
 pub(super) const DEFAULT_NAME: &str = "dev";
 pub(super) const AGENTS_PATH: &str = "/api/v1/agents";
-pub(super) const APPS_PATH: &str = "/api/v1/apps";
 /// Each pair is a variable that holds an agent's key, and the role of that agent. The `workers`
 /// agent runs tasks, and the `callers` agent submits them.
 const KEY_ROLES: [(&str, &str); 2] = [(KEY_VARIABLE, "workers"), (CLIENT_KEY_VARIABLE, "callers")];
@@ -192,11 +192,8 @@ async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), R
         return Ok(());
     }
 
-    let apps = lists::fetch_list(client, APPS_PATH, "", usize::MAX)
-        .await?
-        .rows;
-    let agents_of = |app: &Value| app["agents"].as_array().cloned().unwrap_or_default();
-    if apps.iter().any(|app| agents_of(app).contains(id)) {
+    let apps = fetch_apps(client).await?;
+    if apps.iter().any(|app| bound_agents(app).contains(id)) {
         return Ok(());
     }
 
@@ -204,15 +201,7 @@ async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), R
         .iter()
         .rfind(|app| app["name"] == DEFAULT_NAME && app["owner_user_id"] == *owner)
     {
-        let mut agents = agents_of(app);
-        agents.push(id.clone());
-        client
-            .send(
-                Method::PATCH,
-                &format!("{APPS_PATH}/{}", format_value(&app["id"])),
-                Some(&json!({ "agents": agents })),
-            )
-            .await?;
+        add_agent_to_app(client, app, id).await?;
     }
 
     Ok(())
@@ -303,13 +292,8 @@ async fn issue_as_user(
             agent_with_key(user, role, &format_value(&app["owner_user_id"])).await?;
         // The app's end users submit their tasks through the `callers` agent.
         if *role == "callers" && app["end_users"].is_null() {
-            let other_agents = app["agents"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter(|bound| **bound != agent_id);
-            let agents: Vec<_> = other_agents.chain([&agent_id]).collect();
-            let changes = json!({ "agents": agents, "end_users": { "agent_id": agent_id, "targets": ["*"] } });
+            add_agent_to_app(user, &app, &agent_id).await?;
+            let changes = json!({ "end_users": { "agent_id": agent_id, "targets": ["*"] } });
             user.send(
                 Method::PATCH,
                 &format!("{APPS_PATH}/{}", format_value(&app["id"])),

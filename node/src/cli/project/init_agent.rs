@@ -20,9 +20,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::agent_keys::KeyChanges;
-use super::init::{AGENTS_PATH, APPS_PATH, DEFAULT_NAME};
+use super::init::{AGENTS_PATH, DEFAULT_NAME};
 use super::owner::{self, AgentOwner};
-use crate::cli::admin::lists;
+use crate::cli::admin::apps::{
+    APPS_PATH, add_agent_to_app, bound_agents, fetch_apps, find_app_by_name,
+};
 use crate::cli::common::output::format_value;
 use crate::cli::{RunError, encode_path_segment, non_empty_items, print};
 
@@ -418,32 +420,19 @@ async fn bind_to_app(
         apps = apps_of_owner(client, agent).await?;
     }
 
-    apps.retain(|app| app["name"] == app_name);
-    let [app] = apps.as_slice() else {
+    let Some(app) = find_app_by_name(&apps, app_name)? else {
         return Err(format!(
-            "the owner has several apps named {app_name}. Add the agent to one of them with `muster app bind`."
+            "the app {app_name} was removed while this command ran. Run the command again."
         )
         .into());
     };
-
-    let mut agents = bound_agents(app).to_vec();
-    agents.push(agent["id"].clone());
-    let path = format!("{APPS_PATH}/{}", format_value(&app["id"]));
-    client
-        .send(Method::PATCH, &path, Some(&json!({ "agents": agents })))
-        .await?;
+    add_agent_to_app(client, app, &agent["id"]).await?;
     print(&format!("App: {app_name} ({})", new_or_kept(is_new)));
     Ok(())
 }
 
 async fn apps_of_owner(client: &HttpClient, agent: &Value) -> Result<Vec<Value>, RequestError> {
-    let mut apps = lists::fetch_list(client, APPS_PATH, "", usize::MAX)
-        .await?
-        .rows;
+    let mut apps = fetch_apps(client).await?;
     apps.retain(|app| app["owner_user_id"] == agent["owner_user_id"]);
     Ok(apps)
-}
-
-fn bound_agents(app: &Value) -> &[Value] {
-    app["agents"].as_array().map_or(&[], Vec::as_slice)
 }

@@ -39,6 +39,9 @@ pub struct AppRequest {
     /// All of the user's agents that are bound to the app. Each agent has the peer id `agent-<id>`. Send `[]` to unbind
     /// all agents.
     agents: Option<Vec<AgentId>>,
+    /// Agents to bind in addition to the others. Unlike `agents`, this keeps what a concurrent request has bound.
+    #[serde(default)]
+    add_agents: Vec<AgentId>,
     /// The settings for end users, which replace any earlier settings. `null` disables access for end users.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<EndUserSettings>)]
@@ -125,9 +128,10 @@ impl AppView {
 async fn check_agents(
     app: &State,
     owner: UserId,
+    field: &'static str,
     agents: &mut Vec<AgentId>,
 ) -> Result<(), ApiRejection> {
-    let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
+    let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
     agents.sort_unstable();
     agents.dedup();
     if agents.len() > AGENTS_MAX {
@@ -144,6 +148,23 @@ async fn check_agents(
         }
     }
 
+    Ok(())
+}
+
+/// Adds agents to an app's list. An agent that is already in the list is not added again.
+fn add_agents(agents: &mut Vec<AgentId>, added: &[AgentId]) -> Result<(), Refusal> {
+    agents.extend_from_slice(added);
+    agents.sort_unstable();
+    agents.dedup();
+
+    if agents.len() > AGENTS_MAX {
+        let message = format!("an app can have at most {AGENTS_MAX} agents");
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "add_agents",
+            message,
+        ));
+    }
     Ok(())
 }
 
@@ -170,22 +191,28 @@ pub(crate) async fn own_app(
     Ok(app.realtime.apps.get(owner_filter(caller)?, id).await?)
 }
 
-/// Applies a change to the app's latest version and notifies all nodes.
+/// Applies a change to the latest version of the app and of its list of agents, and notifies all
+/// nodes.
 pub(crate) async fn update_app(
     app: &State,
     caller: &Caller,
     id: AppId,
-    agents: Option<Vec<AgentId>>,
-    change: impl Fn(&mut RealtimeApp) -> Result<(), Refusal>,
+    change: impl Fn(&mut RealtimeApp, &mut Vec<AgentId>) -> Result<(), Refusal>,
 ) -> Result<RealtimeApp, ApiRejection> {
     loop {
+        // The agents are read after the app, so the app's revision also detects a change to them.
         let mut changed = own_app(app, caller, id).await?;
-        change(&mut changed)?;
+        let stored_agents = app.realtime.apps.agents(id).await?;
+
+        let mut agents = stored_agents.clone();
+        change(&mut changed, &mut agents)?;
         changed.revision += 1;
+
+        let changed_agents = (agents != stored_agents).then_some(agents);
         match app
             .realtime
             .apps
-            .save(changed.clone(), agents.clone())
+            .save(changed.clone(), changed_agents)
             .await
         {
             // Another request updated the app first. Read the new version and apply the change
@@ -212,7 +239,8 @@ async fn bind_agents(
     id: AppId,
     agents: Vec<AgentId>,
 ) -> Result<RealtimeApp, ApiRejection> {
-    update_app(app, caller, id, Some(agents), |app| {
+    update_app(app, caller, id, |app, bound_agents| {
+        bound_agents.clone_from(&agents);
         app.is_bound = true;
         Ok(())
     })
@@ -222,7 +250,7 @@ async fn bind_agents(
 /// Creates a realtime app. Its peers, channels and keys are isolated from other apps.
 #[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
     responses((status = 201, body = Envelope<AppView>), ErrorResponses))]
-pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>) -> ApiResult {
+pub async fn create(app: State, caller: Caller, Body(mut request): Body<AppRequest>) -> ApiResult {
     let owner_missing = || {
         Refusal::with_message(
             ErrorCode::Forbidden,
@@ -250,7 +278,9 @@ pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>)
     };
 
     let mut agents = request.agents.unwrap_or_default();
-    check_agents(&app, owner, &mut agents).await?;
+    check_agents(&app, owner, "agents", &mut agents).await?;
+    check_agents(&app, owner, "add_agents", &mut request.add_agents).await?;
+    add_agents(&mut agents, &request.add_agents)?;
     if let Some(Some(settings)) = &request.end_users {
         end_users::check_settings(&app, owner, settings).await?;
     }
@@ -320,27 +350,27 @@ pub async fn update(
 
     let owner = own_app(&app, &caller, id).await?.owner;
     if let Some(agents) = &mut request.agents {
-        check_agents(&app, owner, agents).await?;
+        check_agents(&app, owner, "agents", agents).await?;
     }
+    check_agents(&app, owner, "add_agents", &mut request.add_agents).await?;
     if let Some(Some(settings)) = &request.end_users {
         end_users::check_settings(&app, owner, settings).await?;
     }
 
-    let bound_agents = app.realtime.apps.agents(id).await?;
-    let changed = update_app(&app, &caller, id, request.agents.clone(), |changed| {
+    let changed = update_app(&app, &caller, id, |changed, agents| {
         changed.name = request.name.clone().unwrap_or_else(|| changed.name.clone());
         changed.limits = request.limits.apply_to(changed.limits);
-        changed.is_bound = request
-            .agents
-            .as_ref()
-            .map_or(changed.is_bound, |agents| !agents.is_empty());
 
-        end_users::apply_settings(
-            &app,
-            changed,
-            request.end_users.as_ref(),
-            request.agents.as_ref().unwrap_or(&bound_agents),
-        )
+        if let Some(replacement) = &request.agents {
+            agents.clone_from(replacement);
+            changed.is_bound = !agents.is_empty();
+        }
+        if !request.add_agents.is_empty() {
+            add_agents(agents, &request.add_agents)?;
+            changed.is_bound = true;
+        }
+
+        end_users::apply_settings(&app, changed, request.end_users.as_ref(), agents)
     });
     ApiResponse::ok(&AppView::load(&app, &changed.await?).await?)
 }

@@ -137,7 +137,7 @@ pub async fn put_namespace(
         history: request.retention()?,
         groups: request.groups.unwrap_or_default(),
     };
-    let update = update_app(&app, &caller, id, None, |app| {
+    let update = update_app(&app, &caller, id, |app, _agents| {
         app.namespaces
             .retain(|existing| existing.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
@@ -162,7 +162,7 @@ pub async fn remove_namespace(
     caller: Caller,
     IdPair(id, prefix): IdPair<AppId, String>,
 ) -> ApiResult {
-    let update = update_app(&app, &caller, id, None, |app| {
+    let update = update_app(&app, &caller, id, |app, _agents| {
         let count_before = app.namespaces.len();
         app.namespaces.retain(|existing| existing.prefix != prefix);
         if app.namespaces.len() == count_before {
