@@ -171,8 +171,11 @@ onMapNode("the map of a market with a fee of a quarter", ["ledger.platform_fee_b
     for (const params of [{ agent_id: artist.id }, { q: artist.id }, { q: "artist" }])
       assert.deepEqual((await world.map(publisher, params)).agents, []);
     assert.equal((await world.map(publisher, { agent_id: writer.id })).totals.paid, "16.5");
-    for (const path of ["tasks", "messages", "ledger/payments"])
+    await world.send(writer, artist);
+    for (const path of ["tasks", "messages", "ledger/payments"]) {
       assert.deepEqual(await world.get(publisher, path, { from_agent_id: writer.id, to_agent_id: artist.id }), []);
+      assert.deepEqual(await world.get(publisher, path, { agent_id: artist.id }), [], path);
+    }
 
     await world.ok("PUT", `/agents/${writer.id}`, studio, { visible_to: "owner" });
     const { name, did, state } = (await world.map(publisher)).agents.find(({ id }) => id === writer.id);

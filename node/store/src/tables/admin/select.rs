@@ -14,6 +14,9 @@ use crate::sql::pages::{
 };
 use crate::sql::{Row, Sql, SqlFailure, Value};
 
+/// Up to this many rows of one agent are checked one by one for whether a user may see them.
+const SHORT_HISTORY_ROWS: u32 = 10_000;
+
 /// The column by which a list is ordered and paged.
 #[derive(Clone, Copy)]
 pub enum SortColumn {
@@ -274,6 +277,34 @@ pub async fn named_own_agent(
         filter.user.into(),
     ];
     sql.optional(query, &values, |row| row.take()).await
+}
+
+/// Returns whether the filter names an agent that is in the two `columns` of only a few rows.
+/// Checking those rows is faster than looking up the rows of each of a user's agents.
+pub async fn names_agent_with_short_history(
+    sql: &Sql<'_>,
+    filter: &ListFilter,
+    table: &str,
+    [one, other]: [&str; 2],
+) -> Result<bool, SqlFailure> {
+    let excess_row = format!(
+        "SELECT 1 FROM {table} WHERE {one} = ?1 UNION ALL SELECT 1 FROM {table} WHERE {other} = ?1
+        LIMIT 1 OFFSET {SHORT_HISTORY_ROWS}"
+    );
+    for agent in [filter.agent, filter.from_agent, filter.to_agent]
+        .into_iter()
+        .flatten()
+    {
+        if !sql.exists(&excess_row, &[agent.into()]).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the condition that the agent in `column` belongs to the user in the parameter `user`.
+pub fn is_owned_by(column: &str, user: &str) -> String {
+    format!("(SELECT named.owner FROM agents named WHERE named.id = {column}) = {user}")
 }
 
 /// Paginates a list that is in memory. Returns the items on the requested page, and a

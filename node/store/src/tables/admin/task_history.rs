@@ -9,7 +9,7 @@ use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::base::ids::UserId;
 
-use super::select::{case_variants, named_own_agent};
+use super::select::{case_variants, is_owned_by, named_own_agent, names_agent_with_short_history};
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure, Value};
 use crate::tables::lists::{ListBuilder, ListQueries};
@@ -71,12 +71,20 @@ pub(super) async fn matching_tasks(
     list.restrict_to_role("client", filter.from_agent);
     list.restrict_to_role("provider", filter.to_agent);
     list.restrict_to_agent(["client", "provider"], filter.agent);
+    let Some(user) = filter.user else {
+        return Ok(list);
+    };
+
     if let Some(agent) = named_own_agent(sql, filter).await? {
         let agent = list.bind(agent);
-        let user = list.bind(filter.user);
+        let user = list.bind(user);
         list.and(&format!("provider = {agent} OR client_owner = {user}"));
+    } else if names_agent_with_short_history(sql, filter, "tasks", ["client", "provider"]).await? {
+        let user = list.bind(user);
+        let is_own_provider = is_owned_by("provider", &user);
+        list.and(&format!("client_owner = {user} OR {is_own_provider}"));
     } else {
-        list.restrict_to_user("client_owner", "provider", filter.user);
+        list.restrict_to_user("client_owner", "provider", Some(user));
     }
     Ok(list)
 }

@@ -28,7 +28,7 @@ use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
-use super::select::{AdminSelect, SortColumn};
+use super::select::{AdminSelect, SortColumn, is_owned_by, names_agent_with_short_history};
 use super::{AdminPageResult, task_history};
 use crate::sql::pages::{page_rows, saturating_i64, seq_to_cursor, seq_upper_bound};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
@@ -410,8 +410,17 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     }
 
     let mut list = ListBuilder::new(sql.dialect(), "messages", "seq");
-    list.restrict_to_agent(["from_agent", "to_agent"], *agent);
-    list.restrict_to_users_agents(["from_agent", "to_agent"], *user);
+    let parties = ["from_agent", "to_agent"];
+    list.restrict_to_agent(parties, *agent);
+    if user.is_some()
+        && names_agent_with_short_history(sql, &query.filter, "messages", parties).await?
+    {
+        let user = list.bind(*user);
+        list.and(&parties.map(|party| is_owned_by(party, &user)).join(" OR "));
+    } else {
+        list.restrict_to_users_agents(parties, *user);
+    }
+
     let time_bounds = selection::time_bounds("id", &query.filter.selection, &mut |value| {
         format!("(SELECT {}::uuid)", list.bind(value))
     });
