@@ -209,6 +209,16 @@ describe("the demo that stays", () => {
     await one.getByText("The count is 1, and the note says: <b>Grüße</b>").waitFor();
   });
 
+  test("its link to the map leads, after signing in, to the agents and their hires", async (t) => {
+    const browser = await launchBrowser();
+    t.after(() => browser.close());
+    const page = await browser.newPage();
+    await page.goto(/^Watch the agents on the map: (\S+)/m.exec(demo.stdout)[1]);
+    await page.getByLabel("Token").fill(/operator token: (\S+)/.exec(demo.stdout)[1]);
+    await page.keyboard.press("Enter");
+    await page.locator(".map-label", { hasText: /Ada's planner (hired|paid) Poet/ }).waitFor();
+  });
+
   /** Types a block into a shell. */
   function paste(number, address = demo.address) {
     const { title, text } = demo.blocks[number];

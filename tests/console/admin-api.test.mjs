@@ -10,6 +10,7 @@ import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { until } from "../harness/server.mjs";
 import { metric } from "../harness/streams.mjs";
+import { paymentsInLedger, publishingFleet } from "./lib/map-fleet.mjs";
 
 const ids = (rows) => rows.map(({ id }) => id);
 
@@ -232,5 +233,42 @@ describe("the admin endpoints on a cluster", () => {
     assert.equal(text.match(/<tr data-key/g).length, 1);
     const names = world.nodes.map(({ name }) => name).sort();
     assert.match(text, new RegExp(`3 sockets.*${names.join(", ")}`, "s"));
+  });
+
+  test("every node's map has the payments and states of a fleet that works at another node", async () => {
+    const { planner } = await publishingFleet({ server: world.two, connections: world.connections });
+    const ledger = await paymentsInLedger(world.one);
+    const operator = { token: world.one.adminToken };
+
+    const mapAt = async (node) => {
+      const { agents, lines } = await node.ok("GET", "/api/v1/admin/map", operator);
+      const nameOf = (id) => agents.find((agent) => agent.id === id).name;
+      const paidLines = lines.filter((line) => line.payments > 0);
+      const activeAgents = agents.filter(({ id }) => lines.some(({ from, to }) => from === id || to === id));
+      return {
+        payments: paidLines.map(({ from, to, paid }) => `${nameOf(from)} paid ${nameOf(to)} ${paid} USD`).sort(),
+        states: Object.fromEntries(activeAgents.map(({ name, state }) => [name, state])),
+      };
+    };
+
+    assert.equal(ledger.length, 3);
+    for (const node of world.nodes) {
+      // The failures reach the store some time after the tasks have ended.
+      await until("the failures are known", async () => (await mapAt(node)).states.illustrator === "failing");
+      assert.deepEqual(await mapAt(node), {
+        payments: ledger,
+        states: { archivist: "online", editor: "offline", illustrator: "failing", planner: "busy", writer: "online" },
+      });
+    }
+
+    await world.two.kill();
+    await until(
+      "the dead node's agents are offline",
+      async () => (await mapAt(world.one)).states.planner === "offline",
+      30_000,
+    );
+    const headers = { cookie: await cookieOf(world.three, operator.token) };
+    const { text } = await world.three.request("GET", `/console/map?agent_id=${planner.id}`, { headers });
+    assert.match(text, /<b>7\.5 USD<\/b>/);
   });
 });

@@ -22,7 +22,7 @@ import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
-import { paymentsInLedger, publishingFleet } from "./lib/map-fleet.mjs";
+import { largeFleet, nameInLargeFleet, paymentsInLedger, publishingFleet } from "./lib/map-fleet.mjs";
 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
 const pictured = new Set();
@@ -518,44 +518,44 @@ onNode("the console explains", [], (world) => {
   });
 });
 
+const textsOf = async (locator) => (await locator.allInnerTexts()).map((text) => text.replace(/\s+/g, " ").trim());
+
+async function paymentsOnMap(page) {
+  const labels = await textsOf(page.locator('[data-traffic="paid"] .map-label'));
+  return labels.map((label) => /^.* USD/.exec(label)[0]).sort();
+}
+
+/** Runs in the page. Finds boxes that overlap or stick out, and arrows that do not connect their agents. */
+function findDrawingFaults() {
+  const faults = [];
+  const boxOf = (view) => view.getBoundingClientRect();
+  const frame = boxOf(document.querySelector("#map"));
+  const holds = (box, x, y) => x > box.left - 2 && x < box.right + 2 && y > box.top - 2 && y < box.bottom + 2;
+  const contains = (outer, box) => holds(outer, box.left, box.top) && holds(outer, box.right, box.bottom);
+  const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+  const find = (key) => boxOf(document.querySelector(`#map [data-key="${key}"]`));
+
+  const views = [...document.querySelectorAll(".map-agent, .map-label")];
+  for (const view of views) {
+    const container = view.dataset.owner ? find(view.dataset.owner) : frame;
+    if (!contains(container, boxOf(view))) faults.push(`sticks out: ${view.innerText}`);
+    if (views.some((other) => other !== view && overlap(boxOf(view), boxOf(other))))
+      faults.push(`overlaps: ${view.innerText}`);
+  }
+
+  for (const line of document.querySelectorAll(".map-line")) {
+    for (const [selector, agent] of [
+      [".map-curve", line.dataset.from],
+      [".map-arrowhead", line.dataset.to],
+    ]) {
+      const { x, y } = line.querySelector(selector).getPointAtLength(0);
+      if (!holds(find(agent), frame.left + x, frame.top + y)) faults.push(`misses its agent: ${line.innerText}`);
+    }
+  }
+  return faults;
+}
+
 onNode("the map", [], (world) => {
-  const textsOf = async (locator) => (await locator.allInnerTexts()).map((text) => text.replace(/\s+/g, " ").trim());
-
-  async function paymentsOnMap(page) {
-    const labels = await textsOf(page.locator('[data-traffic="paid"] .map-label'));
-    return labels.map((label) => /^.* USD/.exec(label)[0]).sort();
-  }
-
-  /** Runs in the page. Finds boxes that overlap or stick out, and arrows that do not connect their agents. */
-  function findDrawingFaults() {
-    const faults = [];
-    const boxOf = (view) => view.getBoundingClientRect();
-    const frame = boxOf(document.querySelector("#map"));
-    const holds = (box, x, y) => x > box.left - 2 && x < box.right + 2 && y > box.top - 2 && y < box.bottom + 2;
-    const contains = (outer, box) => holds(outer, box.left, box.top) && holds(outer, box.right, box.bottom);
-    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
-    const find = (key) => boxOf(document.querySelector(`#map [data-key="${key}"]`));
-
-    const views = [...document.querySelectorAll(".map-agent, .map-label")];
-    for (const view of views) {
-      const container = view.dataset.owner ? find(view.dataset.owner) : frame;
-      if (!contains(container, boxOf(view))) faults.push(`sticks out: ${view.innerText}`);
-      if (views.some((other) => other !== view && overlap(boxOf(view), boxOf(other))))
-        faults.push(`overlaps: ${view.innerText}`);
-    }
-
-    for (const line of document.querySelectorAll(".map-line")) {
-      for (const [selector, agent] of [
-        [".map-curve", line.dataset.from],
-        [".map-arrowhead", line.dataset.to],
-      ]) {
-        const { x, y } = line.querySelector(selector).getPointAtLength(0);
-        if (!holds(find(agent), frame.left + x, frame.top + y)) faults.push(`misses its agent: ${line.innerText}`);
-      }
-    }
-    return faults;
-  }
-
   test("agrees with the ledger, follows the fleet, and leads to the payments of a line", async (t) => {
     const fleet = await publishingFleet(world);
     const page = await signIn(t, world.server.url, world.server.adminToken);
@@ -625,6 +625,50 @@ onNode("the map", [], (world) => {
     await page.getByRole("link", { name: "3 payments" }).click();
     await page.waitForURL(/console\/payments/);
     assert.deepEqual(await rowCounts(), [0, 0, 3]);
+  });
+});
+
+onNode("the map of 10,000 agents", [], (world) => {
+  test("shows the busiest without overlaps, says what it leaves out, and finds a quiet agent", async (t) => {
+    const { server } = world;
+    await largeFleet(server);
+    const page = await signIn(t, server.url, server.adminToken);
+    await until(
+      "the whole day is counted",
+      async () => {
+        await page.goto("map");
+        return (await page.getByText("Muster is still counting").count()) === 0;
+      },
+      60_000,
+    );
+    await isLive(page);
+
+    const agentsOnMap = () => textsOf(page.locator(".map-agent > b"));
+    const busiest = await agentsOnMap();
+    for (const number of [0, 1, 2, 3, 4, 5]) assert.ok(busiest.includes(nameInLargeFleet(number)), `${busiest}`);
+    await page.getByText("30,000 hires and 5,000 messages").waitFor();
+    await page.getByText(`Left out: ${(10_000 - busiest.length).toLocaleString("en")} active agents and`).waitFor();
+
+    for (const width of [390, 900, 1400]) {
+      await page.setViewportSize({ width, height: 800 });
+      await page.evaluate(() => new Promise(window.requestAnimationFrame));
+      assert.deepEqual(await page.evaluate(findDrawingFaults), [], `${width} px`);
+    }
+
+    // Pointing at an agent fades all but its own lines.
+    const seller = nameInLargeFleet(4);
+    const labels = await textsOf(page.locator(".map-label"));
+    const labelsOfSeller = labels.filter((label) => label.split(" ").includes(seller));
+    assert.ok(labelsOfSeller.length > 0 && labelsOfSeller.length < labels.length);
+    await page.locator(".map-agent").getByText(seller, { exact: true }).hover();
+    assert.deepEqual(await textsOf(page.locator(".map-line:not(.faded) .map-label")), labelsOfSeller);
+
+    const quiet = nameInLargeFleet(9_876);
+    assert.ok(!busiest.includes(quiet));
+    await page.getByLabel("Find an agent").fill(quiet);
+    await press(page, "Show");
+    await page.locator(".map-label", { hasText: `${quiet} hired ${nameInLargeFleet(9_877)}` }).waitFor();
+    assert.deepEqual(await page.evaluate(findDrawingFaults), []);
   });
 });
 

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use http::Uri;
 use muster_protocol::admin::map::{
-    FleetMap, MAP_PERIODS, MapAgent, MapLine, MapQuery, RawMapQuery,
+    Coverage, FleetMap, MAP_PERIODS, MapAgent, MapLine, MapQuery, RawMapQuery,
 };
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -26,6 +27,8 @@ const AGENTS_MAX: usize = 16;
 const LINES_MAX: usize = 20;
 /// How many of an agent's counterparties are searched for a selected line.
 const COUNTERPARTIES_MAX: usize = 200;
+/// A count that is older than this is no longer presented as current.
+const CURRENT_LAG_MAX_MS: i64 = 10_000;
 
 #[derive(Deserialize)]
 struct MapParams {
@@ -45,6 +48,32 @@ struct SelectedLine {
 impl SelectedLine {
     fn matches(self, line: &MapLine) -> bool {
         line.from == self.from_agent_id && line.to == self.to_agent_id
+    }
+}
+
+/// The time that the map covers, as a filter of the console's lists.
+#[derive(Serialize)]
+struct CountedTime {
+    created_after: String,
+    /// `None` if the map is current. `created_after` is then an age, such as `24h`.
+    created_before: Option<String>,
+}
+
+impl CountedTime {
+    /// A current map is described without timestamps. Its HTML then stays the same while the fleet
+    /// is idle, so the page's socket does not send it again.
+    fn new(map: &FleetMap, now: Timestamp) -> Self {
+        if map.coverage == Coverage::Complete && now.ms_since(map.to) <= CURRENT_LAG_MAX_MS {
+            return Self {
+                created_after: map.period.to_owned(),
+                created_before: None,
+            };
+        }
+
+        Self {
+            created_after: map.from.to_string(),
+            created_before: Some(map.to.to_string()),
+        }
     }
 }
 
@@ -108,14 +137,16 @@ pub async fn load(
         omitted_traffic.exclude(&line.traffic);
     }
 
+    let counted_time = CountedTime::new(&map, app.core.environment.now());
+    let retention_ms = map.retained_from.map(|time| map.to.ms_since(time));
     let page = json!({
         "view": "map", "title": "Map", "periods": MAP_PERIODS, "currency": app.config.ledger.currency,
         "scope": { "q": params.q, "agent_id": params.agent_id },
         "selected_line": selected_line, "omitted_lines": line_count - map.lines.len() as u64,
-        "omitted_paid": omitted_traffic.paid,
+        "omitted_paid": omitted_traffic.paid, "counted_time": counted_time, "retention_ms": retention_ms,
         "names": names, "owners": group_by_owner(&map.agents, administrator), "map": map,
     });
-    let selection = selection_query(params, &map);
+    let selection = selection_query(params, counted_time);
     Ok(MapPage { page, selection })
 }
 
@@ -138,10 +169,10 @@ async fn map_around_line(
     Ok(app.admin.fleet_map(query).await?)
 }
 
-fn selection_query(params: MapParams, map: &FleetMap) -> Option<ListQuery> {
+fn selection_query(params: MapParams, counted_time: CountedTime) -> Option<ListQuery> {
     let period = ListQuery {
-        created_after: Some(map.from.to_string()),
-        created_before: Some(map.to.to_string()),
+        created_after: Some(counted_time.created_after),
+        created_before: counted_time.created_before,
         ..ListQuery::default()
     };
 

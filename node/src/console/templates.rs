@@ -47,6 +47,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     )?;
     templates.add_template("composer.html", include_str!("templates/composer.html"))?;
     templates.add_filter("duration", format_duration);
+    templates.add_filter("thousands", separate_thousands);
     templates.add_function("tag_filter", |name: &str, value: &str| {
         json!({ name: value }).to_string()
     });
@@ -79,6 +80,18 @@ pub fn render(
     template
         .and_then(|template| template.render(convert(page)))
         .map_err(|error| failed(&error))
+}
+
+/// Formats 1234567 as `1,234,567`.
+fn separate_thousands(number: u64) -> String {
+    if number < 1_000 {
+        return number.to_string();
+    }
+    format!(
+        "{},{:03}",
+        separate_thousands(number / 1_000),
+        number % 1_000
+    )
 }
 
 /// Converts JSON to a template value. This does not use serde, because serde would turn

@@ -1,8 +1,10 @@
-// A small fleet of four owners for the tests of the map's page, and what its ledger says.
+// A small fleet and a large one for the tests of the map's page, and what a ledger says.
 
 import { allPages } from "../../harness/admin.mjs";
+import { StoredHistory } from "../../harness/history.mjs";
 import { credit } from "../../harness/money.mjs";
 import { decimal, micros } from "../../harness/signer.mjs";
+import { HOUR_MS } from "../../harness/time.mjs";
 
 /** Creates the fleet and its traffic. `named` may change the name of each owner and agent. */
 export async function publishingFleet({ server, connections }, named = (name) => name) {
@@ -49,6 +51,45 @@ export async function publishingFleet({ server, connections }, named = (name) =>
   const running = await hire(editor, planner);
   await server.emit(running, planner, "Working");
   return { studio, library, planner, writer, illustrator, archivist, pay };
+}
+
+const OWNERS = ["Harbour Logistics", "Newsroom", "Research lab", "Support desk", "Translation bureau"];
+const ROLES = ["dispatcher", "planner", "reviewer", "translator", "summarizer", "fact-checker", "invoice-reader"];
+
+/** The name of an agent of the large fleet. */
+export const nameInLargeFleet = (number) => `${ROLES[number % ROLES.length]}-${number}`;
+
+/**
+ * SQL for a number below 10,000 that depends on `n`. It is 0 for a tenth of the rows, and below 16 for a fifth. Different
+ * primes give independent numbers.
+ */
+function skewedNumber(prime) {
+  const uniform = `((n + 1) * (n + ${prime}) * 7919 % ${prime} % 10000)`;
+  return `(${uniform} * ${uniform} * ${uniform} * ${uniform} / 1000000000000)`;
+}
+
+/**
+ * Writes 10,000 agents of five owners into the store, with 30,000 hires, 10,000 payments and 5,000 messages. Every agent
+ * hires another once. In the rest of the traffic, agent 0 is the largest buyer and agent 3 the largest seller.
+ */
+export async function largeFleet(server) {
+  const users = [];
+  for (const name of OWNERS) users.push(await server.user(name));
+  const start = Date.now() - 20 * HOUR_MS;
+  const history = new StoredHistory(server, { users, agentCount: 10_000, start });
+
+  const roleCases = ROLES.map((role, index) => `WHEN ${index} THEN '${role}'`);
+  await history.addAgents(`CASE n % ${ROLES.length} ${roleCases.join(" ")} END || '-' || n`);
+  await history.addTasks(10_000, { from: "n", to: "n + 1", at: `${start} + n` });
+
+  const buyer = skewedNumber(1_000_003);
+  const anySeller = `${skewedNumber(1_299_709)} + 3`;
+  const seller = `CASE WHEN ${anySeller} = ${buyer} THEN 1 ELSE ${anySeller} END`;
+  const at = `${start + HOUR_MS} + n * 3000`;
+  await history.addTasks(20_000, { from: buyer, to: seller, at });
+  await history.addPayments(10_000, { from: buyer, to: seller, at, micros: "12500 * (1 + n % 97)" });
+  await history.addMessages(5_000, { from: seller, to: buyer, at });
+  return { users };
 }
 
 /** Adds up the ledger's entries, and returns a sorted sentence such as "a paid b 3 USD" for each pair of agents. */

@@ -21,7 +21,9 @@ const CARD_GAP = 16;
 /** The most space that is added around a card to keep it level with its labels. */
 const CARD_SPREAD_MAX = 70;
 const LABEL_GAP = 10;
-const GUTTER_WIDTH_MAX = 420;
+/** A gutter grows to this width if the page has room. With many lines it grows further, so that their curves are less steep. */
+const GUTTER_WIDTH = 420;
+const GUTTER_WIDTH_PER_LINE = 45;
 /** The least distance between two lines where they touch a card. */
 const PORT_GAP = 13;
 const ARROW_LENGTH = 11;
@@ -178,7 +180,8 @@ export function placeHorizontally(cards, lines, width) {
   // A single column has its gutter on the right.
   const isSingleColumn = lastColumn === 0;
   const gutterCount = isSingleColumn ? Math.min(lines.length, 1) : lastColumn;
-  const gutterWidth = Math.min((innerWidth - cardsWidth) / Math.max(gutterCount, 1), GUTTER_WIDTH_MAX);
+  const wantedGutterWidth = Math.max(GUTTER_WIDTH, lines.length * GUTTER_WIDTH_PER_LINE);
+  const gutterWidth = Math.min((innerWidth - cardsWidth) / Math.max(gutterCount, 1), wantedGutterWidth);
   const margin = (width - cardsWidth - gutterCount * gutterWidth) / 2;
 
   for (const card of cards) {
@@ -186,10 +189,12 @@ export function placeHorizontally(cards, lines, width) {
     card.width = cardWidth;
   }
 
+  // A wide label needs fewer rows of text, which keeps the stack of labels about as tall as the cards beside it.
+  const labelWidthMax = gutterWidth > GUTTER_WIDTH ? 290 : 200;
   for (const { from, to, label } of lines) {
     const gutter = Math.min(from.column, to.column, gutterCount - 1);
     const gutterLeft = margin + cardWidth + gutter * (cardWidth + gutterWidth);
-    label.width = Math.min(gutterWidth * (isSingleColumn ? 0.7 : 0.52), 200);
+    label.width = Math.min(gutterWidth * (isSingleColumn ? 0.7 : 0.52), labelWidthMax);
     const freeWidth = gutterWidth - label.width;
     label.left = gutterLeft + (isSingleColumn ? freeWidth + BOX_PADDING : freeWidth / 2);
   }

@@ -56,6 +56,27 @@ function place(view, rectangle) {
   }
 }
 
+/** Fades everything except the agent or line under the pointer, and what it is connected to. */
+function highlightHovered() {
+  const picture = document.getElementById("map");
+  if (!picture) return;
+  const { cards, lines } = readPicture(picture);
+
+  const [hovered] = findAll(picture, ".map-agent:hover, .map-line:hover");
+  const relatedViews = new Set([hovered]);
+  for (const line of lines) {
+    const ends = cards.filter((card) => card === line.from || card === line.to);
+    const views = [line, ...ends].map(({ view }) => view);
+    if (!views.includes(hovered)) continue;
+
+    for (const view of views) relatedViews.add(view);
+  }
+
+  for (const { view } of [...cards, ...lines]) {
+    view.classList.toggle("faded", hovered !== undefined && !relatedViews.has(view));
+  }
+}
+
 function draw() {
   const picture = document.getElementById("map");
   if (!picture) return;
@@ -91,8 +112,10 @@ function draw() {
 
   place(picture, { height: Math.max(...boxes.map(bottomOf), ...lines.map(({ label }) => bottomOf(label))) });
   picture.style.visibility = "visible";
+  highlightHovered();
 }
 
 element("live").addEventListener("rendered", draw);
 addEventListener("resize", draw);
+addEventListener("pointerover", highlightHovered);
 draw();
