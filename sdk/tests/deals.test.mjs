@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { toDecimal, toMicros } from "../typescript/dist/client/agents/amounts.js";
-import { withNumericAmount } from "../typescript/dist/client/tasks/targets.js";
 import { buyerMove, currentPrice, sellerMove } from "../typescript/dist/worker/deals/bargaining.js";
 import { digest, digestOfArguments } from "../typescript/dist/worker/replay/digests.js";
 import { decodeResult, encodeResult } from "../typescript/dist/worker/replay/encoding.js";
@@ -24,27 +23,25 @@ const SEEDS = { A: 1, B: 2, "the server": 3 };
 const range = (last) => Array.from({ length: Number(last) + 1 }, (_, number) => BigInt(number));
 const pairs = (last) => range(last).flatMap((high) => range(high).map((low) => [low, high]));
 
-test("a deal keeps its number in a step's result, and identifies later steps as it did without the number", () => {
-  const plain = ["100", "90.25"].map((amount) => ({
-    agreementId: `for ${amount}`,
+test("a recorded deal gives its amount as a number, and identifies later steps as it did without the number", () => {
+  const recorded = ["100", "90.25"].map((amount) => ({
+    agreementId: "a",
     providerAgentId: "p",
     capability: null,
     amount,
   }));
-  const negotiated = plain.map((deal) => withNumericAmount({ ...deal }));
-  const lookalike = { ...plain[0], agreementId: "the application's own" };
+  const deals = decodeResult({ result: { quotes: recorded } }).quotes;
 
-  const record = encodeResult("quotes", { deals: negotiated, lookalike });
-  assert.deepEqual(record.result, { deals: plain, lookalike });
-  const { deals, lookalike: other } = decodeResult(record);
   assert.deepEqual(
-    [...deals, other].map((deal) => deal.numericAmount),
-    [100, 90.25, undefined],
+    deals.map((deal) => deal.numericAmount),
+    [100, 90.25],
   );
-
-  assert.equal(digest(deals), digest(plain));
-  assert.equal(digestOfArguments(deals), digestOfArguments(plain));
+  assert.equal(digest(deals), digest(recorded));
+  assert.equal(digestOfArguments(deals), digestOfArguments(recorded));
   assert.equal(decodeResult(encodeResult("a map", new Map([["best", deals[1]]]))).get("best").numericAmount, 90.25);
+
+  const summary = { deal: deals[0], agreementId: "a", numericAmount: 7 };
+  assert.equal(decodeResult(encodeResult("a summary", summary)).numericAmount, 7);
 });
 
 test("amounts are exact, and are never rounded", () => {

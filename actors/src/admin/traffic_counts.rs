@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use muster_protocol::admin::map::{Coverage, MapPeriod};
 use muster_protocol::admin::traffic::TrafficGraph;
-use muster_protocol::admin::traffic::period::{PeriodCount, Refresh, base_range};
+use muster_protocol::admin::traffic::period::{
+    PeriodCount, Refresh, base_range, recount_pause_ms_max,
+};
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
@@ -34,6 +36,9 @@ const LINES_MAX: usize = 500_000;
 const PAUSE_TO_WORK_RATIO: u64 = 10;
 const PAUSE_MS_MIN: u64 = 1_000;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
+/// After this many errors without a successful refresh, the count is dropped. The next request then
+/// reads the store itself, so that a viewer sees the error instead of old sums.
+const ERRORS_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// If the pause between two recounts is longer than this, the map says when the last one was.
 const PROMPT_RECOUNT_PAUSE_MS_MAX: u64 = 10_000;
@@ -88,6 +93,7 @@ impl TrafficCounts {
                 recount: None,
                 next_recount_ms: requested_ms,
                 next_refresh_ms: requested_ms + PAUSE_MS_MIN,
+                errors_since_refresh: 0,
             };
             runtime::spawn(counter.run());
         }
@@ -125,6 +131,7 @@ struct BackgroundCounter {
     recount: Option<Recount>,
     next_recount_ms: u64,
     next_refresh_ms: u64,
+    errors_since_refresh: u32,
 }
 
 impl BackgroundCounter {
@@ -149,7 +156,10 @@ impl BackgroundCounter {
 
             if let Err(error) = result {
                 tracing::warn!(%error, "could not count the traffic for the fleet map");
-                self.recount = None;
+                self.errors_since_refresh += 1;
+                if self.errors_since_refresh >= ERRORS_MAX {
+                    return;
+                }
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
             }
         }
@@ -166,6 +176,7 @@ impl BackgroundCounter {
         let count = self.shared.count.clone();
         refresh_count(&self.core, count).await?;
 
+        self.errors_since_refresh = 0;
         self.next_refresh_ms = self.core.environment.monotonic_ms() + self.pause_ms(started_ms);
         Ok(())
     }
@@ -217,8 +228,10 @@ impl BackgroundCounter {
         let new_count = Arc::new(RwLock::new(count));
         refresh_count(&self.core, new_count.clone()).await?;
 
-        let pause_ms = self.pause_ms(recount.started_ms);
-        self.next_recount_ms = self.core.environment.monotonic_ms() + pause_ms;
+        let now_ms = self.core.environment.monotonic_ms();
+        let pause_ms_max = recount_pause_ms_max(period, now_ms.saturating_sub(recount.started_ms));
+        let pause_ms = self.pause_ms(recount.started_ms).min(pause_ms_max);
+        self.next_recount_ms = now_ms + pause_ms;
         if pause_ms > PROMPT_RECOUNT_PAUSE_MS_MAX {
             new_count.write().await.recounted_at = Some(recount.started_at);
         }

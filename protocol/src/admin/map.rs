@@ -267,6 +267,7 @@ pub struct FleetMap {
     /// The start of the time that was counted, inclusive.
     pub from: Timestamp,
     /// The end of the time that was counted, exclusive. On a busy server, this lags a few seconds behind the present.
+    /// If nobody has asked for two minutes, the first response can be up to an hour old.
     pub to: Timestamp,
     pub coverage: Coverage,
     /// When the whole period was last counted. The sums include newer records, but may miss that an older task has since

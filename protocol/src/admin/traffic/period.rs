@@ -25,11 +25,23 @@ const NEWEST_EDGE_MS: i64 = 30_000;
 const OLDEST_EDGES_PER_PERIOD: i64 = 100;
 const OLDEST_EDGE_MS_MIN: i64 = 300_000;
 
+fn oldest_edge_ms(period: MapPeriod) -> i64 {
+    (period.duration_ms / OLDEST_EDGES_PER_PERIOD).max(OLDEST_EDGE_MS_MIN)
+}
+
 /// Returns the time that the base of a new count should cover.
 #[must_use]
 pub fn base_range(period: MapPeriod, now: Timestamp) -> Range<Timestamp> {
-    let oldest_edge_ms = (period.duration_ms / OLDEST_EDGES_PER_PERIOD).max(OLDEST_EDGE_MS_MIN);
-    now.plus_ms(oldest_edge_ms - period.duration_ms)..now.plus_ms(-NEWEST_EDGE_MS)
+    now.plus_ms(oldest_edge_ms(period) - period.duration_ms)..now.plus_ms(-NEWEST_EDGE_MS)
+}
+
+/// Returns the longest pause after a count that took `count_ms`, so that the next count is ready
+/// before this one's oldest edge is used up. The next count may take twice as long. A store that
+/// is too slow for that still rests for half of the time.
+#[must_use]
+pub fn recount_pause_ms_max(period: MapPeriod, count_ms: u64) -> u64 {
+    let edge_ms = oldest_edge_ms(period).unsigned_abs();
+    edge_ms.saturating_sub(3 * count_ms).max(count_ms)
 }
 
 /// The times that a refresh must read.

@@ -1,6 +1,6 @@
 //! Tests which agents and lines a map shows, and what it says about the others.
 
-use super::period::{PeriodCount, Refresh, base_range};
+use super::period::{PeriodCount, Refresh, base_range, recount_pause_ms_max};
 use super::*;
 use crate::admin::map::{Coverage, MapPeriod};
 use crate::base::time::Timestamp;
@@ -163,6 +163,19 @@ fn a_refreshed_count_covers_exactly_its_period_and_stays_behind_when_it_cannot_m
         assert_eq!(count.traffic.sent_and_received(None).0.hires, 8_640);
         assert_eq!(count.to > now, minutes < 60);
     }
+}
+
+#[test]
+fn a_slow_recount_ends_while_the_previous_count_can_still_be_refreshed() {
+    let period = MapPeriod::DAY;
+    let count_ms = 200_000;
+    let started_at = Timestamp::from_unix_ms(10 * period.duration_ms);
+    let base = base_range(period, started_at);
+    let count = PeriodCount::new(period, base, Coverage::Complete, TrafficGraph::default());
+
+    let cycle_ms = count_ms + recount_pause_ms_max(period, count_ms) + count_ms;
+    let replaced_at = started_at.plus_ms(i64::try_from(cycle_ms).unwrap());
+    assert!(count.refresh_ranges(replaced_at).newest_edge.end > replaced_at);
 }
 
 #[test]

@@ -91,7 +91,10 @@ export const deliveryUnknown = (cause: string): MusterError =>
  * All three libraries share this rule.
  */
 function hadNoEffect(failure: Unavailable, status: number | undefined): boolean {
-  if (status === undefined) return CONNECT_ERROR_CODES.includes(String(failure.details.cause));
+  if (status === undefined) {
+    // Other codes, such as EHOSTUNREACH, can also end an open connection, so only the system call tells them apart.
+    return CONNECT_ERROR_CODES.includes(String(failure.details.cause)) || failure.details.syscall === "connect";
+  }
   const isClientError = status >= 400 && status < 500;
   return isClientError || failure.code === "draining" || failure.code === "starting";
 }
@@ -281,14 +284,14 @@ export class Api {
     }
   }
 
-  unreachable(reason: string): Unavailable {
+  unreachable(reason: string, syscall?: string): Unavailable {
     const proxy = this.#route?.proxy;
     const route = proxy ? ` through the proxy ${proxy}` : "";
     const advice = proxy ? "add Muster's host name to NO_PROXY" : "start it with `muster dev`";
     return new Unavailable(
       `Cannot reach Muster at ${this.url}${route} (${reason}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
-      { cause: reason },
+      syscall ? { cause: reason, syscall } : { cause: reason },
     );
   }
 
@@ -345,8 +348,8 @@ export class Api {
     try {
       return await receiving;
     } catch (error) {
-      const { cause, code, message } = error as Error & { code?: string; cause?: { code?: string } };
-      throw this.unreachable(cause?.code ?? (message || String(code)));
+      const { cause, code, message } = error as Error & { code?: string; cause?: { code?: string; syscall?: string } };
+      throw this.unreachable(cause?.code ?? (message || String(code)), cause?.syscall);
     } finally {
       clearTimeout(timer);
     }

@@ -34,17 +34,16 @@ export interface NegotiatedDeal extends Deal {
 }
 
 /**
- * Adds `numericAmount` to a deal. A replay finds a step by the enumerable properties of its arguments, so an enumerable
- * property would hide the steps that an earlier release has recorded.
+ * Adds `numericAmount` to a value that is a deal, and returns the value. A replay finds a step by the enumerable
+ * properties of its arguments, so an enumerable property would hide the steps that an earlier release has recorded.
+ * A deal is recognised by its fields, because those records do not mark their deals in any other way.
  */
-export function withNumericAmount(deal: Deal): NegotiatedDeal {
-  const property = { value: Number(deal.amount), writable: true, configurable: true };
-  return Object.defineProperty(deal, "numericAmount", property) as NegotiatedDeal;
-}
-
-/** Returns whether `withNumericAmount` has made this value. */
-export function isNegotiatedDeal(value: unknown): value is NegotiatedDeal {
-  return isFields(value) && Object.getOwnPropertyDescriptor(value, "numericAmount")?.enumerable === false;
+export function withNumericAmount(value: unknown): unknown {
+  const isDeal = isFields(value) && "agreementId" in value && "providerAgentId" in value;
+  if (isDeal && typeof value.amount === "string" && !("numericAmount" in value)) {
+    Object.defineProperty(value, "numericAmount", { value: Number(value.amount), writable: true, configurable: true });
+  }
+  return value;
 }
 
 /** An agent id, a decentralized identifier (DID), or an agent returned by `discover`. */

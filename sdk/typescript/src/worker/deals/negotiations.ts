@@ -5,14 +5,7 @@ import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { MusterError } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import type { Amount } from "../../client/tasks/options.js";
-import {
-  agentId,
-  agentName,
-  type AgentTarget,
-  type Deal,
-  type NegotiatedDeal,
-  withNumericAmount,
-} from "../../client/tasks/targets.js";
+import { agentId, agentName, type AgentTarget, type Deal, type NegotiatedDeal } from "../../client/tasks/targets.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { optionIgnored } from "../attempt/warnings.js";
@@ -202,7 +195,8 @@ export async function negotiate(
       });
     } while (progress.status === "open");
 
-    if (progress.status === "agreed") return withNumericAmount(progress.deal);
+    // The deal is a step's result, to which `decodeResult` has added `numericAmount`.
+    if (progress.status === "agreed") return progress.deal as NegotiatedDeal;
     if (progress.status === "failed") throw new NoDeal(`no deal with ${seller}: ${progress.why}`);
   }
 }

@@ -2,7 +2,7 @@
 // from which a replay restores types such as `Map` and `Uint8Array`.
 
 import { toMicros } from "../../client/agents/amounts.js";
-import { type Deal, isNegotiatedDeal, withNumericAmount } from "../../client/tasks/targets.js";
+import { withNumericAmount } from "../../client/tasks/targets.js";
 import { Fatal, throwFatalIfPermanent } from "../errors.js";
 import type { RecordState } from "./records.js";
 
@@ -146,9 +146,6 @@ export function encodeResult(what: string, value: unknown): EncodedResult {
 
   const state: RecordState = {};
   const text = stringify(what, value, function (name, item) {
-    // A deal gets no tag, because a worker with an earlier release must be able to replay the step.
-    if (isNegotiatedDeal(item)) (state.deals ??= []).push(item.agreementId);
-
     const tag = tagOf(this[name]);
     if (!tag) return rejectLossyValue(name, item);
     state.tagged = true;
@@ -164,15 +161,15 @@ export function encodeResult(what: string, value: unknown): EncodedResult {
 /** Returns a fresh copy of a stored result, because the handler may modify it. */
 export function decodeResult({ result, state = {} }: EncodedResult): unknown {
   if (!state.as_text && (typeof result !== "object" || result === null)) return result;
-  const dealIds = new Set<unknown>(state.deals);
-  const revive = (_: string, item: (Partial<Deal> & { [TAG]?: string; value: never }) | null): unknown => {
-    if (dealIds.has(item?.agreementId)) return withNumericAmount(item as Deal);
+  const revive = (_: string, item: { [TAG]?: string; value: never } | null): unknown => {
     const reviver = state.tagged ? REVIVERS[item?.[TAG] ?? ""] : undefined;
-    return reviver && item ? reviver(item.value) : item;
+    return reviver && item ? reviver(item.value) : withNumericAmount(item);
   };
 
   const text = state.as_text ? (result as string) : JSON.stringify(result);
-  return JSON.parse(text, state.tagged || state.deals ? revive : undefined);
+  // Parsing with a reviver is slow, so it is left out for a result that can contain neither a tag nor a deal.
+  const needsReviver = state.tagged || text.includes('"agreementId"');
+  return JSON.parse(text, needsReviver ? revive : undefined);
 }
 
 /** Returns the amount in millionths. */

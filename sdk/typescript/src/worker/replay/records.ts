@@ -36,8 +36,6 @@ export interface RecordState {
    */
   tagged?: boolean;
   as_text?: boolean;
-  /** The agreement ids of the deals in `result` that `task.negotiate` has returned. */
-  deals?: string[];
   /**
    * `unordered` is true if the steps of this name start in varying order. `repeated` is true if several of them have
    * had the same arguments.
