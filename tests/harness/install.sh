@@ -6,6 +6,8 @@ deny_version=0.19.0
 actionlint_version=1.7.12
 litestream_version=0.5.10
 seaweedfs_version=4.18
+oras_version=1.2.3
+syft_version=1.44.0
 uv_version=0.14.0
 
 packages_are_installed=0
@@ -44,6 +46,7 @@ install_clients_and_tools() {
   if wants operations; then install_litestream; fi
   if wants operations; then install_seaweedfs; fi
   if wants deploy; then install_deploy_tools; fi
+  if wants packages; then install_release_tools; fi
 }
 
 # The server programs are not on the path where Debian installs them.
@@ -82,7 +85,7 @@ missing_packages() {
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then
     package_of+=([dh]=debhelper [umoci]=umoci [podman]=podman [crun]=crun [systemd-analyze]=systemd)
-    package_of+=([strip]=binutils [update-ca-certificates]=ca-certificates)
+    package_of+=([strip]=binutils [update-ca-certificates]=ca-certificates [docker-registry]=docker-registry)
   fi
   local program
   for program in "${!package_of[@]}"; do
@@ -162,6 +165,16 @@ install_litestream() {
 install_seaweedfs() {
   local releases=https://github.com/seaweedfs/seaweedfs/releases/download
   install_tool weed "$seaweedfs_version" "$releases/$seaweedfs_version/linux_$(dpkg --print-architecture).tar.gz" seaweedfs
+}
+
+# The release workflow installs these too, through scripts/packaging/install-tools.
+install_release_tools() {
+  local platform
+  platform=linux_$(dpkg --print-architecture)
+  install_tool oras "$oras_version" \
+    "https://github.com/oras-project/oras/releases/download/v$oras_version/oras_${oras_version}_$platform.tar.gz"
+  install_tool syft "$syft_version" \
+    "https://github.com/anchore/syft/releases/download/v$syft_version/syft_${syft_version}_$platform.tar.gz"
 }
 
 install_linters() {
