@@ -9,6 +9,9 @@ seaweedfs_version=4.18
 oras_version=1.2.3
 syft_version=1.44.0
 uv_version=0.14.0
+helm_version=4.2.0
+kubernetes_version=1.34.3
+etcd_version=3.4.16
 
 packages_are_installed=0
 
@@ -46,6 +49,8 @@ install_clients_and_tools() {
   if wants operations; then install_litestream; fi
   if wants operations; then install_seaweedfs; fi
   if wants deploy; then install_deploy_tools; fi
+  if wants deploy; then install_kubernetes; fi
+  if wants deploy packages; then install_helm; fi
   if wants packages; then install_release_tools; fi
 }
 
@@ -129,7 +134,8 @@ without_services() (
   "$@"
 )
 
-# install_tool PROGRAM VERSION URL [PACKAGE]: a released binary, from conda-forge or else from its makers' archive at URL.
+# install_tool PROGRAM VERSION URL [PACKAGE]: a released binary, from conda-forge or else from its makers' URL.
+# The URL is that of an archive, or of the program itself.
 install_tool() {
   if command -v "$1" >/dev/null; then return; fi
   local home=$target/tools/$1
@@ -137,6 +143,9 @@ install_tool() {
   rm -rf "$home"
   if command -v micromamba >/dev/null; then
     micromamba create -q -y -p "$home" -c conda-forge "${4:-$1}=$2"
+  elif [[ $3 == */"$1" ]]; then
+    curl --fail --silent --show-error --location --create-dirs --output "$home/$1" "$3"
+    chmod +x "$home/$1"
   else
     mkdir "$home"
     curl --fail --silent --show-error --location "$3" | tar -xz -C "$home"
@@ -175,6 +184,24 @@ install_release_tools() {
     "https://github.com/oras-project/oras/releases/download/v$oras_version/oras_${oras_version}_$platform.tar.gz"
   install_tool syft "$syft_version" \
     "https://github.com/anchore/syft/releases/download/v$syft_version/syft_${syft_version}_$platform.tar.gz"
+}
+
+install_helm() {
+  install_tool helm "$helm_version" \
+    "https://get.helm.sh/helm-v$helm_version-linux-$(dpkg --print-architecture).tar.gz" kubernetes-helm
+}
+
+# The control plane on which the tests install the chart and the overlays.
+install_kubernetes() {
+  local architecture
+  architecture=$(dpkg --print-architecture)
+  local programs=https://dl.k8s.io/release/v$kubernetes_version/bin/linux/$architecture
+  install_tool kubectl "$kubernetes_version" "$programs/kubectl" kubernetes-client
+  install_tool kube-apiserver "$kubernetes_version" "$programs/kube-apiserver" kubernetes-server
+  install_tool kube-controller-manager "$kubernetes_version" "$programs/kube-controller-manager" kubernetes-server
+
+  local releases=https://github.com/etcd-io/etcd/releases/download
+  install_tool etcd "$etcd_version" "$releases/v$etcd_version/etcd-v$etcd_version-linux-$architecture.tar.gz"
 }
 
 install_linters() {

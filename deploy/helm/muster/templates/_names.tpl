@@ -1,0 +1,14 @@
+{{/* The name of the StatefulSet, and the prefix of all other names. */}}
+{{- define "muster.name" -}}
+{{- if contains "muster" .Release.Name -}}
+{{ .Release.Name }}
+{{- else -}}
+{{ .Release.Name }}-muster
+{{- end -}}
+{{- end }}
+
+{{/* The labels that select the nodes of this release. */}}
+{{- define "muster.selector" -}}
+app.kubernetes.io/name: muster
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
