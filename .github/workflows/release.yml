@@ -13,6 +13,10 @@ permissions:
 concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
 
+env:
+  # The image is REGISTRY/muster, and the chart is REGISTRY/charts/muster.
+  REGISTRY: ${{ vars.REGISTRY || format('ghcr.io/{0}', github.repository_owner) }}
+
 jobs:
   check-tag:
     runs-on: ubuntu-24.04
@@ -78,7 +82,8 @@ jobs:
         with:
           pattern: packages-*
           path: target/platforms
-      - run: scripts/package combine target/assets target/platforms/*
+      - run: scripts/package install-tools >>"$GITHUB_PATH"
+      - run: scripts/package combine --registry "$REGISTRY" target/assets target/platforms/*
       - uses: actions/upload-artifact@v6
         with:
           name: assets
@@ -104,10 +109,36 @@ jobs:
           path: target/assets
       - run: scripts/package smoke-test target/assets
 
-  # The only job that may write. It runs no code of any dependency.
-  publish:
+  # Only this job and the next may write. They run no code of Muster's dependencies.
+  push:
     if: github.event_name == 'push'
     needs: smoke-test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: read
+      packages: write
+    # Two releases at once could each find that they are the newest, and move `latest`.
+    concurrency: push-to-registry
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v7
+        with:
+          name: assets
+          path: target/assets
+      - run: scripts/package install-tools >>"$GITHUB_PATH"
+      - run: scripts/package push "$GITHUB_REF_NAME" target/assets "$REGISTRY"
+        env:
+          REGISTRY_USERNAME: ${{ vars.REGISTRY_USERNAME || github.actor }}
+          # GitHub's token is sent to no other registry.
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD || (startsWith(env.REGISTRY, 'ghcr.io/') && github.token) || '' }}
+
+  # The release is announced only once its image and chart can be pulled.
+  publish:
+    if: github.event_name == 'push'
+    needs: push
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

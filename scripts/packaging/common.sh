@@ -30,6 +30,24 @@ platform_of() {
   python3 "$root/scripts/packaging/platform_of.py" "$@"
 }
 
+# registry_name HOST/PATH: in lower case, which registries require, although a GitHub owner's name may have capitals.
+registry_name() {
+  local name
+  name=$(printf %s "${1%/}" | tr '[:upper:]' '[:lower:]')
+  [[ $name =~ ^[a-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)*$ && ${name%%/*} == *[.:]* ]] ||
+    fail "'$1' is not a registry's host and path, such as ghcr.io/owner"
+  echo "$name"
+}
+
+# need_release_tools PROGRAM...
+need_release_tools() {
+  local program
+  for program; do
+    command -v "$program" >/dev/null ||
+      fail "$program is missing; run 'scripts/package install-tools', and add the folder that it prints to the PATH"
+  done
+}
+
 # The tar of macOS cannot sort, or set owners and times.
 if [[ $(uname) == Darwin ]]; then gnu_tar=gtar; else gnu_tar=tar; fi
 

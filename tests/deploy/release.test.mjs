@@ -7,7 +7,7 @@ import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { scratch } from "../harness/cli.mjs";
 import { root, run } from "./lib/files.mjs";
-import { ELF_MACHINE, elf, image, MACH_O_CPU, machO, npmPackage, VERSION } from "./lib/platforms.mjs";
+import { ELF_MACHINE, elf, image, MACH_O_CPU, machO, npmPackage, packageLists, VERSION } from "./lib/platforms.mjs";
 
 const files = await scratch();
 after(() => files.remove());
@@ -67,7 +67,8 @@ describe("combining the platforms' packages", () => {
   });
 
   test("lists every file with its checksum", async () => {
-    const names = [...["amd64", "arm64"].map((cpu) => `muster-${VERSION}-linux-${cpu}.oci.tar`), index, npm];
+    const images = ["amd64", "arm64"].map((cpu) => `muster-${VERSION}-linux-${cpu}.oci.tar`);
+    const names = [...images.flatMap((name) => [name, `${name}.spdx.json`]), index, npm];
     assert.deepEqual((await readdir(files.file("the release"))).sort(), ["SHA256SUMS", ...names]);
     const { stdout } = await inRelease("sha256sum", "--check", "SHA256SUMS");
     assert.equal(stdout, names.map((name) => `${name}: OK\n`).join(""));
@@ -105,6 +106,18 @@ describe("combining the platforms' packages", () => {
     assert.deepEqual(found, ["linux/amd64 has amd64", "linux/arm64 has arm64"]);
   });
 
+  test("fails rather than write an SBOM without the crates or the system's packages", async () => {
+    for (const [missing, stderr] of [
+      ["usr/share/doc/muster/Cargo.lock", /syft found no cargo packages/],
+      ["var/lib/dpkg/status.d/libc6", /syft found no deb packages/],
+    ]) {
+      const contents = packageLists("amd64");
+      delete contents[missing];
+      await image(files.file("incomplete"), "amd64", contents);
+      await assert.rejects(step("combine", "other", "incomplete"), { code: 2, stderr });
+    }
+  });
+
   test("overwrites nothing, and takes no other version", async () => {
     await mkdir(files.file("stale"));
     await writeFile(files.file("stale/muster_0.0.0_amd64.deb"), "");
@@ -114,6 +127,8 @@ describe("combining the platforms' packages", () => {
       [["other", "new mac", "new mac"], /two npm packages are for macos-arm64/],
       [["other", "stale"], /not a package of version/],
       [["other", "absent"], /absent has no packages/],
+      [["--registry", "https://registry.example", "other", "arm"], /not a registry's host and path/],
+      [["--registry", "owner/name", "other", "arm"], /not a registry's host and path/],
     ])
       await assert.rejects(step("combine", ...words), { code: 2, stderr });
   });

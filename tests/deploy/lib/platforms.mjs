@@ -61,15 +61,31 @@ export async function npmPackage(folder, binary, fields) {
   await run("bash", ["-ec", script], { cwd: folder });
 }
 
-/** Writes into `folder` an image without layers, for a processor as OCI names it. */
-export async function image(folder, architecture) {
+/** The lists from which an SBOM is made. Each image has its own crate, so that a test can tell the SBOMs apart. */
+export function packageLists(architecture) {
+  return {
+    "usr/share/doc/muster/Cargo.lock": `[[package]]\nname = "only-on-${architecture}"\nversion = "1.0.0"\n`,
+    "var/lib/dpkg/status.d/libc6": "Package: libc6\nStatus: install ok installed\nVersion: 2.36-9\n",
+    "etc/os-release": "ID=debian\nVERSION_ID=12\n",
+  };
+}
+
+/** Writes into `folder` an image with only `contents`, for a processor as OCI names it. */
+export async function image(folder, architecture, contents = packageLists(architecture)) {
+  for (const [name, content] of Object.entries(contents)) {
+    const file = path.join(folder, "layer", name);
+    await mkdir(path.dirname(file), { recursive: true });
+    await writeFile(file, content);
+  }
+
   const name = `localhost/muster:${VERSION}`;
   const script = `
     umoci init --layout image
     umoci new --image image:${name}
+    tar -cf layer.tar -C layer .
+    umoci raw add-layer --image image:${name} layer.tar
     umoci config --image image:${name} --architecture ${architecture}
     (cd image; tar -cf ../muster-${VERSION}-linux-${architecture}.oci.tar *)
-    rm -r image`;
-  await mkdir(folder, { recursive: true });
+    rm -r image layer layer.tar`;
   await run("bash", ["-ec", script], { cwd: folder });
 }
