@@ -36,7 +36,7 @@ COPY --from=build --chown=65532:65532 /out/empty /etc/muster-cluster
 USER 65532:65532
 WORKDIR /var/lib/muster
 # Beyond loopback a node serves plain HTTP only when it is told to (MUSTER_HTTP_ALLOW_PLAINTEXT=true), or TLS.
-ENV MUSTER_HTTP_LISTEN=0.0.0.0:4000 \
+ENV MUSTER_HTTP_LISTEN=[::]:4000 \
     MUSTER_STORE_DATA_DIR=/var/lib/muster
 VOLUME /var/lib/muster
 EXPOSE 4000 4100

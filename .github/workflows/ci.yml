@@ -52,11 +52,6 @@ jobs:
           node-version: 20
       # The checkout belongs to the runner's user, and the packages are made from `git ls-files`.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # Without kubectl, the tests of the rendered manifests are skipped.
-      - if: matrix.part == 'deploy'
-        uses: azure/setup-kubectl@v4
-        with:
-          version: v1.32.4
       # All parts but lint make the same build, so they share one cache, which one of them saves.
       - uses: Swatinem/rust-cache@v2
         with:

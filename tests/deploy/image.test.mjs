@@ -121,8 +121,16 @@ describe("the image", () => {
     assert.equal(sets.MUSTER_STORE_DATA_DIR, volume);
     const { ok, stderr, settings } = await configuration({ env: { ...sets, MUSTER_HTTP_ALLOW_PLAINTEXT: "true" } });
     assert.ok(ok, stderr);
-    const [, port] = settings["http.listen"].split(":");
+    const port = settings["http.listen"].split(":").at(-1);
     assert.ok(only(last, "EXPOSE").words.includes(port));
+  });
+
+  test("its variables do not override the configuration file of the Kubernetes manifests", async () => {
+    const env = Object.fromEntries(only(last, "ENV").words.map((word) => word.split("=")));
+    const file = path.join(deploy, "kubernetes/base/muster.toml");
+    const inImage = await configuration({ file, env });
+    assert.ok(inImage.ok, inImage.stderr);
+    assert.deepEqual(inImage.settings, (await configuration({ file })).settings);
   });
 
   test("the binary knows its commands", async () => {

@@ -8,6 +8,7 @@ import { after, before, describe, test } from "node:test";
 import { scratch } from "../harness/cli.mjs";
 import { describeUnless } from "../harness/skips.mjs";
 import { configuration, deploy, documents, LEAVE_MS, run, text, tool } from "./lib/files.mjs";
+import { codeBlocks } from "./lib/manual.mjs";
 
 /** Kustomize 4.1 is the first with components; older ones come with older clients. */
 function whyNot() {
@@ -61,7 +62,9 @@ class Rendered {
 
   podsOf(selector) {
     assert.ok(Object.keys(selector).length > 0, "a selector that picks everybody");
-    return this.workloads.filter(({ spec }) => picks(selector, spec.template.metadata.labels));
+    // Kubernetes adds this label to the first pod of a StatefulSet.
+    const firstPod = { "apps.kubernetes.io/pod-index": "0" };
+    return this.workloads.filter(({ spec }) => picks(selector, { ...spec.template.metadata.labels, ...firstPod }));
   }
 
   get node() {
@@ -69,7 +72,7 @@ class Rendered {
   }
 
   get podNames() {
-    return Array.from({ length: this.node.spec.replicas }, (_, n) => `${this.node.metadata.name}-${n}`);
+    return Array.from({ length: this.node.spec.replicas ?? 1 }, (_, n) => `${this.node.metadata.name}-${n}`);
   }
 
   /** What the nodes read of their certificates' volume, by its name there. */
@@ -295,8 +298,8 @@ describeUnless(whyNot(), "the rendered manifests", () => {
         const { ok, settings, stderr } = await configuration({ file: files.file("muster.toml") });
         assert.ok(ok, stderr);
         const port = (wanted) => all.container.ports.find((one) => one.name === wanted).containerPort;
-        assert.equal(settings["http.listen"], `0.0.0.0:${port("http")}`);
-        assert.equal(settings["http.metrics_listen"], `0.0.0.0:${port("metrics")}`);
+        assert.equal(settings["http.listen"], `[::]:${port("http")}`);
+        assert.equal(settings["http.metrics_listen"], `[::]:${port("metrics")}`);
         assert.equal(all.node.spec.template.metadata.annotations["prometheus.io/port"], `${port("metrics")}`);
         assert.equal(
           all.container.volumeMounts.find((mount) => mount.name === "data").mountPath,
@@ -375,7 +378,7 @@ describeUnless(whyNot(), "the rendered manifests", () => {
       assert.ok(ok, stderr);
       assert.equal(
         settings["cluster.listen"],
-        `0.0.0.0:${all.container.ports.find(({ name }) => name === "cluster").containerPort}`,
+        `[::]:${all.container.ports.find(({ name }) => name === "cluster").containerPort}`,
       );
       assert.equal(settings["cluster.node"], "muster-0");
     }
@@ -398,10 +401,8 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     await cp(path.join(deploy, "kubernetes"), folder, { recursive: true });
     const own = path.join(folder, "overlays/own");
     await mkdir(own);
-    const [forNodes] = (await text("README.md")).split("### Workers");
-    const blocks = [...forNodes.matchAll(/```yaml\n([^`]*)```/g)].map(([, lines]) => lines);
-    assert.equal(blocks.length, 2);
-    await writeFile(path.join(own, "kustomization.yaml"), blocks.join(""));
+    const [overlay] = await codeBlocks("Kustomize", "yaml");
+    await writeFile(path.join(own, "kustomization.yaml"), `${overlay}  - ../../components/cert-manager\n`);
     const all = new Rendered(await render(own));
     assert.ok(all.all.every(({ metadata }) => metadata.namespace === "muster"));
     assert.equal(all.container.image, "registry.example/muster:0.1.0");
@@ -411,8 +412,9 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     const nodes = certificates.find(({ spec }) => spec.secretName === secret);
     assert.deepEqual(
       nodes.spec.uris,
-      all.podNames.map((pod) => `muster://node/${pod}`),
+      ["*", ...rendered.cluster.podNames].map((name) => `muster://node/${name}`),
     );
+    assert.equal(all.node.spec.replicas, undefined);
     assert.deepEqual(all.certificateFiles(), ["ca.crt", "tls.crt", "tls.key"]);
     assert.deepEqual(
       nodes.spec.usages.filter((usage) => usage.endsWith("auth")),

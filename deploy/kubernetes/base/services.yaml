@@ -4,6 +4,7 @@ kind: Service
 metadata:
   name: muster
 spec:
+  ipFamilyPolicy: PreferDualStack
   ports:
     - name: http
       port: 4000
@@ -11,7 +12,7 @@ spec:
       appProtocol: http
 ---
 # The names of the pods: for the StatefulSet, for load balancers that choose a node themselves, for nodes that look for
-# each other.
+# each other. Each pod has one address here, in the Kubernetes cluster's primary family.
 apiVersion: v1
 kind: Service
 metadata:

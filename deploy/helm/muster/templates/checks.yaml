@@ -35,3 +35,11 @@
     {{- end }}
   {{- end }}
 {{- end }}
+
+{{- /* Kubernetes would reject the changed StatefulSet too, but only after Helm has changed the other objects. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "muster.name" .) }}
+  {{- $isCluster := empty .spec.volumeClaimTemplates }}
+  {{- if ne $isCluster $.Values.cluster.enabled }}
+    {{- fail "An installed release cannot switch between one node and a cluster. Restore cluster.enabled, or uninstall it first." }}
+  {{- end }}
+{{- end }}

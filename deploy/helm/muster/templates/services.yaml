@@ -4,7 +4,12 @@ metadata:
   name: {{ include "muster.name" . }}
   labels: {{- include "muster.selector" . | nindent 4 }}
 spec:
-  selector: {{- include "muster.selector" . | nindent 4 }}
+  selector:
+    {{- include "muster.selector" . | nindent 4 }}
+    {{- if not .Values.cluster.enabled }}
+    # If somebody scales the StatefulSet, the new pods have empty stores, and clients must not reach them.
+    apps.kubernetes.io/pod-index: "0"
+    {{- end }}
   ipFamilyPolicy: PreferDualStack
   ports:
     - name: http

@@ -147,7 +147,8 @@ spec:
         - name: cluster
           secret:
             secretName: {{ $cluster.tlsSecret | quote }}
-            defaultMode: 0440
+            # This is 0440. YAML parsers disagree about octal numbers.
+            defaultMode: 288
         {{- end }}
         - name: tmp
           emptyDir: {}

@@ -35,8 +35,6 @@ metadata:
   name: muster-cluster-tls
 spec:
   secretName: muster-cluster-tls
-  # A node reads its certificate when it starts: restart them (kubectl rollout restart statefulset/muster) well before
-  # the old one ends.
   duration: 8760h
   renewBefore: 2160h
   privateKey:
@@ -48,8 +46,9 @@ spec:
     - digital signature
     - server auth
     - client auth
-  # The nodes it stands for: a node's name is its pod's. More replicas need more names.
   uris:
+    - muster://node/*
+    # Nodes of release 80a154e and earlier do not know the wildcard.
     - muster://node/muster-0
     - muster://node/muster-1
     - muster://node/muster-2

@@ -3,6 +3,7 @@ kind: StatefulSet
 metadata:
   name: muster
 spec:
+  # Removing this would shrink every running cluster to one pod at its next apply. See components/node-scaling.
   replicas: 3
   template:
     spec:
@@ -33,7 +34,7 @@ spec:
             - name: MUSTER_CLUSTER_NODE
               value: $(POD_NAME)
             - name: MUSTER_CLUSTER_LISTEN
-              value: 0.0.0.0:4100
+              value: "[::]:4100"
             - name: MUSTER_CLUSTER_ADVERTISE
               value: $(POD_NAME).muster-headless:4100
             - name: MUSTER_CLUSTER_DNS

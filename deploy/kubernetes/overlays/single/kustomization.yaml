@@ -7,3 +7,4 @@ resources:
   - ../../base
 patches:
   - path: volume.yaml
+  - path: service.yaml
