@@ -1,13 +1,17 @@
 //! Parses networks in CIDR form, and finds the real IP address of a client that connects through a
 //! proxy.
 //!
-//! Loopback is exempt from per-address limits by default (`limits.ip_limit_exempt`), because local
-//! proxies and tests connect from there.
+//! Only `127.0.0.1` and `::1` count as this machine, and only they are exempt from per-address
+//! limits by default (`limits.ip_limit_exempt`). Other loopback addresses may stand for anybody.
+//! For example, Istio's sidecar proxy forwards all connections from `127.0.0.6`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use http::HeaderMap;
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+/// The length of `::ffff:`, the prefix of an IPv4 address that is written as an IPv6 address.
+const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 
 #[derive(Clone, Debug, Default)]
 pub struct Networks(Vec<IpNet>);
@@ -19,6 +23,7 @@ impl Networks {
             text.parse()
                 .ok()
                 .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+                .map(canonical_network)
         };
         let networks = texts.iter().map(|text| {
             parse_network(text)
@@ -29,8 +34,26 @@ impl Networks {
 
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
         self.0.iter().any(|network| network.contains(&address))
     }
+}
+
+/// Converts a network such as `::ffff:10.0.0.0/104` to IPv4, because addresses are compared in that
+/// form.
+fn canonical_network(network: IpNet) -> IpNet {
+    if network.addr().is_ipv6()
+        && let IpAddr::V4(address) = network.addr().to_canonical()
+        && let Some(prefix_bits) = network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_BITS)
+    {
+        return Ipv4Net::new_assert(address, prefix_bits).into();
+    }
+    network
+}
+
+fn is_this_machine(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST
 }
 
 /// Returns the key under which an address is rate-limited. For IPv4, the key is the address itself.
@@ -67,8 +90,13 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
         let Some(address) = hop_address(hop.trim()) else {
             break;
         };
-        client = address;
-        if !trusted.contains(client) {
+
+        // A proxy that reports a loopback address means its own machine. Such a client must not get
+        // the exemptions of this machine, so it keeps the proxy's address.
+        if !address.is_loopback() || is_this_machine(client) {
+            client = address;
+        }
+        if !trusted.contains(address) {
             break;
         }
     }
@@ -134,7 +162,7 @@ pub fn is_local(client_ip: IpAddr, headers: &HeaderMap) -> bool {
             || host.ends_with(".localhost")
             || host.parse().is_ok_and(is_local_address)
     });
-    client_ip.to_canonical().is_loopback() && is_local_name && !is_proxied
+    is_this_machine(client_ip) && is_local_name && !is_proxied
 }
 
 #[cfg(test)]
@@ -211,6 +239,53 @@ mod tests {
                 ip(client),
                 "{forwarded}"
             );
+        }
+    }
+
+    #[test]
+    fn an_ipv4_address_matches_in_both_of_its_forms() {
+        for network in ["10.0.0.0/8", "::ffff:10.0.0.0/104", "::ffff:10.1.2.3"] {
+            let networks = Networks::parse(&[network.into()]).unwrap();
+            assert!(networks.contains(ip("10.1.2.3")), "{network}");
+            assert!(networks.contains(ip("::ffff:10.1.2.3")), "{network}");
+            assert!(!networks.contains(ip("11.1.2.3")), "{network}");
+        }
+    }
+
+    #[test]
+    fn the_loopback_of_another_machine_is_not_this_machine() {
+        let trusted = ["10.0.0.0/8", "127.0.0.6", "::1"].map(String::from);
+        let trusted = Networks::parse(&trusted).unwrap();
+        for (peer, forwarded, client) in [
+            ("10.0.0.1", "203.0.113.9, 127.0.0.1", "10.0.0.1"),
+            ("10.0.0.1", "203.0.113.9, ::1", "203.0.113.9"),
+            ("10.0.0.1", "::1", "10.0.0.1"),
+            ("127.0.0.6", "127.0.0.1", "127.0.0.6"),
+            ("::1", "127.0.0.1", "127.0.0.1"),
+            ("::1", "127.0.0.1, 10.0.0.1", "10.0.0.1"),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("x-forwarded-for", forwarded.parse().unwrap());
+            assert_eq!(
+                client_address(ip(peer), &headers, &trusted),
+                ip(client),
+                "{forwarded} from {peer}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_client_behind_a_sidecar_is_not_local() {
+        let mut headers = HeaderMap::new();
+        headers.insert("host", "localhost:4000".parse().unwrap());
+        for (peer, expected) in [
+            ("127.0.0.1", true),
+            ("::ffff:127.0.0.1", true),
+            ("::1", true),
+            ("127.0.0.6", false),
+            ("::6", false),
+        ] {
+            assert_eq!(is_local(ip(peer), &headers), expected, "{peer}");
         }
     }
 

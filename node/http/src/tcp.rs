@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use muster_platform::net::canonical_address;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
@@ -47,7 +48,7 @@ impl LazyTcpListener {
                             tcp.into(),
                             UnregisteredReads::None,
                         )),
-                        peer_address,
+                        canonical_address(peer_address),
                     );
                 }
                 Err(error) => tracing::warn!(%error, "cannot accept a connection"),

@@ -18,7 +18,7 @@ impl Default for Limits {
         Self {
             connections_max: 100_000,
             connects_per_ip: Rate::per_second(100, 1_000),
-            ip_limit_exempt: vec!["127.0.0.0/8".into(), "::1/128".into()],
+            ip_limit_exempt: vec!["127.0.0.1/32".into(), "::1/128".into()],
             handshake_timeout_ms: 10_000,
             http_head_bytes_max: 32 * KIB,
             http_headers_max: 64,

@@ -270,8 +270,9 @@ pub struct Limits {
     pub connections_max: usize,
     /// The rate at which one IP address (or IPv6 /64 network) can connect. Excess connections are closed.
     pub connects_per_ip: Rate,
-    /// The networks, in CIDR notation, that are exempt from per-address limits. The default exempts loopback. If a proxy
-    /// runs on the same machine, add it to `http.trusted_proxies` so that its clients are still limited.
+    /// The networks, in CIDR notation, that are exempt from per-address limits. The default exempts this machine. If a proxy
+    /// runs on the same machine, add it to `http.trusted_proxies` so that its clients are still limited. If that proxy does not
+    /// send `X-Forwarded-For`, also set this list to `[]`.
     pub ip_limit_exempt: Vec<String>,
     /// The rate at which one IP address can register agents without a credential.
     pub registrations_per_ip: Rate,

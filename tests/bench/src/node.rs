@@ -76,6 +76,9 @@ impl Node {
             command.args(["--set", &format!("limits.{rate}={UNBOUNDED}")]);
         }
 
+        // The generator connects from many loopback addresses.
+        command.args(["--set", "limits.ip_limit_exempt=[\"127.0.0.0/8\"]"]);
+
         // The generator sends no heartbeats.
         command.args(["--set", "limits.socket_idle_timeout_ms=3600000"]);
         for setting in settings {
