@@ -14,7 +14,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 
-use super::tls::NODE_URI;
+use super::tls::{ANY_NODE, NODE_URI};
 
 /// Validity of the CA certificate.
 const AUTHORITY_DAYS: i64 = 3_650;
@@ -23,6 +23,8 @@ const NODE_DAYS: i64 = 1_825;
 /// Certificates are backdated by this much, so that nodes whose clocks are behind accept them.
 const BACKDATED_DAYS: i64 = 1;
 const DAY_MS: i64 = 86_400_000;
+/// The name of the certificate that all nodes share, and of its files.
+const SHARED_NAME: &str = "nodes";
 
 /// Options of `muster cluster cert`.
 #[derive(Args)]
@@ -31,8 +33,12 @@ pub struct CertificateArguments {
     /// certificates.
     folder: PathBuf,
     /// The node's name, as set in `cluster.node`. Repeat the flag or separate several names with commas.
-    #[arg(long, required = true, value_delimiter = ',')]
+    #[arg(long, required_unless_present = "all_nodes", value_delimiter = ',')]
     node: Vec<String>,
+    /// Create one certificate, `nodes.pem`, that is valid for any node name. While nodes of release 80a154e or earlier are
+    /// running, also list every node with `--node`, because those nodes accept only exact names.
+    #[arg(long)]
+    all_nodes: bool,
     /// An extra DNS name or IP address to include in the certificates. Repeat the flag or separate values with commas.
     #[arg(long, value_delimiter = ',')]
     san: Vec<String>,
@@ -49,6 +55,7 @@ pub fn create_certificates(
     let CertificateArguments {
         folder,
         node: nodes,
+        all_nodes,
         san,
     } = arguments;
 
@@ -62,14 +69,16 @@ pub fn create_certificates(
         }
     }
 
-    let files: Vec<_> = nodes
-        .iter()
-        .map(|node| NodeFiles {
-            node,
-            certificate: folder.join(format!("{node}.pem")),
-            key: folder.join(format!("{node}-key.pem")),
-        })
-        .collect();
+    let mut files = Vec::new();
+    if *all_nodes {
+        let mut names = vec![ANY_NODE];
+        names.extend(nodes.iter().map(String::as_str));
+        files.push(NodeFiles::new(folder, SHARED_NAME, names));
+    } else {
+        for node in nodes {
+            files.push(NodeFiles::new(folder, node, vec![node.as_str()]));
+        }
+    }
 
     if let Some(existing) = files
         .iter()
@@ -77,7 +86,7 @@ pub fn create_certificates(
         .find(|path| path.exists())
     {
         return Err(format!(
-            "{} already exists and was not overwritten. Delete the file, or choose another node name.",
+            "{} already exists and was not overwritten. Delete the file to replace it.",
             existing.display()
         )
         .into());
@@ -114,7 +123,7 @@ pub fn create_certificates(
     let issuer = Issuer::new(parameters, key);
     for node_files in &files {
         let key = KeyPair::generate()?;
-        let certificate = node_parameters(node_files.node, san, now)?.signed_by(&key, &issuer)?;
+        let certificate = node_parameters(node_files, san, now)?.signed_by(&key, &issuer)?;
         write_private_file(&node_files.key, &key.serialize_pem())?;
         write_private_file(&node_files.certificate, &certificate.pem())?;
     }
@@ -122,11 +131,24 @@ pub fn create_certificates(
     Ok(operator_instructions(&ca, &ca_key, &files))
 }
 
-/// The paths of one node's certificate and private key.
+/// One certificate to create, and the paths of its files.
 struct NodeFiles<'a> {
-    node: &'a str,
+    name: &'a str,
+    /// The node names for which the certificate is valid.
+    nodes: Vec<&'a str>,
     certificate: PathBuf,
     key: PathBuf,
+}
+
+impl<'a> NodeFiles<'a> {
+    fn new(folder: &Path, name: &'a str, nodes: Vec<&'a str>) -> Self {
+        Self {
+            name,
+            nodes,
+            certificate: folder.join(format!("{name}.pem")),
+            key: folder.join(format!("{name}-key.pem")),
+        }
+    }
 }
 
 fn operator_instructions(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> String {
@@ -138,15 +160,18 @@ fn operator_instructions(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> S
     );
 
     for NodeFiles {
-        node,
+        name,
+        nodes,
         certificate,
         key,
     } in files
     {
-        text += &format!(
-            "\nnode {node}:\n  [cluster]\n  node = {:?}\n  ca = {:?}\n  certificate = {:?}\n  key = {:?}\n",
-            node, ca, certificate, key
-        );
+        if nodes.contains(&ANY_NODE) {
+            text += "\nevery node:\n  [cluster]\n";
+        } else {
+            text += &format!("\nnode {name}:\n  [cluster]\n  node = {name:?}\n");
+        }
+        text += &format!("  ca = {ca:?}\n  certificate = {certificate:?}\n  key = {key:?}\n");
     }
 
     text
@@ -160,11 +185,11 @@ fn authority_parameters(now: Timestamp) -> Result<CertificateParams, RunError> {
 }
 
 fn node_parameters(
-    node: &str,
+    files: &NodeFiles<'_>,
     extra_names: &[String],
     now: Timestamp,
 ) -> Result<CertificateParams, RunError> {
-    let mut parameters = base_parameters(node, now, NODE_DAYS)?;
+    let mut parameters = base_parameters(files.name, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
 
     // A node acts both as a TLS client and as a TLS server.
@@ -173,10 +198,15 @@ fn node_parameters(
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
     parameters.use_authority_key_identifier_extension = true;
-    parameters.subject_alt_names = vec![
-        SanType::URI(format!("{NODE_URI}{node}").try_into()?),
-        SanType::DnsName(node.try_into()?),
-    ];
+
+    for &node in &files.nodes {
+        let uri = SanType::URI(format!("{NODE_URI}{node}").try_into()?);
+        parameters.subject_alt_names.push(uri);
+        if node != ANY_NODE {
+            let dns_name = SanType::DnsName(node.try_into()?);
+            parameters.subject_alt_names.push(dns_name);
+        }
+    }
 
     for name in extra_names {
         parameters
@@ -238,6 +268,7 @@ mod tests {
         CertificateArguments {
             folder: folder.to_owned(),
             node: node.iter().map(|&name| name.to_owned()).collect(),
+            all_nodes: false,
             san: vec!["muster.example".to_owned(), "10.0.0.1".to_owned()],
         }
     }
@@ -273,6 +304,23 @@ mod tests {
         assert_eq!(files, 8);
         assert!(create_certificates(&arguments(folder.path(), &["ca"]), now).is_err());
         assert!(create_certificates(&arguments(folder.path(), &["a/b"]), now).is_err());
+    }
+
+    #[test]
+    fn a_shared_certificate_is_valid_for_any_node_and_lists_names_for_older_nodes() {
+        let folder = tempfile::tempdir().unwrap();
+        let arguments = CertificateArguments {
+            all_nodes: true,
+            ..arguments(folder.path(), &["a"])
+        };
+        create_certificates(&arguments, Timestamp::from_unix_ms(1_764_000_000_000)).unwrap();
+        assert!(!folder.path().join("a.pem").exists());
+
+        let certificate = CertificateDer::from_pem_file(folder.path().join("nodes.pem")).unwrap();
+        assert!(is_valid_for_node(&certificate, "a") && is_valid_for_node(&certificate, "b"));
+        let parsed = webpki::EndEntityCert::try_from(&certificate).unwrap();
+        let uris: Vec<_> = parsed.valid_uri_names().collect();
+        assert_eq!(uris, ["muster://node/*", "muster://node/a"]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The `[cluster]` section of the configuration, which says how nodes find and connect to each
 //! other.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use muster_platform::error::ConfigError;
@@ -19,8 +19,9 @@ pub struct ClusterConfig {
     pub name: String,
     /// The unique name of this node. The default is the host name.
     pub node: Option<String>,
-    /// The address on which the node listens for other nodes. The default port is 4100. Without
-    /// this setting, the node does not join a cluster, unless `cluster.transport` is `redis`.
+    /// The address on which the node listens for other nodes. The default port is 4100. Use `[::]`
+    /// for all IPv6 and IPv4 addresses. Without this setting,
+    /// the node does not join a cluster, unless `cluster.transport` is `redis`.
     pub listen: Option<String>,
     /// The HOST:PORT address at which other nodes can reach this node, if it differs from `listen`.
     /// Nodes share this address with each other.
@@ -157,7 +158,7 @@ impl ClusterConfig {
 
         let address = listen.parse::<SocketAddr>().ok();
         let address = address.or_else(|| {
-            listen
+            without_brackets(listen)
                 .parse::<IpAddr>()
                 .ok()
                 .map(|ip| SocketAddr::new(ip, DEFAULT_PORT))
@@ -180,7 +181,8 @@ impl ClusterConfig {
         let listen = self.listen_address().ok().flatten();
         let listen = listen.filter(|listen| !listen.ip().is_unspecified() && listen.port() > 0);
         self.advertise
-            .clone()
+            .as_deref()
+            .map(without_ipv4_brackets)
             .or_else(|| listen.map(|listen| listen.to_string()))
     }
 
@@ -239,7 +241,9 @@ impl ClusterConfig {
             if !is_host_port(address) {
                 return invalid(
                     setting,
-                    &format!("{address:?} is not HOST:PORT. Use an address such as 10.0.0.1:4100."),
+                    &format!(
+                        "{address:?} is not HOST:PORT. Use an address such as 10.0.0.1:4100 or [fd00::1]:4100."
+                    ),
                 );
             }
         }
@@ -328,11 +332,26 @@ fn is_host_port(text: &str) -> bool {
 /// Returns whether a HOST:PORT address is a loopback address, without a DNS lookup.
 fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let ip = host
-        .trim_start_matches('[')
-        .trim_end_matches(']')
-        .parse::<IpAddr>();
+    let ip = without_brackets(host).parse::<IpAddr>();
     ip.is_ok_and(|ip| ip.is_loopback()) || host == "localhost"
+}
+
+fn without_brackets(host: &str) -> &str {
+    let inner = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    inner.unwrap_or(host)
+}
+
+/// Turns `[10.0.0.1]:4100` into an address that can be dialled. A template such as
+/// `[$(POD_IP)]:4100` needs the brackets, because the address may be IPv6.
+fn without_ipv4_brackets(address: &str) -> String {
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(ip) = without_brackets(host).parse::<Ipv4Addr>()
+    {
+        return format!("{ip}:{port}");
+    }
+    address.to_owned()
 }
 
 #[cfg(test)]
@@ -360,6 +379,24 @@ mod tests {
             ..clustered()
         };
         assert_eq!(other.listen_address().unwrap().unwrap().port(), 7);
+    }
+
+    #[test]
+    fn brackets_work_with_both_address_families() {
+        for (advertise, announced) in [
+            ("[fd00::1]:5", "[fd00::1]:5"),
+            ("[10.0.0.1]:5", "10.0.0.1:5"),
+            ("muster-0.muster:5", "muster-0.muster:5"),
+        ] {
+            let config = ClusterConfig {
+                listen: Some("[::]".into()),
+                advertise: Some(advertise.into()),
+                allow_plaintext: true,
+                ..clustered()
+            };
+            assert_eq!(config.check(), Ok(()));
+            assert_eq!(config.advertised_address().as_deref(), Some(announced));
+        }
     }
 
     #[test]

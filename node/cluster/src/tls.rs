@@ -2,8 +2,9 @@
 //!
 //! The CA is private to the cluster, so its signature proves membership. Addresses are not checked,
 //! because they can change. A certificate that contains node names (`muster://node/NAME`, as
-//! written by `muster cluster cert`) is valid only for those nodes. A certificate without node
-//! names, such as a shared certificate, is valid for any node.
+//! written by `muster cluster cert`) is valid only for those nodes. A certificate with the name
+//! `muster://node/*`, or without node names, is valid for any node. Release 80a154e and earlier
+//! treat `*` as an ordinary name.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +25,9 @@ use crate::config::ClusterConfig;
 
 /// Prefix of the URI that names a node in a certificate.
 pub const NODE_URI: &str = "muster://node/";
+
+/// The node name that stands for all nodes in a certificate. No real node can have this name.
+pub const ANY_NODE: &str = "*";
 
 /// The server and client sides of TLS between nodes.
 #[derive(Clone)]
@@ -169,7 +173,7 @@ pub fn is_valid_for_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
         .valid_uri_names()
         .filter_map(|uri| uri.strip_prefix(NODE_URI))
         .peekable();
-    nodes.peek().is_none() || nodes.any(|name| name == node)
+    nodes.peek().is_none() || nodes.any(|name| name == node || name == ANY_NODE)
 }
 
 /// Returns a TLS acceptor that rejects every client. The acceptor requires a client certificate

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::net::canonical_address;
 use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::cluster::membership::Liveness;
 use rustls::pki_types::{CertificateDer, ServerName};
 use smol_str::SmolStr;
 use socket2::{SockRef, TcpKeepalive};
@@ -65,7 +67,7 @@ pub async fn listen(
             let _permit = permit;
             let address = stream
                 .peer_addr()
-                .map(|address| address.to_string())
+                .map(|address| canonical_address(address).to_string())
                 .unwrap_or_default();
             if let Err(failure) = accept(&nodes, stream, tls).await {
                 nodes.metrics.count_connection(failure_label(&failure));
@@ -211,11 +213,28 @@ struct DialTarget {
     has_answered: bool,
     is_own_address: bool,
     is_dialling: bool,
+    /// Whether the node at this address has shut down in an orderly way, and has not come back.
+    has_left: bool,
     failures: u32,
     next_at_ms: u64,
     /// The last error, which is stored so that a repeated error is logged only once.
     last_error: String,
     source: AddressSource,
+}
+
+impl DialTarget {
+    /// Whether nobody is expected at this address. After a cluster is scaled down, DNS and gossip
+    /// list the removed nodes for some time. An address in `cluster.peers` never goes away by
+    /// itself, so the operator has to learn about it.
+    fn is_vacant(&mut self, nodes: &ClusterNodes) -> bool {
+        // The membership forgets a node before its address expires, so the answer is stored here.
+        for record in nodes.peer_records() {
+            if Some(&record.key.name) == self.node.as_ref() {
+                self.has_left = record.liveness == Liveness::Left;
+            }
+        }
+        self.has_left && self.source != AddressSource::Configuration
+    }
 }
 
 /// Where an address comes from.
@@ -323,10 +342,6 @@ impl Dialler {
     fn record_dial_result(&mut self, address: &str, result: Result<NodeKey, HandshakeError>) {
         self.active_dials -= 1;
         let now_ms = self.nodes.now_ms();
-        if let Err(failure) = &result {
-            self.nodes.metrics.count_connection(failure_label(failure));
-        }
-
         let nodes = self.nodes.clone();
         let [random_byte] = nodes.environment.random();
         let retry_delay_ms = |failures| RETRY.jittered_ms(failures, 50..=100, random_byte);
@@ -334,12 +349,19 @@ impl Dialler {
             return;
         };
 
+        let is_expected_failure =
+            matches!(result, Err(HandshakeError::Io(_))) && target.is_vacant(&nodes);
+        if !is_expected_failure && let Err(failure) = &result {
+            nodes.metrics.count_connection(failure_label(failure));
+        }
+
         target.is_dialling = false;
         target.is_own_address = matches!(result, Err(HandshakeError::OwnAddress));
         match result {
             Ok(key) | Err(HandshakeError::AlreadyConnected(key)) => {
                 target.node = Some(key.name);
                 target.has_answered = true;
+                target.has_left = false;
                 target.failures = 0;
                 target.last_error.clear();
                 target.next_at_ms = now_ms + retry_delay_ms(0);
@@ -353,7 +375,7 @@ impl Dialler {
                 }
 
                 let problem = failure.to_string();
-                if problem == target.last_error {
+                if is_expected_failure || problem == target.last_error {
                     tracing::debug!(
                         place = address,
                         problem,

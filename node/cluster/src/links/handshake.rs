@@ -284,7 +284,7 @@ async fn validate_hello(
     if certificate.is_some_and(|certificate| !tls::is_valid_for_node(certificate, node)) {
         return Err(HandshakeError::Refused(format!(
             "{key} presented a certificate that was issued for another node. Create a certificate for \
-             each node name with `muster cluster cert`"
+             this node name, or one for all nodes, with `muster cluster cert`"
         )));
     }
 
