@@ -24,9 +24,16 @@ class _ProbeServer(ThreadingTCPServer):
     def __init__(self, host: str, port: int, checks: Checks) -> None:
         self.checks = checks
         self._connections = threading.Semaphore(_CONNECTIONS_MAX)
-        if ":" in host:
+        self._is_dual_stack = host in ("", "::") and socket.has_dualstack_ipv6()
+        if self._is_dual_stack or ":" in host:
             self.address_family = socket.AF_INET6
         super().__init__((host, port), _ProbeRequestHandler)
+
+    def server_bind(self) -> None:
+        # Without this, the operating system would decide whether the IPv6 socket also accepts IPv4.
+        if self._is_dual_stack:
+            self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        super().server_bind()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._connections.acquire(blocking=False)
