@@ -5,6 +5,7 @@ pub mod connect;
 mod connections;
 pub mod lease;
 mod parameters;
+mod passfile;
 mod permits;
 pub mod pool;
 mod pooler;

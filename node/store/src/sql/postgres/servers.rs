@@ -59,11 +59,7 @@ impl ServerFinder {
         }
     }
 
-    pub(super) async fn find(&self, mut config: Config) -> ConnectResult {
-        if let Some(password) = self.secrets.password.current() {
-            config.password(password);
-        }
-
+    pub(super) async fn find(&self, config: Config) -> ConnectResult {
         let mut candidates = resolve_candidates(&config).await;
         let last = self.last_connected.lock().clone();
         candidates.sort_by_key(|candidate| last.as_ref() != Some(candidate));
@@ -110,9 +106,17 @@ impl ServerFinder {
         config: &Config,
         candidate: CandidateServer,
     ) -> (CandidateServer, ConnectResult) {
-        let connected = config_for_candidate(config, &candidate)
-            .connect(self.secrets.tls.current())
-            .await;
+        // Each server has its own line in the password file. A server without a line gets the
+        // password of the URL's first host. Unlike libpq, release 80a154e accepted such a file, and
+        // a missing line would go unnoticed until a failover.
+        let mut candidate_config = config_for_candidate(config, &candidate);
+        let passwords = self.secrets.passwords.current();
+        let own_password = passwords.find_password(&candidate_config);
+        if let Some(password) = own_password.or_else(|| passwords.find_password(config)) {
+            candidate_config.password(password);
+        }
+
+        let connected = candidate_config.connect(self.secrets.tls.current()).await;
         let connected = connected.map(|(client, connection)| {
             let connection_task = runtime::spawn(async move {
                 if let Err(error) = connection.await {

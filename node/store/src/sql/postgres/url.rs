@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
+use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
 
 use super::tls::{PostgresTls, VerifyMode};
 
@@ -84,15 +84,6 @@ pub(super) fn parse(url: &str) -> Result<(Config, PostgresTls), String> {
         parser.tls.certificate = None;
     }
 
-    if config.get_password().is_none()
-        && let Some(file) = parser.passfile
-    {
-        let lines = std::fs::read_to_string(&file).map_err(|error| format!("passfile: {error}"))?;
-        if let Some(password) = find_password(&lines, &config) {
-            config.password(password);
-        }
-    }
-
     Ok((config, parser.tls))
 }
 
@@ -148,7 +139,6 @@ struct UrlOptions {
     mode: Option<SslMode>,
     tls: PostgresTls,
     is_client_certificate_disabled: bool,
-    passfile: Option<PathBuf>,
     hosts: Vec<String>,
     ports: Vec<String>,
 }
@@ -191,7 +181,8 @@ impl UrlOptions {
             }
             ("host", hosts) => self.hosts.push(hosts.into()),
             ("port", ports) => self.ports.push(ports.into()),
-            ("passfile", file) => self.passfile = Some(file.into()),
+            // The function `passfile` reads this parameter.
+            ("passfile", _) => {}
             ("gssencmode", "disable" | "prefer") => {}
             ("keepalives_count", _) => self.forward_to_driver(name, "keepalives_retries", value)?,
             ("target_session_attrs", "primary") => {
@@ -291,41 +282,10 @@ impl UrlOptions {
     }
 }
 
-/// Returns the password from the first matching `host:port:database:user:password` line of a
-/// password file.
-fn find_password(lines: &str, config: &Config) -> Option<String> {
-    let host = match config.get_hosts().first() {
-        Some(Host::Tcp(name)) => name,
-        _ => "localhost",
-    };
-    let port = config.get_ports().first().unwrap_or(&5432).to_string();
-    let user = config.get_user()?;
-    let expected = [host, &port, config.get_dbname().unwrap_or(user), user];
-    lines.lines().find_map(|line| {
-        let mut fields = vec![String::new()];
-        let mut characters = line.chars();
-        while let Some(character) = characters.next() {
-            match character {
-                ':' if fields.len() < 5 => fields.push(String::new()),
-                '\\' => fields.last_mut()?.extend(characters.next()),
-                _ => fields.last_mut()?.push(character),
-            }
-        }
-
-        let matches = fields
-            .iter()
-            .zip(expected)
-            .all(|(field, expected)| field == "*" || field == expected);
-        if matches {
-            fields.into_iter().nth(4)
-        } else {
-            None
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio_postgres::config::Host;
+
     use super::*;
 
     #[test]
@@ -403,12 +363,5 @@ mod tests {
         let tls = tls.client_config().unwrap();
         assert_eq!(tls.alpn_protocols, [b"postgresql".to_vec()]);
         assert!(!tls.enable_sni);
-    }
-
-    #[test]
-    fn a_password_file_is_matched_line_by_line() {
-        let (config, _) = parse("postgres://me@db/app").unwrap();
-        let lines = "# comment\nother:*:*:*:no\ndb:5432:*:me:a\\:b:c\n*:*:*:*:later";
-        assert_eq!(find_password(lines, &config).as_deref(), Some("a:b:c"));
     }
 }
