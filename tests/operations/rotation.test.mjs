@@ -7,7 +7,7 @@ import { Loopback } from "../chaos/network.mjs";
 import { Postgres } from "../chaos/services.mjs";
 import { certificate, scratch } from "../harness/cli.mjs";
 import { Terminal } from "../harness/manual.mjs";
-import { Server, until } from "../harness/server.mjs";
+import { freePort, Server, until } from "../harness/server.mjs";
 import { TlsServer } from "../harness/tls.mjs";
 
 test("HTTPS uses a renewed certificate, and keeps the previous one while the files do not match", async (t) => {
@@ -36,6 +36,28 @@ test("HTTPS uses a renewed certificate, and keeps the previous one while the fil
   await assertServes(first);
   await until("both reloads are logged", () => server.logs.match(/reloaded the HTTP certificate/g)?.length === 2);
   assert.equal(server.logs.match(/cannot reload/g).length, 1);
+});
+
+test("each host of the database URL gets its own line of the password file", async (t) => {
+  const home = await scratch();
+  const network = new Loopback();
+  const postgres = await Postgres.start({ host: await network.host("postgres"), network, folder: home.folder });
+  t.after(() => postgres.close().then(home.remove));
+  const failedPort = await freePort();
+  const servers = `127.0.0.1:${failedPort},127.0.0.1:${postgres.port}`;
+  const env = { MUSTER_STORE_URL: `postgres://muster@${servers}/postgres?passfile=${home.file("pgpass")}` };
+  const line = (port, password) => `127.0.0.1:${port}:*:muster:${password}\n`;
+
+  await writeFile(home.file("pgpass"), line(failedPort, "another") + line(postgres.port, postgres.password));
+  const server = await Server.start({ env });
+  t.after(() => server.end());
+  assert.ok((await server.user()).id);
+
+  // A host without a line gets the password of the first host.
+  await writeFile(home.file("pgpass"), line(failedPort, postgres.password));
+  await postgres.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'muster'");
+  assert.ok((await server.user()).id);
+  await until("the file is reloaded", () => server.logs.includes("reloaded the database password"));
 });
 
 test("new connections to PostgreSQL use a rotated password and a rotated authority", async (t) => {
