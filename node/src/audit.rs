@@ -11,7 +11,7 @@ use muster_protocol::agents::account::{OPERATOR_CREDENTIAL, Principal};
 pub struct AuditActor {
     /// `operator`, `user`, `agent`, `app`, `end_user` or `anonymous`.
     pub role: &'static str,
-    /// The id of the user, agent or app.
+    /// The id of the user, agent or app, or the name of the staff member.
     pub id: Option<String>,
     /// The id of the token or key, never its secret.
     pub credential: Option<String>,
@@ -61,6 +61,7 @@ impl AuditActor {
         }
 
         let (role, id) = match principal.user {
+            _ if principal.is_operator() => ("operator", principal.staff_name()),
             Some(user) => ("user", Some(user.to_string())),
             None => ("agent", principal.agent.map(|agent| agent.to_string())),
         };

@@ -222,6 +222,7 @@ mod tests {
             scopes: Scopes::ALL,
             expires_at: None,
             revocations_seen: 0,
+            staff: None,
             tenant: crate::limits::Tenant::OPERATOR,
             address: None,
         }

@@ -1,5 +1,5 @@
-//! Manages users, credentials and stream tickets. Revoking a credential here also closes its
-//! connections on every node.
+//! Manages users, credentials, staff tokens and stream tickets. Revoking a credential here also
+//! closes its connections on every node.
 //!
 //! A *stream ticket* lets a client that cannot send a credential read the output of one task.
 //! A *session* is a credential that an agent obtains by authenticating with its key.
@@ -8,8 +8,11 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::staff::{NewStaffToken, StaffToken};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{CredentialId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
@@ -128,6 +131,41 @@ impl AccountService {
         hash: SecretHash,
     ) -> StoreResult<(StoredCredential, Option<Agent>)> {
         self.context.store.caller_by_hash(hash).await
+    }
+
+    /// Creates a staff token whose secret has this hash.
+    pub async fn create_staff_token(
+        &self,
+        request: NewStaffToken,
+        hash: SecretHash,
+    ) -> Result<StaffToken, Refusal> {
+        let environment = &self.context.environment;
+        let now = environment.now();
+        let token = request.into_token(CredentialId::new(now, environment.id_entropy()), now)?;
+
+        self.context.upgrades.require(Feature::StaffTokens).await?;
+        self.context
+            .store
+            .create_staff_token(token.clone(), hash)
+            .await?;
+        Ok(token)
+    }
+
+    pub async fn staff_token_by_hash(&self, hash: SecretHash) -> StoreResult<Option<StaffToken>> {
+        self.context.store.staff_token_by_hash(hash).await
+    }
+
+    pub async fn staff_tokens(&self, page: PageRequest) -> StoreResult<ResultPage<StaffToken>> {
+        self.context.store.staff_tokens(page).await
+    }
+
+    /// Revokes a staff token. Returns the number of connections that were closed on this node.
+    pub async fn revoke_staff_token(&self, id: CredentialId) -> StoreResult<usize> {
+        let now = self.context.environment.now();
+        self.context.store.revoke_staff_token(id, now).await?;
+        Ok(self
+            .notifications
+            .credentials_revoked(&[id], "credential revoked"))
     }
 
     pub async fn create_stream_ticket(

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::sync::Weak;
 
-use muster_protocol::agents::account::OPERATOR_CREDENTIAL;
 use muster_protocol::base::ids::{AgentId, AppId, ConnectionId, UserId};
 use muster_protocol::base::time::Timestamp;
 
@@ -52,7 +51,7 @@ impl ConnectionRegistry {
             // The operator can open a connection to read on behalf of an agent. That connection is
             // still the operator's, so it is not listed as belonging to the agent or to the agent's
             // owner.
-            let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
+            let (agent, user) = if entry.is_operator {
                 (None, None)
             } else {
                 (entry.agent, entry.user)

@@ -167,6 +167,7 @@ struct RegisteredConnection {
     /// A serial number. Unlike the slab's key, it is never reused.
     number: u64,
     credential: CredentialId,
+    is_operator: bool,
     agent: Option<AgentId>,
     user: Option<UserId>,
     address: Option<IpAddr>,
@@ -259,6 +260,7 @@ impl ConnectionRegistry {
         let entry = RegisteredConnection {
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
             credential: principal.credential,
+            is_operator: principal.is_operator(),
             agent: principal.agent,
             user: principal.user,
             address: principal.address,

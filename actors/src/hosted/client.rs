@@ -110,6 +110,7 @@ impl HostedClientSocket {
             scopes: Scopes::from_list(&[]),
             expires_at: None,
             revocations_seen: hosted.core.connections.revocation_count(),
+            staff: None,
             address: Some(address),
             tenant: Tenant::Anonymous(address),
         });

@@ -35,6 +35,7 @@ mod payments;
 pub mod restores;
 mod rules;
 pub mod schedules;
+pub mod staff_tokens;
 mod stalls;
 mod steps;
 pub mod storage;
@@ -589,6 +590,7 @@ pub trait Store:
     + deals::DealStore
     + departures::DepartureStore
     + invitations::InvitationStore
+    + staff_tokens::StaffTokenStore
     + StallStore
     + TaskNotificationStore
     + AppStore

@@ -61,6 +61,12 @@ impl TaskReplies {
         id: TaskId,
         mut request: AnswersRequest,
     ) -> Result<OpenTaskQuestions, Refusal> {
+        if let TaskRequester::Account(principal) = requester {
+            for answer in &mut request.answers {
+                answer.staff_name = principal.staff_name();
+            }
+        }
+
         if let TaskRequester::Account(principal) = requester
             && Box::pin(self.is_provider_answering(principal, id, &request)).await?
         {

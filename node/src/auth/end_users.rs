@@ -310,6 +310,7 @@ impl EndUserAuthenticator {
             scopes: Scopes::ALL,
             expires_at: Some(identity.expires_at),
             revocations_seen: self.core.connections.revocation_count(),
+            staff: None,
             address: Some(client_ip),
             tenant: Tenant::EndUser(app.owner, identity.credential()),
         };

@@ -17,6 +17,7 @@ mod cache;
 pub mod end_users;
 pub mod jwks;
 mod lockouts;
+pub mod operators;
 mod principals;
 pub mod token;
 
@@ -110,24 +111,10 @@ impl Authenticator {
         self.cache.forget_agents();
     }
 
-    /// Requires the operator's token.
-    pub async fn require_operator(
-        &self,
-        secret: Option<&Secret>,
-        client_ip: IpAddr,
-    ) -> Result<(), Refusal> {
-        if self.is_operator(secret, client_ip) {
-            return Ok(());
-        }
-        self.identify(secret, client_ip, false).await?;
-        Err(ErrorCode::Forbidden.into())
-    }
-
-    /// Returns whether the secret is the operator's token. Unlike [`Self::require_operator`], this
-    /// method does not count a mismatch towards a lockout of the address. Use it on endpoints that
-    /// also accept other credentials.
+    /// Returns whether the secret is the operator's token. A mismatch does not count towards a
+    /// lockout of the address. To accept staff tokens too, use [`Self::find_operator`].
     #[must_use]
-    pub fn is_operator(&self, secret: Option<&Secret>, client_ip: IpAddr) -> bool {
+    pub fn is_operator_token(&self, secret: Option<&Secret>, client_ip: IpAddr) -> bool {
         let matches_token = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
         matches_token
             && !(self.operator.is_guessable
@@ -377,6 +364,9 @@ impl Authenticator {
             self.log_rejection(client_ip, None, "no credential");
             return Err(unauthenticated(MISSING_CREDENTIAL_MESSAGE));
         };
+        if secret.has_staff_format() && !self.matches_operator_token(secret) {
+            return Err(Box::pin(self.reject_staff_token(secret, client_ip)).await);
+        }
 
         let now_ms = self.now_ms();
         let lockout = self.guesses.active_lockout(client_ip, now_ms);
@@ -399,7 +389,7 @@ impl Authenticator {
             // The operator's token is not a stored credential, so the lookup reports it as unknown.
             // The token is not a guess, though, so this request must not count towards a lockout of
             // the client's address.
-            (SecretLookup::Unknown, None) if self.is_operator(Some(secret), client_ip) => {
+            (SecretLookup::Unknown, None) if self.is_operator_token(Some(secret), client_ip) => {
                 self.log_rejection(client_ip, None, "the operator token is not valid here");
             }
             (SecretLookup::Unknown, None) => {

@@ -20,7 +20,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Payments and usage", &["money", "agreement", "usage"]),
     (
         "Users and access",
-        &["user", "token", "keys", "app", "end-user"],
+        &["user", "token", "staff", "keys", "app", "end-user"],
     ),
     ("Run a server", &["serve", "config", "doctor", "cluster"]),
     (

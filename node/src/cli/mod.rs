@@ -154,6 +154,9 @@ enum CliCommand {
     /// Manage user tokens (requires the operator token).
     #[command(subcommand)]
     Token(admin::users::TokenCommand),
+    /// Manage the named tokens of the people who run the server.
+    #[command(subcommand)]
+    Staff(admin::staff::StaffCommand),
     /// Register and manage agents.
     #[command(subcommand)]
     Agent(fleet::agents::AgentCommand),
@@ -251,7 +254,7 @@ pub(crate) struct ServerArguments {
     /// http://127.0.0.1:4000.
     #[arg(long, env = "MUSTER_URL")]
     url: Option<String>,
-    /// The operator token or a user token. A user token can access only that user's resources.
+    /// The operator token, a staff token or a user token. A user token can access only that user's resources.
     #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// A PEM file with the CA certificates to trust. Default: the system's certificates.
@@ -465,6 +468,7 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
         CliCommand::Store(command) => Box::pin(server::store::run(command)).await,
         CliCommand::User(command) => Box::pin(admin::users::run_user_command(command)).await,
         CliCommand::Token(command) => Box::pin(admin::users::run_token_command(command)).await,
+        CliCommand::Staff(command) => Box::pin(admin::staff::run(command)).await,
         CliCommand::Agent(command) => Box::pin(fleet::agents::run(command)).await,
         CliCommand::App(command) => Box::pin(admin::apps::run(command)).await,
         CliCommand::Agreement(AgreementCommand::Verify { file, server_key }) => {

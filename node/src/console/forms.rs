@@ -32,7 +32,7 @@ use crate::rest::admin::{self, actions};
 use crate::rest::agents::{find_by_id_or_did, require_own_agent};
 use crate::rest::common::extract;
 use crate::rest::common::extract::{
-    AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, Operator, State, parse_body,
+    AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, State, parse_body,
 };
 use crate::rest::common::operator::path_id;
 use crate::rest::money::{ledger, payments};
@@ -341,8 +341,7 @@ async fn delete(
             )
             .await?
         }
-        _ if administrator.user().is_some() => return Err(ErrorCode::Forbidden.into()),
-        _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
+        _ => erasure::remove_user(app, administrator.as_operator()?, Id(path_id(id)?)).await?,
     };
 
     let action = match list {
@@ -361,10 +360,7 @@ async fn change_account(
     path: &[&str],
     form: &FormFields,
 ) -> Result<Response, ApiRejection> {
-    let as_operator = || match administrator.user() {
-        None => Ok(Operator),
-        Some(_) => Err(ErrorCode::Forbidden),
-    };
+    let as_operator = || administrator.as_operator();
     let show_secret = |secret: &Value| {
         let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.return_path() });
         render_page(&app, StatusCode::CREATED, Some(&administrator), page)

@@ -47,6 +47,7 @@ use crate::http::api_response::ApiRejection;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::endpoint::boxed;
 use crate::http::handshake;
+use crate::http::revealed_secret::mask_response;
 use crate::http::route_options::{RequestDuration, RouteOptions};
 use crate::http::routes::Routes;
 use crate::http::upgrade::header;
@@ -224,7 +225,13 @@ async fn stream(
     if !roles.contains(&tasks::TaskRole::Client) {
         principal.agent = Some(task.provider);
     }
-    streams::read_stream(&app, &principal.into(), &origin, &head.headers, id, &params).await
+
+    let reader = principal.into();
+    let response = streams::read_stream(&app, &reader, &origin, &head.headers, id, &params).await?;
+    if administrator.is_viewer() {
+        return Ok(mask_response(response));
+    }
+    Ok(response)
 }
 
 /// Renders an error page. If nobody is signed in, the error appears above the sign-in form.

@@ -12,6 +12,7 @@ use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::admin::stored::{InstanceView, QueueRow, StoredRow};
 use muster_protocol::admin::{self, ListDefinition, ListFilter, StoredList};
 use muster_protocol::agents::capability::normalized;
+use muster_protocol::agents::staff::hidden_from_viewer;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
@@ -421,6 +422,9 @@ impl PageLoader<'_> {
             &admin::BALANCES,
             &admin::KEYS,
         ] {
+            if !self.administrator.may_read_list(listing) {
+                continue;
+            }
             let section = self.excerpt(listing, agent_query.clone()).await?;
             if !section["rows"][0].is_null() {
                 sections.push(section);
@@ -455,6 +459,10 @@ impl PageLoader<'_> {
     /// Loads the page of a hosted agent's instance. The key (`class/name`) comes from the query
     /// string, because browsers would rewrite a path that contains a name such as `..`.
     async fn instance(&self, key: &str) -> PageResult {
+        if !self.administrator.may_read_list(&admin::INSTANCES) {
+            return Err(hidden_from_viewer().into());
+        }
+
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = instance_key(&IdPair(class.into(), name.into()))?;
         let InstanceView { row, state, timers } = self
@@ -479,7 +487,9 @@ impl PageLoader<'_> {
             .name;
         let mut sections = Vec::new();
         for listing in [&admin::APP_KEYS, &admin::CHANNELS, &admin::CONNECTIONS] {
-            sections.push(self.excerpt(listing, search_query(id)).await?);
+            if self.administrator.may_read_list(listing) {
+                sections.push(self.excerpt(listing, search_query(id)).await?);
+            }
         }
         Ok(
             json!({ "view": "app", "title": "App", "app": { "id": id, "name": name }, "sections": sections }),

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::common::extract::{Id, Operator, State, parse_body};
+use crate::rest::common::extract::{Id, State, parse_body};
 use crate::rest::money::refunds;
 use crate::rest::queues;
 use crate::rest::tasks::TaskRole;
@@ -70,10 +70,10 @@ pub async fn change(
             refunds::withdraw_task_dispute(app, client, Id(id)).await?;
             "withdraw dispute"
         }
-        "resolve" if administrator.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         "resolve" => {
+            let operator = administrator.as_operator()?;
             let decision = parse_body(&json!({ "refund": field("refund") }))?;
-            refunds::resolve_task_dispute(app, Operator, Id(id), decision).await?;
+            refunds::resolve_task_dispute(app, operator, Id(id), decision).await?;
             "resolve dispute"
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),

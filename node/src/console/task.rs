@@ -84,6 +84,11 @@ pub async fn page(
         .map(link)
         .collect();
 
+    let mut staff_respondents = Vec::new();
+    if roles.contains(&TaskRole::Client) {
+        staff_respondents = find_staff_respondents(app, id).await?;
+    }
+
     let own_payment = report.row.payment.map(|_| &report.row);
     let payments: Vec<_> = own_payment
         .into_iter()
@@ -108,6 +113,7 @@ pub async fn page(
             ["Usage", usage.own.to_string()], ["Usage by step", by_step.join("; ")],
             ["Usage including children", (usage.tree != usage.own).then(|| usage.tree.to_string())],
             ["Budget", usage.budget.as_ref().map(ToString::to_string)],
+            ["Questions answered by", staff_respondents.join(", ")],
             ["Progress", view.progress_message],
             ["Streaming node", owner.map(|node| node.name)],
         ],
@@ -159,6 +165,20 @@ async fn with_periods<'a>(
     }
 
     Ok(loaded)
+}
+
+/// Returns the names of the staff members who have answered the task's questions.
+async fn find_staff_respondents(app: &App, id: TaskId) -> Result<Vec<String>, ApiRejection> {
+    let mut names = Vec::new();
+    for entry in app.core.tasks.queries.timeline(id).await? {
+        if entry.event == "task_answered"
+            && let Some(name) = entry.message
+            && !names.contains(&name)
+        {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
 pub async fn answer(

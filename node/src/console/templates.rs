@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use minijinja::{Environment, UndefinedBehavior};
 use muster_protocol::admin::report::format_duration;
 use muster_protocol::agents::account::Scope;
+use muster_protocol::agents::secret_masks::mask_secrets;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde_json::{Value, json};
 
@@ -72,14 +73,27 @@ pub fn render(
     page["may_change"] = administrator
         .is_some_and(|administrator| administrator.caller().principal.scopes.allows(Scope::Write))
         .into();
+
+    let is_viewer = administrator.is_some_and(Administrator::is_viewer);
+    let staff = administrator.and_then(Administrator::staff);
+    page["is_viewer"] = is_viewer.into();
+    page["staff_name"] = staff.map(|member| member.name.as_str()).into();
+
     let failed = |error: &minijinja::Error| {
         tracing::error!(%error, cause = ?std::error::Error::source(error), "cannot render a page of the console");
         Refusal::new(ErrorCode::Internal)
     };
     let template = TEMPLATES.as_ref().map_err(failed)?.get_template(template);
-    template
+    let html = template
         .and_then(|template| template.render(convert(page)))
-        .map_err(|error| failed(&error))
+        .map_err(|error| failed(&error))?;
+    if !is_viewer {
+        return Ok(html);
+    }
+
+    let mut html = html.into_bytes();
+    mask_secrets(&mut html);
+    String::from_utf8(html).map_err(|_| ErrorCode::Internal.into())
 }
 
 /// Formats 1234567 as `1,234,567`.

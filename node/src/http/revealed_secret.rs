@@ -1,9 +1,14 @@
 //! Secrets in REST responses. Serializing a secret marks the response, and a marked response is
-//! never stored or cached.
+//! never stored or cached. Secrets that applications have put into their data can be masked.
 
 use std::cell::Cell;
 
+use axum::body::Body;
+use bytes::Bytes;
+use http::Response;
+use http_body_util::BodyExt;
 use muster_protocol::agents::account::Secret;
+use muster_protocol::agents::secret_masks::mask_secrets;
 use muster_protocol::base::json::Json;
 use serde::{Serialize, Serializer};
 
@@ -51,6 +56,18 @@ pub fn serialize(data: &impl Serialize) -> (Json, Option<HoldsSecret>) {
     IS_REVEALED.set(false);
     let json = Json::from_value(data);
     (json, IS_REVEALED.get().then_some(HoldsSecret))
+}
+
+/// Masks Muster's secrets in a response. Each frame is masked separately, so a frame must be a
+/// whole document or a whole server-sent event.
+pub fn mask_response(response: Response<Body>) -> Response<Body> {
+    fn mask_frame(data: Bytes) -> Bytes {
+        let mut data = Vec::from(data);
+        mask_secrets(&mut data);
+        Bytes::from(data)
+    }
+
+    response.map(|body| Body::new(body.map_frame(|frame| frame.map_data(mask_frame))))
 }
 
 #[cfg(test)]

@@ -365,7 +365,7 @@ impl McpServer {
             .map(|value| value.to_str().unwrap_or("?"));
         let secret = presented_secret(request.headers());
         let caller = self.app.auth.authenticate(secret.as_ref(), requested_agent, origin.address).await.map_err(|refusal| {
-            if self.app.auth.is_operator(secret.as_ref(), origin.address) {
+            if self.app.auth.is_operator_token(secret.as_ref(), origin.address) {
                 let message = "the operator token cannot act as an agent. Use an agent key, or a user token with the X-Agent-ID header";
                 return refuse(&Refusal::with_message(ErrorCode::Unauthenticated, message));
             }

@@ -157,7 +157,8 @@ fn security_schemes() -> Value {
         },
         "operator": {
             "type": "http", "scheme": "bearer",
-            "description": "The operator token (`MUSTER_ADMIN_TOKEN`). No other credential is accepted.",
+            "description": "The operator token (`MUSTER_ADMIN_TOKEN`) or a staff token (`sf_…`). A staff token with the \
+                role `viewer` can only read.",
         },
     })
 }

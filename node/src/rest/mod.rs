@@ -30,7 +30,7 @@ pub mod usage;
 pub mod webhooks;
 
 use self::accounts::{auth, erasure, keys};
-use self::admin::{actions, agent_classes, instances, map, report};
+use self::admin::{actions, agent_classes, instances, map, report, staff_tokens};
 use self::agents::{analytics, blocks, discovery};
 use self::conversations::states;
 use self::messages::{handoffs, teams};
@@ -162,6 +162,11 @@ fn account_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(erasure::remove_user))
         .endpoint(endpoints!(admin::create_token, admin::list_tokens))
         .endpoint(endpoints!(admin::revoke_token))
+        .endpoint(endpoints!(
+            staff_tokens::create_staff_token,
+            staff_tokens::list_staff_tokens
+        ))
+        .endpoint(endpoints!(staff_tokens::revoke_staff_token))
         .endpoint(endpoints!(admin::set_agent_status))
         .endpoint(endpoints!(
             agent_classes::show_agent_class,

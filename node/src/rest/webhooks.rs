@@ -16,7 +16,7 @@ use muster_protocol::webhooks::Webhook;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::common::extract::{Body, Id, Operator, PageParams, Params, State};
+use super::common::extract::{Body, Id, PageParams, Params, State, required_scope};
 use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::app::App;
 use crate::auth::Caller;
@@ -164,11 +164,13 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         let origin = RequestOrigin::from_request_parts(parts, app).await?;
-        if app
+        let secret = presented_secret(&parts.headers);
+        if let Some(operator) = app
             .auth
-            .is_operator(presented_secret(&parts.headers).as_ref(), origin.address)
+            .find_operator(secret.as_ref(), origin.address)
+            .await?
         {
-            Operator::from_request_parts(parts, app).await?;
+            operator.require(required_scope(parts))?;
             return Ok(Self(WebhookScope::Everybody));
         }
 

@@ -30,6 +30,8 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
     ("PUT", "admin/users/{id}/status", "set user status"),
     ("POST", "admin/users/{id}/tokens", "create token"),
     ("DELETE", "admin/users/{id}/tokens/{token}", "revoke token"),
+    ("POST", "admin/staff-tokens", "create staff token"),
+    ("DELETE", "admin/staff-tokens/{id}", "revoke staff token"),
     ("PUT", "admin/agents/{id}/status", "set agent status"),
     ("PUT", "admin/agent-classes/{class}", "assign agent class"),
     (
@@ -99,8 +101,9 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
 /// The path parameters of these routes may identify a person, so they are not logged.
 const ROUTES_WITH_PERSONAL_NAMES: [&str; 3] = ["/conversations/", "/external-clients/", "/peers/"];
 /// The only fields of a request's body that are logged.
-const LOGGED_BODY_FIELDS: [&str; 8] = [
+const LOGGED_BODY_FIELDS: [&str; 9] = [
     "status",
+    "role",
     "paused",
     "running",
     "amount",
@@ -194,8 +197,8 @@ async fn identify_actor(app: &App, request: &Request<Bytes>) -> Result<AuditActo
         request.extensions().get::<Arc<EndUserCaller>>()
     {
         ("end_user", Some(caller.user.identity.app.to_string()), None)
-    } else if app.auth.is_operator(secret.as_ref(), client_ip) {
-        ("operator", None, None)
+    } else if let Some(operator) = app.auth.find_operator(secret.as_ref(), client_ip).await? {
+        return Ok(AuditActor::from_principal(&operator.principal(client_ip)));
     } else if let Some(backend) = Box::pin(AppBackend::authenticate(app, request.headers())).await?
     {
         let key = &backend.app_key.key;

@@ -10,3 +10,4 @@ pub mod router;
 pub mod startup_listener;
 mod tenants;
 pub mod tls;
+mod viewers;

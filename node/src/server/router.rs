@@ -35,7 +35,7 @@ use tower::ServiceExt;
 
 use super::audited_requests::{PendingAuditEntry, audit_action};
 use super::rejected_output::OutputRequest;
-use super::{end_users, paths, route_table, tenants};
+use super::{end_users, paths, route_table, tenants, viewers};
 use crate::addresses::client_address;
 use crate::admission::EndUserRequestPermit;
 use crate::app::App;
@@ -495,16 +495,26 @@ async fn spawn_handler(
     let id = request_id.to_owned();
     let handling = async move {
         let app = &handler.app;
+        let render_error = |refusal: Refusal| {
+            ApiResponse::refused(refusal).render(&id, app.core.environment.now())
+        };
+        let is_viewer = match viewers::admit(app, route, &request).await {
+            Ok(is_viewer) => is_viewer,
+            Err(refusal) => return (render_error(refusal), permit),
+        };
+
         let run = async |request| match Box::pin(catch_panic(handler.run_handler(route, request)))
             .await
         {
             Ok(response) => wrap_in_envelope(app, response, &id, options.error_format),
-            Err(refusal) => ApiResponse::refused(refusal).render(&id, app.core.environment.now()),
+            Err(refusal) => render_error(refusal),
         };
-        (
-            Box::pin(rest::common::idempotency::run_once(app, request, &id, run)).await,
-            permit,
-        )
+        let mut response =
+            Box::pin(rest::common::idempotency::run_once(app, request, &id, run)).await;
+        if is_viewer {
+            response = viewers::hide_secrets(response).unwrap_or_else(render_error);
+        }
+        (response, permit)
     };
 
     let handled = http_router

@@ -107,6 +107,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("storage_usage", &[WithAccount("owner", OF_OWNER)], NotCounted),
     table("agents", &[ByOwnCode], ByOwnQuery),
     table("credentials", &[ByOwnCode], NotCounted),
+    table("staff_tokens", &[Never], NotCounted),
     table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)], NotCounted),
     table("input_schemas", &[WithAccount("agent, folded", OF_AGENT)],
         PerAgent("agent", &["document"])),

@@ -103,6 +103,7 @@ pub fn principal(agent: &Agent) -> Principal {
         scopes: Scopes::ALL,
         expires_at: None,
         revocations_seen: 0,
+        staff: None,
         tenant: muster_protocol::limits::Tenant::Agent(agent.id),
         address: None,
     }

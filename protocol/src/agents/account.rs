@@ -6,11 +6,13 @@
 //! The *operator* is the person who runs the server.
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+use super::staff::{StaffMember, StaffRole, viewer_is_read_only};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, CredentialId, UserId};
 use crate::base::json::Json;
@@ -213,6 +215,12 @@ impl Secret {
         Self(format!("op_{}", base62(entropy)))
     }
 
+    /// Generates a staff token from 32 random bytes.
+    #[must_use]
+    pub fn generate_staff(entropy: [u8; 32]) -> Self {
+        Self(format!("{STAFF_PREFIX}{}", base62(entropy)))
+    }
+
     /// Generates a ticket, which allows reading one event stream, from 32 random bytes.
     #[must_use]
     pub fn generate_ticket(entropy: [u8; 32]) -> Self {
@@ -243,13 +251,19 @@ impl Secret {
     /// Whether the secret has the format of a secret that Muster generates.
     #[must_use]
     pub fn has_muster_format(&self) -> bool {
-        let digits = ["ap_", "as_", "op_", "st_"]
+        let digits = ["ap_", "as_", "op_", "st_", STAFF_PREFIX]
             .iter()
             .find_map(|prefix| self.0.strip_prefix(prefix));
         digits.is_some_and(|digits| {
             digits.len() == BASE62_DIGITS
                 && digits.bytes().all(|digit| digit.is_ascii_alphanumeric())
         })
+    }
+
+    /// Whether the secret has the format of a staff token.
+    #[must_use]
+    pub fn has_staff_format(&self) -> bool {
+        self.0.starts_with(STAFF_PREFIX) && self.has_muster_format()
     }
 
     /// Whether the secret is short enough to brute-force.
@@ -276,6 +290,7 @@ impl fmt::Debug for Secret {
     }
 }
 
+const STAFF_PREFIX: &str = "sf_";
 /// Longer secrets are rejected.
 const SECRET_BYTES_MAX: usize = 256;
 /// A user-chosen secret of at least this length needs no protection against brute force.
@@ -294,7 +309,7 @@ pub fn trim_quotes_and_whitespace(text: &str) -> &str {
 }
 
 /// The number of base-62 digits that 32 bytes need.
-const BASE62_DIGITS: usize = 43;
+pub(super) const BASE62_DIGITS: usize = 43;
 
 /// Encodes 32 bytes in base 62, which uses only letters and digits.
 pub(crate) fn base62(mut number: [u8; 32]) -> String {
@@ -338,9 +353,32 @@ pub struct Principal {
     /// The account whose quotas the caller's requests count against. It is determined at
     /// authentication.
     pub tenant: Tenant,
+    /// The person, if the caller is a member of the server's staff.
+    pub staff: Option<Arc<StaffMember>>,
 }
 
 impl Principal {
+    /// Whether the caller sees the whole server, as the operator token and every staff member do.
+    /// The scopes say whether the caller may also change it.
+    #[must_use]
+    pub fn is_operator(&self) -> bool {
+        self.credential == OPERATOR_CREDENTIAL || self.staff.is_some()
+    }
+
+    /// Whether the caller is a staff member with the role `viewer`.
+    #[must_use]
+    pub fn is_staff_viewer(&self) -> bool {
+        self.staff
+            .as_ref()
+            .is_some_and(|member| member.role == StaffRole::Viewer)
+    }
+
+    /// Returns the name of the person, if the caller is a staff member.
+    #[must_use]
+    pub fn staff_name(&self) -> Option<String> {
+        self.staff.as_ref().map(|member| member.name.clone())
+    }
+
     /// Returns the agent that the caller acts as, or fails with `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
@@ -366,6 +404,10 @@ impl Principal {
         if self.scopes.allows(scope) {
             return Ok(());
         }
+        if self.is_staff_viewer() {
+            return Err(viewer_is_read_only());
+        }
+
         let message = format!(
             "this request requires a credential with the scope {}",
             Json::from_value(&scope).as_str()

@@ -14,4 +14,6 @@ pub mod prices;
 pub mod protocol_version;
 pub mod ranking;
 pub mod removed_handlers;
+pub mod secret_masks;
+pub mod staff;
 pub mod status;

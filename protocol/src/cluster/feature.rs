@@ -64,4 +64,6 @@ pub enum Feature {
     /// The handler option `peers`. An older node would not store a peer's direct message for the
     /// handler, and would drop the option when it rewrites the agent.
     PeerMessages,
+    /// Staff tokens. An older node would reject them, and count each use as a wrong guess.
+    StaffTokens,
 }

@@ -172,6 +172,9 @@ pub struct PaymentChannelRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "resolved_with")]
     pub resolve_key_hash: Option<u64>,
+    /// The staff member who resolved the channel's dispute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decided_by: Option<String>,
     /// The deadline for `agent_b` to accept the channel.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
@@ -379,6 +382,7 @@ impl PaymentChannelRecord {
             last_co_signed: self.last_transfer.as_ref().map(Json::from_value),
             dispute: self.dispute.as_ref().map(Json::from_value),
             closing: self.closing.as_ref().map(Json::from_value),
+            decided_by: self.decided_by.as_deref(),
             closes_at: self.closes_at(),
             accept_until: self.accept_until,
             created_at: self.created_at,
@@ -408,6 +412,9 @@ pub struct ChannelView<'a> {
     pub last_co_signed: Option<Json>,
     pub dispute: Option<Json>,
     pub closing: Option<Json>,
+    /// The staff member who resolved the dispute. It is absent if the operator token was used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub decided_by: Option<&'a str>,
     /// When the channel will be paid out, if one side has closed it alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closes_at: Option<Timestamp>,

@@ -175,8 +175,11 @@ pub enum PaymentAction {
     },
     /// The client withdraws its dispute.
     WithdrawDispute,
-    /// The operator returns this amount to the client, and lets the provider have the rest.
-    DecideDispute(Amount),
+    /// The operator returns `refund` to the client, and lets the provider have the rest.
+    DecideDispute {
+        refund: Amount,
+        staff_name: Option<String>,
+    },
 }
 
 /// The movement of money for one refund.
@@ -222,10 +225,12 @@ impl Task {
 
             (PaymentAction::WithdrawDispute, Some(TaskDisputeStatus::Open)) => Ok(true),
             (PaymentAction::WithdrawDispute, Some(TaskDisputeStatus::Withdrawn)) => Ok(false),
-            (PaymentAction::DecideDispute(amount), Some(TaskDisputeStatus::Open)) => self
-                .check_within_kept_amount(*amount, "refund")
+            (PaymentAction::DecideDispute { refund, .. }, Some(TaskDisputeStatus::Open)) => self
+                .check_within_kept_amount(*refund, "refund")
                 .map(|()| true),
-            (PaymentAction::DecideDispute(amount), _) if awarded == Some(*amount) => Ok(false),
+            (PaymentAction::DecideDispute { refund, .. }, _) if awarded == Some(*refund) => {
+                Ok(false)
+            }
             _ => Err(ErrorCode::DisputeNotOpen.into()),
         }
     }

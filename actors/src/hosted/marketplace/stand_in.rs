@@ -88,6 +88,7 @@ impl StandIn {
             scopes: Scopes::ALL,
             expires_at: None,
             revocations_seen: services.core.connections.revocation_count(),
+            staff: None,
             address: None,
             tenant: offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User),
         };

@@ -3,5 +3,6 @@
 pub(crate) mod actions;
 pub(crate) mod apps;
 pub(crate) mod lists;
+pub(crate) mod staff;
 pub(crate) mod top;
 pub(crate) mod users;

@@ -8,23 +8,23 @@ use axum::extract::FromRequestParts;
 use futures_util::FutureExt;
 use http::HeaderName;
 use http::request::Parts;
-use muster_protocol::agents::account::{
-    CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes, Secret,
-};
+use muster_protocol::admin::{self, ListDefinition};
+use muster_protocol::agents::account::{OPERATOR_CREDENTIAL, Scope, Secret};
+use muster_protocol::agents::staff::StaffMember;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::limits::Tenant;
 
 use crate::app::App;
 use crate::audit::{AuditActor, AuditChange};
+use crate::auth::operators::OperatorIdentity;
 use crate::auth::{Caller, non_empty_agent_id};
 use crate::http::api_response::ApiRejection;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
 use crate::http::upgrade::header;
-use crate::rest::common::extract::required_scope;
+use crate::rest::common::extract::{Operator, required_scope};
 
-/// The operator, or a user who administers their own resources.
+/// The operator, a staff member, or a user who administers their own resources.
 #[derive(Clone)]
 pub struct Administrator(Caller);
 
@@ -38,24 +38,9 @@ impl Administrator {
         client_ip: IpAddr,
         scope: Scope,
     ) -> Result<Self, Refusal> {
-        if app.auth.is_operator(secret, client_ip) {
-            let principal = Principal {
-                credential: OPERATOR_CREDENTIAL,
-                kind: CredentialKind::UserToken,
-                agent: None,
-                user: None,
-                scopes: Scopes::ALL,
-                expires_at: None,
-                revocations_seen: app.core.connections.revocation_count(),
-                address: Some(client_ip),
-                tenant: Tenant::OPERATOR,
-            };
-
-            return Ok(Self(Caller {
-                principal,
-                agent: None,
-                creator_credential_id: OPERATOR_CREDENTIAL,
-            }));
+        if let Some(operator) = app.auth.find_operator(secret, client_ip).await? {
+            operator.require(scope)?;
+            return Ok(Self::for_operator(&operator, client_ip));
         }
 
         let caller = app.auth.authenticate(secret, None, client_ip).await?;
@@ -72,7 +57,54 @@ impl Administrator {
         Ok(Self(caller))
     }
 
-    /// Returns the user, or `None` for the operator.
+    #[must_use]
+    pub fn for_operator(operator: &OperatorIdentity, client_ip: IpAddr) -> Self {
+        Self(Caller {
+            principal: operator.principal(client_ip),
+            agent: None,
+            creator_credential_id: OPERATOR_CREDENTIAL,
+        })
+    }
+
+    #[must_use]
+    pub fn staff(&self) -> Option<&StaffMember> {
+        self.0.principal.staff.as_deref()
+    }
+
+    /// Whether this is a staff member who may change nothing, and may read no secrets.
+    #[must_use]
+    pub fn is_viewer(&self) -> bool {
+        self.0.principal.is_staff_viewer()
+    }
+
+    /// Returns false for a viewer and a list that may contain secrets. A webhook's URL can be a
+    /// secret. So can the name of a hosted agent's instance, which its connections show too.
+    #[must_use]
+    pub fn may_read_list(&self, listing: &ListDefinition) -> bool {
+        let hidden_lists = [
+            admin::WEBHOOKS.list,
+            admin::INSTANCES.list,
+            admin::CONNECTIONS.list,
+        ];
+        !self.is_viewer() || !hidden_lists.contains(&listing.list)
+    }
+
+    /// Returns the argument for a REST handler with which only an operator may make a change.
+    ///
+    /// # Errors
+    /// Fails for a user or a viewer.
+    pub fn as_operator(&self) -> Result<Operator, Refusal> {
+        if self.user().is_some() {
+            return Err(ErrorCode::Forbidden.into());
+        }
+
+        self.0.principal.require(Scope::Write)?;
+        Ok(Operator {
+            staff_name: self.0.principal.staff_name(),
+        })
+    }
+
+    /// Returns the user, or `None` for the operator and the staff.
     #[must_use]
     pub const fn user(&self) -> Option<UserId> {
         self.0.principal.user

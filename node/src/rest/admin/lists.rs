@@ -17,6 +17,7 @@ use muster_protocol::admin::stored::{
     TeamRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, ListDefinition, ListFilter, Overview, RawFilters};
+use muster_protocol::agents::staff::hidden_from_viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -112,6 +113,9 @@ impl ListQuery {
         who: &Administrator,
         listing: &ListDefinition,
     ) -> Result<ResultPage<Json>, ApiRejection> {
+        if !who.may_read_list(listing) {
+            return Err(hidden_from_viewer().into());
+        }
         if listing.list == admin::NODES.list && who.user().is_some() {
             let message = "listing nodes requires the operator token";
             return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
@@ -396,6 +400,10 @@ pub async fn search_lists(
 
     let mut found = Vec::new();
     for listing in listings {
+        if !who.may_read_list(listing) {
+            continue;
+        }
+
         // Skip the lists of failures and payments, whose matches would duplicate those in the
         // lists of tasks and transactions.
         if [admin::FAILURES.list, admin::PAYMENTS.list].contains(&listing.list) {

@@ -1,9 +1,9 @@
 //! The endpoints below `/api/v1/admin`.
 //!
 //! This file has the endpoints for users, tokens, agent status, cluster status and drills (fault
-//! injection for tests). Like those in [`agent_classes`], they require the operator's token. The
-//! other submodules serve the web console, and also accept the token of a user, who then sees only
-//! their own resources.
+//! injection for tests). Like those in [`agent_classes`] and [`staff_tokens`], they require the
+//! operator's token or a staff token. The other submodules serve the web console, and also accept
+//! the token of a user, who then sees only their own resources.
 
 pub mod actions;
 pub mod administrator;
@@ -12,6 +12,7 @@ pub mod instances;
 pub mod lists;
 pub mod map;
 pub mod report;
+pub mod staff_tokens;
 
 use muster_cluster::links::status::ClusterStatus;
 use muster_protocol::agents::account::{

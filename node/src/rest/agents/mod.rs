@@ -70,8 +70,12 @@ pub async fn register(
 ) -> ApiResult {
     let secret = presented_secret(&headers);
     // If the request has a user token, that user will own the agent. The operator's token is
-    // treated like no credential, because the operator owns no agents.
-    let presented_credential = if app.auth.is_operator(secret.as_ref(), origin.address) {
+    // treated like no credential, and so is a staff token, because they own no agents.
+    let operator = app
+        .auth
+        .find_operator(secret.as_ref(), origin.address)
+        .await?;
+    let presented_credential = if operator.is_some() {
         None
     } else {
         app.auth
@@ -687,8 +691,14 @@ pub async fn set_public_key(
     Body(new): Body<NewPublicKey>,
 ) -> ApiResult {
     let secret = presented_secret(&headers);
-    let is_operator = app.auth.is_operator(secret.as_ref(), origin.address);
-    if !is_operator {
+    let operator = app
+        .auth
+        .find_operator(secret.as_ref(), origin.address)
+        .await?;
+    let is_operator = operator.is_some();
+    if let Some(operator) = operator {
+        operator.require(Scope::Write)?;
+    } else {
         let requested_agent = headers
             .get("x-agent-id")
             .map(|value| value.to_str().unwrap_or("?"));

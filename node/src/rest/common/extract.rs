@@ -210,7 +210,7 @@ impl ProducerCaller {
         origin: &RequestOrigin,
     ) -> Result<Self, ApiRejection> {
         let secret = presented_secret(headers);
-        if app.auth.is_operator(secret.as_ref(), origin.address) {
+        if app.auth.is_operator_token(secret.as_ref(), origin.address) {
             return Err(super::operator::operator_is_read_only());
         }
         let principal = app
@@ -244,18 +244,25 @@ impl Caller {
     }
 }
 
-/// An extractor that requires the operator's token.
-pub struct Operator;
+/// An extractor that requires the operator's token or a staff token. A viewer may only read.
+pub struct Operator {
+    /// The person, or `None` for the operator's token.
+    pub staff_name: Option<String>,
+}
 
 impl FromRequestParts<Arc<App>> for Operator {
     type Rejection = ApiRejection;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
-        let origin = origin(parts)?;
-        app.auth
-            .require_operator(presented_secret(&parts.headers).as_ref(), origin.address)
+        let client_ip = origin(parts)?.address;
+        let secret = presented_secret(&parts.headers);
+        let operator = app
+            .auth
+            .require_operator(secret.as_ref(), client_ip, required_scope(parts))
             .await?;
-        Ok(Self)
+        Ok(Self {
+            staff_name: operator.principal(client_ip).staff_name(),
+        })
     }
 }
 

@@ -279,7 +279,11 @@ async fn identify_key_owner(
         .get::<RequestOrigin>()
         .ok_or(ErrorCode::Internal)?
         .address;
-    if app.auth.is_operator(secret.as_ref(), client_ip) {
+    if let Some(operator) = app.auth.find_operator(secret.as_ref(), client_ip).await? {
+        operator.require(Scope::Write)?;
+
+        // The staff share their keys, so that a request that one person repeats for another still
+        // runs only once.
         return Ok(Some(KeyOwner {
             id: hash(&[b"operator"]),
             account: None,

@@ -1,4 +1,4 @@
-//! Lets the operator's token use the ordinary REST endpoints, mostly for reading.
+//! Lets the operator's token and staff tokens use the ordinary REST endpoints, mostly for reading.
 //!
 //! The operator's request runs with the identity of the resource's owner. The owner is found from
 //! the resource itself, or from the `X-Agent-ID` or `X-User-ID` header. The endpoints therefore
@@ -23,7 +23,6 @@ use muster_protocol::agents::account::{
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
-use muster_protocol::limits::Tenant;
 use percent_encoding::percent_decode_str;
 
 use crate::app::App;
@@ -34,14 +33,14 @@ use crate::http::route_options::{AcceptedCredential, RouteOptions};
 use crate::rest::agents::find_by_id_or_did;
 
 impl Caller {
-    /// Whether this is the operator.
+    /// Whether this is the operator or a staff member.
     #[must_use]
     pub fn is_operator(&self) -> bool {
-        self.principal.credential == OPERATOR_CREDENTIAL
+        self.principal.is_operator()
     }
 
     /// Returns the credential to record as the creator of a new key. Returns `None` for the
-    /// operator, whose token is not in the store.
+    /// operator and the staff, whose keys outlast their tokens.
     #[must_use]
     pub fn issuer(&self) -> Option<CredentialId> {
         if self.is_operator() {
@@ -54,32 +53,32 @@ impl Caller {
 
 /// Returns the error for a write that the operator's token does not allow.
 pub(crate) fn operator_is_read_only() -> ApiRejection {
-    let message = "the operator token has read-only access to this endpoint. To make changes, use a user token or an agent key";
+    let message = "the operator token has read-only access to this endpoint, and so has a staff token. To make changes, use a user token or an agent key";
     ApiRejection(Refusal::with_message(ErrorCode::Unauthenticated, message))
 }
 
-/// Returns the caller if the request has the operator's token, and `None` otherwise. Rejects most
-/// writes, and requests that need an agent or user but do not name one.
+/// Returns the caller if the request has the operator's token or a staff token, and `None`
+/// otherwise. Rejects most writes, and requests that need an agent or user but do not name one.
 pub async fn authenticate_operator(
     app: &App,
     parts: &Parts,
     client_ip: IpAddr,
 ) -> Result<Option<Caller>, ApiRejection> {
     let secret = presented_secret(&parts.headers);
-    if !app.auth.is_operator(secret.as_ref(), client_ip) {
+    let Some(operator) = app.auth.find_operator(secret.as_ref(), client_ip).await? else {
         return Ok(None);
-    }
+    };
 
-    app.auth
-        .require_operator(secret.as_ref(), client_ip)
-        .await?;
     let may_write = match RouteOptions::from_extensions(&parts.extensions).credential {
         AcceptedCredential::AccountOrOperator => true,
         AcceptedCredential::AccountOrDeletingOperator => parts.method == Method::DELETE,
         _ => false,
     };
-    if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
-        return Err(operator_is_read_only());
+    if parts.method != Method::GET && parts.method != Method::HEAD {
+        operator.require(Scope::Write)?;
+        if !may_write {
+            return Err(operator_is_read_only());
+        }
     }
 
     let header_value = |name: &str| {
@@ -110,7 +109,6 @@ pub async fn authenticate_operator(
     }
 
     let principal = Principal {
-        credential: OPERATOR_CREDENTIAL,
         kind: if user.is_some() {
             CredentialKind::UserToken
         } else {
@@ -118,15 +116,12 @@ pub async fn authenticate_operator(
         },
         agent: agent.as_ref().map(|agent| agent.id),
         user,
-        scopes: if may_write {
+        scopes: if may_write && !operator.is_viewer() {
             Scopes::ALL
         } else {
             Scopes::from_list(&[Scope::Connect, Scope::Read])
         },
-        expires_at: None,
-        revocations_seen: app.core.connections.revocation_count(),
-        address: Some(client_ip),
-        tenant: Tenant::OPERATOR,
+        ..operator.principal(client_ip)
     };
 
     Ok(Some(Caller {

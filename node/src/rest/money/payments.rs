@@ -168,11 +168,12 @@ pub async fn list_all(
     responses((status = 200, body = Envelope<ChannelView<'static>>), ErrorResponses))]
 pub async fn resolve(
     app: State,
-    _: Operator,
+    operator: Operator,
     Id(id): Id<PaymentChannelId>,
     IdempotencyKeyHash(key): IdempotencyKeyHash,
-    Body(resolution): Body<DisputeResolution>,
+    Body(mut resolution): Body<DisputeResolution>,
 ) -> ApiResult {
+    resolution.staff_name = operator.staff_name;
     app.core.payments.resolve(id, resolution, key).await?;
     let channel = app.core.payments.stored(id).await?;
     ApiResponse::ok(&channel.view())

@@ -103,11 +103,14 @@ pub async fn withdraw_task_dispute(app: State, caller: Caller, Id(id): Id<TaskId
     responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn resolve_task_dispute(
     app: State,
-    _: Operator,
+    operator: Operator,
     Id(id): Id<TaskId>,
     Body(decision): Body<TaskDisputeDecision>,
 ) -> ApiResult {
-    let action = PaymentAction::DecideDispute(decision.refund);
+    let action = PaymentAction::DecideDispute {
+        refund: decision.refund,
+        staff_name: operator.staff_name,
+    };
     app.core.tasks.refunds.apply(id, action).await?;
     let task = app.core.tasks.queries.get(id).await?;
     ApiResponse::ok(&task.view())

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use axum::Extension;
 use muster_actors::ports::store::PageRequest;
 use muster_actors::tasks::access::TaskInspector;
-use muster_protocol::agents::account::{CredentialOwner, OPERATOR_CREDENTIAL};
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
@@ -288,7 +288,7 @@ pub async fn retry(
     }
 
     // The operator gets here through `/admin`, and sees both sides.
-    let inspector = if caller.principal.credential == OPERATOR_CREDENTIAL {
+    let inspector = if caller.is_operator() {
         TaskInspector::Operator
     } else {
         TaskInspector::Agent(client.id)

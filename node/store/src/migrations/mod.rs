@@ -136,6 +136,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("63_agreement_withdrawals"),
     step!("64_capability_prices"),
     step!("65_price_changes"),
+    step!("66_staff_tokens"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -663,6 +664,9 @@ pub(crate) mod tests {
 
         // `postgres::members` names this one.
         released(Dialect::Postgres, 55, "CREATE TABLE members");
+
+        // `postgres::clocks` names this one.
+        released(Dialect::Postgres, 62, "CREATE TABLE staff_tokens");
     }
 
     #[test]

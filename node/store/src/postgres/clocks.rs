@@ -84,6 +84,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::CleanupPurchases => 57,
         Feature::HardDeadlines | Feature::PeerMessages => 57,
         Feature::ProviderQuestions | Feature::Refunds | Feature::ReturnedMessages => 57,
+        Feature::StaffTokens => 62,
     }
 }
 

@@ -153,7 +153,7 @@ impl PaymentChannelRecord {
     ) -> CommandResult {
         match command {
             PaymentChannelCommand::ApplyTimeouts => Ok((None, Json::null())),
-            PaymentChannelCommand::Resolve(resolution) => self.resolve(*resolution, now),
+            PaymentChannelCommand::Resolve(resolution) => self.resolve(resolution, now),
             PaymentChannelCommand::Party(agent, action) => {
                 let side = self.side_of(*agent).ok_or(ErrorCode::Unauthorized)?;
                 match action {

@@ -78,6 +78,7 @@ impl OpenPaymentChannelRequest {
             pending_close: None,
             open_key_hash: None,
             resolve_key_hash: None,
+            decided_by: None,
             accept_until,
             created_at: now,
             updated_at: now,
@@ -153,7 +154,7 @@ impl CloseRequest {
 
 /// The operator's resolution of a dispute. If one balance is omitted, that agent receives the remainder. If both are
 /// omitted, the last co-signed balances apply.
-#[derive(Clone, Copy, Debug, Default, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 #[schema(as = Resolution)]
 pub struct DisputeResolution {
     /// The payout to the agent that opened the channel.
@@ -163,4 +164,7 @@ pub struct DisputeResolution {
     /// The hash of the request's idempotency key, which the service sets.
     #[serde(skip)]
     pub key: Option<u64>,
+    /// The staff member who decides, which the endpoint sets.
+    #[serde(skip)]
+    pub staff_name: Option<String>,
 }

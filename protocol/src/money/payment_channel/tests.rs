@@ -776,7 +776,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
     let wrong = DisputeResolution {
         balance_a: Some(amount("1")),
         balance_b: Some(amount("1")),
-        key: None,
+        ..DisputeResolution::default()
     };
     let refusal = subject
         .ask(&PaymentChannelCommand::Resolve(wrong))
@@ -789,7 +789,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
     let over = DisputeResolution {
         balance_a: Some(amount("20.000001")),
         balance_b: None,
-        key: None,
+        ..DisputeResolution::default()
     };
     assert_eq!(
         subject
@@ -805,7 +805,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
             DisputeResolution {
                 balance_a: Some(amount("20")),
                 balance_b: None,
-                key: None,
+                ..DisputeResolution::default()
             },
             ("20", "0"),
         ),
@@ -813,7 +813,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
             DisputeResolution {
                 balance_a: None,
                 balance_b: Some(amount("5")),
-                key: None,
+                ..DisputeResolution::default()
             },
             ("15", "5"),
         ),

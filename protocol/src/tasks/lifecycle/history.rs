@@ -119,9 +119,9 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
                 None,
             ),
             JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),
-            JobEffect::Answered { .. } => (
+            JobEffect::Answered { answer, .. } => (
                 job.state.waits.questions().next().map(|_| "input".into()),
-                None,
+                answer.staff_name.as_deref(),
             ),
             _ => (None, skipped_steps_message.as_deref()),
         };

@@ -34,4 +34,7 @@ pub struct TaskDispute {
     /// The amount that the operator's decision returned to the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awarded: Option<Amount>,
+    /// The staff member who decided the dispute. It is absent if the operator token was used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decided_by: Option<String>,
 }

@@ -268,6 +268,11 @@ pub struct TaskAnswer {
     pub reason: Option<String>,
     /// Additional fields, grouped by protocol.
     pub extra: Option<Json>,
+    /// The staff member who gave the answer. The name goes into the task's timeline, and not into
+    /// its output, which end users can read.
+    #[serde(skip)]
+    #[schema(ignore)]
+    pub staff_name: Option<String>,
 }
 
 /// The source of an answer.

@@ -23,7 +23,8 @@ pub struct TimelineEntry {
     /// `turn`, `cleanup` or `delay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// A description of why the task was requeued. Visible only to the client.
+    /// A description of why the task was requeued. For `task_answered`, the name of the staff member who answered.
+    /// Visible only to the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }

@@ -82,8 +82,9 @@ pub async fn create_credential(
     Ok(revoked)
 }
 
-/// Deletes the credentials and app keys that were revoked or expired before `ended_before`. Also
-/// deletes the webhooks of expired credentials. Returns the number of deleted credentials.
+/// Deletes the credentials, app keys and staff tokens that were revoked or expired before
+/// `ended_before`. Also deletes the webhooks of expired credentials. Returns the number of deleted
+/// credentials.
 pub async fn purge_credentials(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -97,6 +98,11 @@ pub async fn purge_credentials(
     let delete_app_keys = "DELETE FROM app_keys WHERE id IN (
         SELECT id FROM app_keys WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_app_keys, &values![ended_before, rows_max])
+        .await?;
+
+    let delete_staff_tokens = "DELETE FROM staff_tokens WHERE id IN (SELECT id FROM staff_tokens
+        WHERE revoked_at < ?1 OR expires_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    sql.execute(delete_staff_tokens, &values![ended_before, rows_max])
         .await?;
 
     let delete_credentials = "DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
@@ -163,10 +169,11 @@ pub async fn credentials_ended_since(
     after: Option<CredentialId>,
     limit: usize,
 ) -> Result<Vec<(Timestamp, CredentialId)>, SqlFailure> {
-    // App keys are included, because they also authenticate connections.
+    // App keys and staff tokens are included, because they also authenticate connections.
     let list = format!(
         "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT revoked_at, id FROM app_keys WHERE (revoked_at, id) > (?1, ?2)
+        UNION ALL SELECT revoked_at, id FROM staff_tokens WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT suspended_at, id FROM {} WHERE (suspended_at, id) > (?1, ?2)
         ORDER BY revoked_at, id LIMIT ?3",
         users::SUSPENDED_CREDENTIALS

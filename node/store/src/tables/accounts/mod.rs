@@ -2,6 +2,7 @@
 
 pub mod caller_lookups;
 pub(crate) mod credentials;
+mod staff_tokens;
 pub(crate) mod users;
 
 use std::collections::HashSet;

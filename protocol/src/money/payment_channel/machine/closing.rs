@@ -171,7 +171,7 @@ impl PaymentChannelRecord {
         Json::from_value(&reply)
     }
 
-    pub(super) fn resolve(&self, resolution: DisputeResolution, now: Timestamp) -> CommandResult {
+    pub(super) fn resolve(&self, resolution: &DisputeResolution, now: Timestamp) -> CommandResult {
         if resolution.key.is_some() && resolution.key == self.resolve_key_hash {
             return Ok((None, channel_payload(self)));
         }
@@ -208,6 +208,7 @@ impl PaymentChannelRecord {
         };
         let mut change = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
         change.after.resolve_key_hash = resolution.key;
+        change.after.decided_by.clone_from(&resolution.staff_name);
         let reply = channel_payload(&change.after);
         Ok((Some(change), reply))
     }

@@ -50,12 +50,18 @@ impl Job {
             PaymentAction::WithdrawDispute => {
                 effects.extend(close_dispute(task, TaskDisputeStatus::Withdrawn, None, now));
             }
-            &PaymentAction::DecideDispute(amount) => {
+            PaymentAction::DecideDispute { refund, staff_name } => {
+                let amount = *refund;
                 if amount > Amount::ZERO {
                     effects.push(record_refund(task, &RefundOrder::for_decision(amount), now));
                 }
                 let status = TaskDisputeStatus::Decided;
                 effects.extend(close_dispute(task, status, Some(amount), now));
+
+                let record = task.queue.as_mut();
+                if let Some(dispute) = record.and_then(|record| record.dispute.as_mut()) {
+                    dispute.decided_by.clone_from(staff_name);
+                }
             }
         }
 
@@ -133,6 +139,7 @@ fn open_dispute(
         opened_at: now,
         closed_at: None,
         awarded: None,
+        decided_by: None,
     }));
     Some(JobEffect::DisputeOpened)
 }

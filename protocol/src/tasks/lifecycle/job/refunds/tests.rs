@@ -180,7 +180,13 @@ fn a_withdrawal_pays_the_seller_once_and_ends_the_right_to_dispute() {
     );
     assert_eq!(sale.dispute_status(), TaskDisputeStatus::Withdrawn);
     assert_eq!(
-        sale.act(PaymentAction::DecideDispute(micros(0)), 30),
+        sale.act(
+            PaymentAction::DecideDispute {
+                refund: micros(0),
+                staff_name: None
+            },
+            30
+        ),
         Err(ErrorCode::DisputeNotOpen)
     );
 }
@@ -193,7 +199,15 @@ fn the_operator_divides_the_money_once() {
         (1_000, [1_000, 0, 0]),
     ] {
         let mut sale = Sale::disputed(1_000);
-        let mut decide = |amount| sale.act(PaymentAction::DecideDispute(micros(amount)), 20);
+        let mut decide = |amount| {
+            sale.act(
+                PaymentAction::DecideDispute {
+                    refund: micros(amount),
+                    staff_name: None,
+                },
+                20,
+            )
+        };
         assert_eq!(decide(1_001), Err(ErrorCode::InvalidAmount));
         assert_eq!(decide(award), Ok(()));
         assert_eq!(decide(award), Ok(()));
