@@ -90,6 +90,7 @@ missing_packages() {
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then
     package_of+=([dh]=debhelper [umoci]=umoci [podman]=podman [crun]=crun [systemd-analyze]=systemd)
+    package_of+=([dnsmasq]=dnsmasq-base)
     package_of+=([strip]=binutils [update-ca-certificates]=ca-certificates [docker-registry]=docker-registry)
   fi
   local program
