@@ -104,6 +104,8 @@ pub trait ConnectionListener: Send + Sync + 'static {
 pub struct DirectTransport {
     server: ActorRef<NodeServerMessage>,
     connections: Arc<NodeConnections>,
+    /// Cancelled by `stop`, after which the end of ractor_cluster is not a failure.
+    stop_request: CancellationToken,
 }
 
 struct NodeConnections {
@@ -153,10 +155,14 @@ impl DirectTransport {
         ractor::pg::join(RELAY_GROUP.to_owned(), vec![relay.get_cell()]);
         let (server, server_handle) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
+        let stop_request = CancellationToken::new();
+        let expected_stop = stop_request.clone();
         runtime::spawn(async move {
             // Neither actor stops during normal operation.
             let _ = futures_util::future::select(relay_handle, server_handle).await;
-            watched.listener.on_failed();
+            if !expected_stop.is_cancelled() {
+                watched.listener.on_failed();
+            }
         });
 
         let subscription = Box::new(SessionEventHandler(connections.clone()));
@@ -167,7 +173,16 @@ impl DirectTransport {
         Ok(Self {
             server,
             connections,
+            stop_request,
         })
+    }
+
+    /// Stops ractor_cluster. Left running, it would see the runtime cancel its listener when the
+    /// process exits, and would restart the listener and log an error, over and over.
+    pub async fn stop(&self) {
+        self.stop_request.cancel();
+        // This fails only if the actor has stopped already.
+        let _ = self.server.kill_and_wait(None).await;
     }
 
     /// Starts using `io` as the byte stream of a connection. The listener's `on_opened` is called

@@ -536,6 +536,9 @@ impl ClusterNodes {
         if let Some(fallback) = &self.fallback {
             fallback.close().await;
         }
+        if let Some(transport) = self.direct_transport.get() {
+            transport.stop().await;
+        }
 
         self.tasks.close();
         let _ = tokio::time::timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
