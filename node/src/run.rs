@@ -242,7 +242,12 @@ async fn open_store(
     let limits = &config.limits;
     let opened = match store.postgres() {
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
-        None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,
+        None => {
+            if !store.migrate {
+                muster_store::sqlite::inspect::require_migrated(&store.data_dir)?;
+            }
+            SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?
+        }
     };
 
     let has_embedded = store

@@ -29,7 +29,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Storage and backups",
-        &["storage", "backup", "restore", "store"],
+        &["storage", "backup", "restore", "migrate", "store"],
     ),
     ("Other", &["version", "completions", "docs"]),
 ];

@@ -140,6 +140,8 @@ enum CliCommand {
         #[command(flatten)]
         to: ConfigArguments,
     },
+    /// Migrate the store and build its indexes, without starting a node.
+    Migrate(server::migrate::MigrateArguments),
     /// Copy a store between SQLite and PostgreSQL, or maintain a store.
     #[command(subcommand)]
     Store(server::store::StoreCommand),
@@ -217,6 +219,10 @@ fn parse_name_and_value(text: &str) -> Result<(String, String), String> {
 
 impl ConfigArguments {
     fn load(self) -> Result<Config, ConfigError> {
+        config::load(&self.sources()?)
+    }
+
+    fn sources(self) -> Result<ConfigSources, ConfigError> {
         let mut flags = self.set;
         if let Some(listen) = self.listen {
             flags.push(("http.listen".into(), json!(listen).to_string()));
@@ -239,7 +245,7 @@ impl ConfigArguments {
                 .map_or(path.clone(), PathBuf::from)
         });
 
-        config::load(&ConfigSources {
+        Ok(ConfigSources {
             file,
             environment: config::environment()?,
             flags,
@@ -465,6 +471,7 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
             )
             .await
         }
+        CliCommand::Migrate(arguments) => Box::pin(server::migrate::run(arguments)).await,
         CliCommand::Store(command) => Box::pin(server::store::run(command)).await,
         CliCommand::User(command) => Box::pin(admin::users::run_user_command(command)).await,
         CliCommand::Token(command) => Box::pin(admin::users::run_token_command(command)).await,

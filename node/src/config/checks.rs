@@ -39,6 +39,7 @@ impl Config {
         self.protocol.version_table()?;
         self.check_negotiation()?;
         self.cluster.check()?;
+        self.oidc.check()?;
         if self.drills.next_release && !self.drills.enabled {
             return Err(invalid(
                 "drills.next_release",

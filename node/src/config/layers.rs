@@ -7,7 +7,7 @@ use muster_protocol::base::spelling::edit_distance;
 use toml::{Table, Value};
 
 use super::retention::RETENTION_PERIODS;
-use super::{Config, StoreUrl, file, value};
+use super::{ClientSecret, Config, StoreUrl, file, value};
 
 /// The inputs from which a configuration is built. Each one overrides the previous one.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +70,7 @@ pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
 }
 
 /// Works like [`load`], but does not validate the result.
-pub(super) fn load_unchecked(sources: &ConfigSources) -> Result<Config, ConfigError> {
+pub(crate) fn load_unchecked(sources: &ConfigSources) -> Result<Config, ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
@@ -300,6 +300,9 @@ fn known_settings() -> Result<BTreeMap<String, KnownSetting>, ConfigError> {
     config.http.tls_key = Some(std::path::PathBuf::new());
     config.http.metrics_listen = Some(String::new());
     config.http.public_url = Some(String::new());
+    config.oidc.issuer = Some(String::new());
+    config.oidc.client_id = Some(String::new());
+    config.oidc.client_secret = Some(ClientSecret::default());
     config.files.bucket = Some(String::new());
     config.files.endpoint = Some(String::new());
     config.files.virtual_hosted = Some(false);

@@ -8,6 +8,7 @@ mod file;
 mod files;
 mod layers;
 pub mod log_filter;
+mod oidc;
 mod retention;
 mod store_url;
 mod value;
@@ -34,9 +35,11 @@ use serde::{Deserialize, Serialize};
 pub use self::agents::{AgentsConfig, WhoHosts};
 pub use self::exposure::OPEN_REGISTRATION_WARNING;
 pub use self::files::FilesConfig;
+pub(crate) use self::layers::load_unchecked;
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
 pub use self::layers::{ConfigSources, combine, load, unknown_variables};
+pub use self::oidc::{ClientSecret, OidcConfig, StaffSelector, is_secure_url};
 pub use self::retention::{RETENTION_ADVICE, short_period_warning};
 pub use self::store_url::StoreUrl;
 
@@ -50,6 +53,9 @@ pub struct Config {
     pub http: HttpConfig,
     /// These settings control agent registration, sessions and the visibility of new agents.
     pub accounts: AccountsConfig,
+    /// These settings let staff [sign in to the console](staff.md#sign-in-with-openid-connect)
+    /// through an OpenID Connect provider.
+    pub oidc: OidcConfig,
     /// This setting applies to hosted agents, whose state and client connections Muster manages.
     pub agents: AgentsConfig,
     /// This setting applies to the Model Context Protocol (MCP) endpoint.
@@ -117,6 +123,10 @@ pub struct StoreConfig {
     /// The tables contain secrets, so the node revokes the privileges of all other roles when it
     /// starts.
     pub trusted_roles: Vec<String>,
+    /// Whether the node migrates the store when it starts. Turn this off if you run `muster migrate`
+    /// [as a separate step](reference/postgresql.md#migrating-as-a-separate-step). The node then
+    /// does not start on a store that needs a migration.
+    pub migrate: bool,
 }
 
 impl Default for StoreConfig {
@@ -128,6 +138,7 @@ impl Default for StoreConfig {
             tls_ca: None,
             schema: None,
             trusted_roles: Vec::new(),
+            migrate: true,
         }
     }
 }
@@ -147,6 +158,7 @@ impl StoreConfig {
             tls_ca: self.tls_ca.as_deref(),
             schema: self.schema.as_deref(),
             trusted_roles: &self.trusted_roles,
+            skips_migration: !self.migrate,
         })
     }
 }
@@ -155,7 +167,8 @@ impl StoreConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// The address and port to listen on. Use port 0 to pick a free port.
+    /// The address and port to listen on. Use `[::]:4000` for all IPv6 and IPv4 addresses, and port 0
+    /// to pick a free port.
     pub listen: String,
     /// A PEM file with the TLS certificate chain. The node serves HTTPS if both this setting and
     /// `tls_key` are set.
@@ -377,10 +390,12 @@ pub fn local_url() -> String {
         flags: Vec::new(),
     };
     let http = layers::load_unchecked(&sources).unwrap_or_default().http;
-    let address = http
-        .listen
-        .replace("0.0.0.0:", "127.0.0.1:")
-        .replace("[::]:", "[::1]:");
+
+    // A listener on `[::]` always accepts IPv4, while many containers have no `::1`.
+    let address = match http.listen.parse::<std::net::SocketAddr>() {
+        Ok(listen) if listen.ip().is_unspecified() => format!("127.0.0.1:{}", listen.port()),
+        _ => http.listen,
+    };
 
     match http.tls_certificate {
         Some(_) => format!("https://{}", address.replace("127.0.0.1:", "localhost:")),

@@ -13,6 +13,7 @@ const SOURCES: &[&str] = &[
     include_str!("../config/mod.rs"),
     include_str!("../config/agents.rs"),
     include_str!("../config/files.rs"),
+    include_str!("../config/oidc.rs"),
     include_str!("../../cluster/src/config.rs"),
     include_str!("../../../actors/src/context/settings.rs"),
     include_str!("../../../protocol/src/reports/alerts.rs"),

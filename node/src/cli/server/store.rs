@@ -104,6 +104,7 @@ fn parse_location<'a>(
             tls_ca: store.tls_ca.as_deref(),
             schema: store.schema.as_deref(),
             trusted_roles: &store.trusted_roles,
+            skips_migration: false,
         };
         return Ok(StoreLocation::Postgres(settings));
     }

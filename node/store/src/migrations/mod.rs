@@ -12,6 +12,7 @@
 
 pub mod drill;
 pub mod filter_indexes;
+pub mod node_roles;
 pub mod rollback;
 
 use std::collections::BTreeSet;
@@ -326,6 +327,16 @@ pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     Err(StoreError::Unavailable(problem).into())
 }
 
+/// Returns the error of a node that finds an older schema and may not migrate it.
+#[must_use]
+pub fn outdated_error(dialect: Dialect, version: usize) -> StoreError {
+    StoreError::Unavailable(format!(
+        "the store has schema version {version}, but this release needs version {}, and `store.migrate` is \
+         off. Run this release's `muster migrate`",
+        newest_version(dialect)
+    ))
+}
+
 /// Applies all pending migrations.
 async fn run(sql: &Sql<'_>, migrations: &[&'static str]) -> Result<(), SqlFailure> {
     let mut is_waiting = false;
@@ -422,6 +433,7 @@ async fn run_locked(
                 &values![saturating_i64(new_version)],
             )
             .await?;
+            Box::pin(node_roles::grant_to_all(sql, new_version, &[])).await?;
         }
     }
 

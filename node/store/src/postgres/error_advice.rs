@@ -71,7 +71,8 @@ fn permission_advice(text: &str, role: &str, database: &str, schema: &str) -> St
     let message = text.trim_end_matches(DENIED).trim_end();
     if message.contains("database") {
         return format!(
-            "ask the database's owner to run GRANT CONNECT ON DATABASE {in_database} TO {role}. For a new schema, also run CREATE SCHEMA {schema} AUTHORIZATION {role}"
+            "ask the database's owner to run GRANT CONNECT ON DATABASE {in_database} TO {role}. For a new schema, also run CREATE SCHEMA {schema} AUTHORIZATION {role}. \
+             Alternatively, run `muster migrate --grant-to ROLE` as the database's owner"
         );
     }
 
@@ -83,21 +84,21 @@ fn permission_advice(text: &str, role: &str, database: &str, schema: &str) -> St
 
     if message.contains("owner") {
         return format!(
-            "the tables belong to another role, and only that role can migrate them. Connect as that role. \
-             Alternatively, ask an administrator to run this in the database {in_database}: REASSIGN OWNED \
+            "the tables belong to another role, and only that role can migrate them. Run `muster migrate` as \
+             that role. Alternatively, ask an administrator to run this in the database {in_database}: REASSIGN OWNED \
              BY <current owner> TO {role}"
         );
     }
 
     if message.contains("table") || message.contains("sequence") {
         return format!(
-            "ask the tables' owner to run this in the database {in_database}: GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO \
-             {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role}"
+            "run `muster migrate --grant-to ROLE` as the tables' owner, where ROLE is {role}"
         );
     }
 
     format!(
-        "the node needs to create tables. Ask the database's owner or an administrator to run this in the database \
+        "Muster needs to create tables. Run `muster migrate --grant-to ROLE` as a role that may do so. \
+         Alternatively, ask the database's owner or an administrator to run this in the database \
          {in_database}: GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
     )
 }
@@ -129,7 +130,7 @@ mod tests {
             ),
             (
                 "permission denied for table users (42501)",
-                "GRANT ALL ON ALL TABLES IN SCHEMA public TO \"ada\"",
+                "`muster migrate --grant-to ROLE` as the tables' owner, where ROLE is \"ada\"",
             ),
             ("must be owner of table users (42501)", "REASSIGN OWNED BY"),
         ];

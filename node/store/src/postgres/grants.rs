@@ -4,7 +4,7 @@
 
 use muster_actors::ports::store::StoreError;
 
-use crate::migrations;
+use crate::migrations::{self, node_roles};
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
@@ -24,20 +24,20 @@ impl UntrustedGrant {
             .map_or_else(|| "PUBLIC".into(), quote_identifier)
     }
 
-    /// Returns the startup error for a node that does not own the tables, and therefore cannot
-    /// revoke this grant.
+    /// Returns the startup error for a node that cannot revoke this grant, because it does not own
+    /// the tables or does not migrate the store.
     #[must_use]
     pub fn startup_error(&self) -> StoreError {
         let role = self.role();
         StoreError::Unavailable(format!(
-            "{role} has privileges on Muster's tables, which hold secrets. Their owner has to REVOKE ALL on them FROM \
-             {role}; or list that role in store.trusted_roles"
+            "{role} has privileges on Muster's tables, which hold secrets. To revoke them, run `muster migrate` as \
+             the tables' owner. To keep them, list that role in store.trusted_roles"
         ))
     }
 }
 
-/// Returns the grants to all roles except the tables' owner, the trusted roles, and the roles that
-/// running nodes use.
+/// Returns the grants to all roles except the tables' owner, the trusted roles, the roles that
+/// `muster migrate` has granted to, and the roles that running nodes use.
 pub async fn find_untrusted(
     sql: &Sql<'_>,
     trusted: &[String],
@@ -66,9 +66,11 @@ pub async fn find_untrusted(
         )
         .await?;
 
+    let granted_roles = node_roles::list(sql).await?;
     grants.retain(|grant| {
         !trusted
             .iter()
+            .chain(&granted_roles)
             .any(|role| role == grant.role.as_deref().unwrap_or("PUBLIC"))
     });
     Ok(grants)

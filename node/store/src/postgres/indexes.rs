@@ -40,6 +40,8 @@ pub struct FilterIndexes {
     checks: AtomicUsize,
     target: ConnectionTarget,
     limits: Limits,
+    /// Whether the node leaves the build to `muster migrate`.
+    skips_build: bool,
 }
 
 async fn refresh_existence(exist: &AtomicBool, pool: &PostgresPool) -> StoreResult<bool> {
@@ -50,12 +52,13 @@ async fn refresh_existence(exist: &AtomicBool, pool: &PostgresPool) -> StoreResu
 }
 
 impl FilterIndexes {
-    pub(super) fn new(target: &ConnectionTarget, limits: &Limits) -> Self {
+    pub(super) fn new(target: &ConnectionTarget, limits: &Limits, skips_build: bool) -> Self {
         Self {
             exist: Arc::default(),
             checks: AtomicUsize::new(0),
             target: target.clone(),
             limits: limits.clone(),
+            skips_build,
         }
     }
 
@@ -78,11 +81,11 @@ impl FilterIndexes {
 
     fn build(&self) -> StoreResult<()> {
         const ADVICE: &str = "indexes are missing, so listing tasks by capability or end user scans all tasks. To add the \
-            indexes, run `muster store index` as the tables' owner, without a pooler";
+            indexes, run `muster migrate` as the tables' owner, without a pooler";
 
         // The build needs a session without timeouts, which is impossible behind a connection
         // pooler.
-        if self.target.is_pooled {
+        if self.target.is_pooled || self.skips_build {
             tracing::warn!("{ADVICE}");
             return Ok(());
         }

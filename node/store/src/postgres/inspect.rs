@@ -8,7 +8,7 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
-use super::{PostgresSettings, clocks, direct, error_advice, grants, was_copied};
+use super::{PostgresSettings, clocks, direct, error_advice, grants, requirements, was_copied};
 use crate::damage::Damage;
 use crate::migrations;
 use crate::sql::Sql;
@@ -69,7 +69,6 @@ pub async fn inspect(
     target.is_pooled = probed.is_pooled;
 
     let schema = target.schema.as_deref();
-    let trusted = settings.trusted_roles;
     let connections_max = probed.connections_max;
     let pool = PostgresPool::new(
         &target,
@@ -80,7 +79,7 @@ pub async fn inspect(
     )?;
     let found = pool
         .read(|connection| async move {
-            read_properties(&connection, schema, trusted, connections_max, clock).await
+            read_properties(&connection, schema, settings, connections_max, clock).await
         })
         .await;
     pool.close();
@@ -102,7 +101,7 @@ pub async fn find_damage(
 async fn read_properties(
     connection: &PooledConnection,
     schema: Option<&str>,
-    trusted: &[String],
+    settings: &PostgresSettings<'_>,
     connections_max: usize,
     clock: fn() -> Timestamp,
 ) -> Result<Inspection, SqlFailure> {
@@ -114,6 +113,10 @@ async fn read_properties(
     let (clock_ahead_ms, _) = clocks::measure_offset(connection, clock).await?;
     let row = connection.one(query, &[&schema]).await?;
     let sql = Sql::Postgres(connection);
+    if settings.skips_migration {
+        requirements::require_migrated(&sql, schema, settings.trusted_roles).await?;
+    }
+
     let owns_tables: Option<bool> = row.try_get(5)?;
     let version = match owns_tables {
         Some(_) => {
@@ -136,7 +139,8 @@ async fn read_properties(
     }
 
     let untrusted_grants = if owns_tables.is_some() {
-        grants::find_untrusted(&sql, trusted).await?
+        requirements::require_privileges(&sql).await?;
+        grants::find_untrusted(&sql, settings.trusted_roles).await?
     } else {
         Vec::new()
     };

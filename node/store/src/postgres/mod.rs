@@ -27,6 +27,8 @@ pub mod inspect;
 mod journal_writer;
 pub(crate) mod members;
 mod origin;
+mod requirements;
+pub mod separate_migration;
 mod sequences;
 mod shared_calls;
 mod tail_cache;
@@ -38,7 +40,7 @@ pub mod upgrade;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::limits::Limits;
@@ -130,7 +132,7 @@ pub fn connections_used(granted: usize, limits: &Limits) -> usize {
 }
 
 impl PostgresDatabase {
-    /// Connects and migrates the schema.
+    /// Connects, and migrates the schema or checks that it is migrated.
     pub(crate) async fn open(
         settings: &PostgresSettings<'_>,
         limits: &Limits,
@@ -173,14 +175,8 @@ impl PostgresDatabase {
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
         connectivity.map_err(|error| error_advice::with_advice(error, &target))?;
-        let schema = target.schema.as_deref();
-        let trusted_roles = settings.trusted_roles;
-        let migrated = pool
-            .run_once(|connection| async move {
-                migrate(&Sql::Postgres(&connection), schema, trusted_roles).await
-            })
-            .await;
-        migrated.map_err(|error| error_advice::with_advice(error, &target))?;
+        let prepared = Box::pin(prepare_schema(&pool, settings, target.schema.as_deref())).await;
+        prepared.map_err(|error| error_advice::with_advice(error, &target))?;
         if pool
             .read(|connection| async move { was_copied(&Sql::Postgres(&connection)).await })
             .await?
@@ -220,7 +216,7 @@ impl PostgresDatabase {
             .await;
         connectivity.map_err(|error| error_advice::with_advice(error, &target))?;
         let appends = AppendQueue::start(&append_pool, sizes.appenders, limits, begin_tasks);
-        let filter_indexes = FilterIndexes::new(&target, limits);
+        let filter_indexes = FilterIndexes::new(&target, limits, settings.skips_migration);
         filter_indexes.check(&pool).await?;
 
         let registry_pool = if sizes.registry == 0 {
@@ -365,6 +361,33 @@ fn write(pool: &PostgresPool, statements: ErasedTransaction) -> Execution<'_> {
     Box::pin(async move { contention::write(pool, None, &statements).await })
 }
 
+/// Migrates the store unless the settings forbid that, and fails if the node cannot work on it.
+async fn prepare_schema(
+    pool: &PostgresPool,
+    settings: &PostgresSettings<'_>,
+    schema: Option<&str>,
+) -> StoreResult<()> {
+    let trusted_roles = settings.trusted_roles;
+    if settings.skips_migration {
+        pool.read(|connection| async move {
+            let sql = Sql::Postgres(&connection);
+            requirements::require_utf8(&sql).await?;
+            requirements::require_migrated(&sql, schema, trusted_roles).await
+        })
+        .await?;
+    } else {
+        pool.run_once(|connection| async move {
+            migrate(&Sql::Postgres(&connection), schema, trusted_roles).await
+        })
+        .await?;
+    }
+
+    pool.read(|connection| async move {
+        requirements::require_privileges(&Sql::Postgres(&connection)).await
+    })
+    .await
+}
+
 pub(crate) async fn migrate(
     sql: &Sql<'_>,
     schema: Option<&str>,
@@ -372,18 +395,7 @@ pub(crate) async fn migrate(
 ) -> Result<(), SqlFailure> {
     // Behind a pooler, even reads need a transaction.
     sql.execute_batch("BEGIN").await?;
-    let encoding: String = sql
-        .one("SELECT current_setting('server_encoding')", &[], |row| {
-            row.take()
-        })
-        .await?;
-    if encoding != "UTF8" {
-        let problem = format!(
-            "the database has the encoding {encoding}, but Muster requires UTF8. Create a database with \
-            `ENCODING 'UTF8'`"
-        );
-        return Err(StoreError::Unavailable(problem).into());
-    }
+    requirements::require_utf8(sql).await?;
 
     let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";
     let is_missing = sql.count(exists, &values![schema]).await? == 0;

@@ -7,11 +7,12 @@ use std::path::Path;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::{Connection, OpenFlags};
 
+use super::folder::STORE_FILE;
 use super::{configure, journal};
 use crate::damage::Damage;
 use crate::migrations;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
-use crate::sql::{Sql, ready};
+use crate::sql::{Dialect, Sql, ready};
 use crate::verify::verify;
 
 /// Checks that this program can open a database file and, with `read_pages`, that its pages are
@@ -36,6 +37,28 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
             "the database is damaged: {result}"
         )))
     }
+}
+
+/// Checks the store in a folder for a node that does not migrate it.
+///
+/// # Errors
+/// Fails if the store is missing, unreadable or older than this program.
+pub fn require_migrated(folder: &Path) -> StoreResult<()> {
+    let file = folder.join(STORE_FILE);
+    if !file.exists() {
+        return Err(StoreError::Unavailable(format!(
+            "there is no store in {}, and `store.migrate` is off. Run `muster migrate`",
+            folder.display()
+        )));
+    }
+
+    let version: usize = open_read_only(&file)?
+        .pragma_query_value(None, "user_version", |row| row.get(0))
+        .map_err(sql_error)?;
+    if version < migrations::newest_version(Dialect::Sqlite) {
+        return Err(migrations::outdated_error(Dialect::Sqlite, version));
+    }
+    Ok(())
 }
 
 /// Returns the damaged rows of a store or a backup. Unless `read_all` is set, this checks only the

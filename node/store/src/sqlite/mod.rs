@@ -90,37 +90,7 @@ impl SqliteDatabase {
         }
 
         let path = folder.join(folder::STORE_FILE);
-        let connection = Connection::open(&path).map_err(sql_error)?;
-        vacuum::configure(&connection)?;
-        connection
-            .pragma_update(None, "journal_mode", "WAL")
-            .map_err(sql_error)?;
-
-        // Sync every commit before acknowledging it, to survive a machine failure as well as a
-        // process crash.
-        connection
-            .pragma_update(None, "synchronous", "FULL")
-            .map_err(sql_error)?;
-
-        // Checkpoint the write-ahead log less often than by default, which saves work. Concurrent
-        // streams change the same pages again and again, and a checkpoint copies each page only
-        // once, however often it has changed.
-        connection
-            .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
-            .map_err(sql_error)?;
-
-        // Without a limit, the log's file would keep the size of the largest transaction, such as a
-        // migration.
-        connection
-            .pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096)
-            .map_err(sql_error)?;
-        connection
-            .pragma_update(None, "foreign_keys", true)
-            .map_err(sql_error)?;
-        configure(&connection)?;
-
-        let mut connection = SqliteConnection::new(connection);
-        migrations::without_table_checks(&mut connection, migrations::migrate_sqlite)?;
+        let connection = connect_and_migrate(&path)?;
         let was_finalized = ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
         vacuum::enable_incremental(&connection.lock(), folder)?;
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
@@ -240,6 +210,57 @@ impl SqliteDatabase {
         self.writer.close().await;
         self.readers.close();
     }
+}
+
+/// Opens the connection that writes to the store, and applies the pending migrations.
+fn connect_and_migrate(path: &Path) -> StoreResult<SqliteConnection> {
+    let connection = Connection::open(path).map_err(sql_error)?;
+    vacuum::configure(&connection)?;
+    connection
+        .pragma_update(None, "journal_mode", "WAL")
+        .map_err(sql_error)?;
+
+    // Sync every commit before acknowledging it, to survive a machine failure as well as a
+    // process crash.
+    connection
+        .pragma_update(None, "synchronous", "FULL")
+        .map_err(sql_error)?;
+
+    // Checkpoint the write-ahead log less often than by default, which saves work. Concurrent
+    // streams change the same pages again and again, and a checkpoint copies each page only
+    // once, however often it has changed.
+    connection
+        .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
+        .map_err(sql_error)?;
+
+    // Without a limit, the log's file would keep the size of the largest transaction, such as a
+    // migration.
+    connection
+        .pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096)
+        .map_err(sql_error)?;
+    connection
+        .pragma_update(None, "foreign_keys", true)
+        .map_err(sql_error)?;
+    configure(&connection)?;
+
+    let mut connection = SqliteConnection::new(connection);
+    migrations::without_table_checks(&mut connection, migrations::migrate_sqlite)?;
+    Ok(connection)
+}
+
+/// Brings the store in a folder up to date, including its indexes, and creates it if necessary.
+///
+/// # Errors
+/// Fails in the same cases as [`SqliteDatabase::open`].
+pub fn migrate(folder: &Path, allow_readable: bool) -> StoreResult<()> {
+    let _lock = folder::lock(folder)?;
+    folder::protect(folder, allow_readable)?;
+
+    let connection = connect_and_migrate(&folder.join(folder::STORE_FILE))?;
+    ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
+    vacuum::enable_incremental(&connection.lock(), folder)?;
+    ready(filter_indexes::create(&Sql::Sqlite(&connection)))?;
+    AnalyticsDatabase::open(folder).map(drop)
 }
 
 /// Creates the indexes that a node skips at startup if the store is large.

@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_platform::system_clock;
-use muster_protocol::limits::Limits;
 use muster_protocol::reports::alerts::{FREE_BYTES_LOW, FREE_BYTES_MIN};
 use muster_store::postgres::inspect::{Inspection, Replication};
 use muster_store::sqlite::backup::error_message;
@@ -37,6 +36,12 @@ const FULL_SCAN_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) async fn check(config: &Config, report: &mut DoctorReport) {
     let Some(settings) = config.store.postgres() else {
+        if !config.store.migrate
+            && let Err(error) = sqlite::inspect::require_migrated(&config.store.data_dir)
+        {
+            let advice = "Migrate the store, or turn on store.migrate.";
+            return report.fail(CHECK, error_message(error), advice);
+        }
         return check_embedded_store(&config.store.data_dir, report);
     };
 
@@ -45,7 +50,7 @@ pub(super) async fn check(config: &Config, report: &mut DoctorReport) {
     let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
         Ok(Ok(inspection)) => {
-            check_postgres_server(&inspection, &config.limits, report);
+            check_postgres_server(&inspection, config, report);
             if inspection.has_tables {
                 Box::pin(check_postgres_rows(&settings, report)).await;
             }
@@ -82,7 +87,8 @@ async fn check_postgres_rows(settings: &postgres::PostgresSettings<'_>, report: 
     }
 }
 
-fn check_postgres_server(inspection: &Inspection, limits: &Limits, report: &mut DoctorReport) {
+fn check_postgres_server(inspection: &Inspection, config: &Config, report: &mut DoctorReport) {
+    let limits = &config.limits;
     let tables = if inspection.has_tables {
         "has Muster's tables"
     } else {
@@ -115,14 +121,14 @@ fn check_postgres_server(inspection: &Inspection, limits: &Limits, report: &mut 
         );
     }
 
-    if !inspection.may_create_tables {
+    if config.store.migrate && !inspection.may_create_tables {
         let status = if inspection.needs_migration {
             "fail"
         } else {
             "warn"
         };
         let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that \
-             the role owns.";
+             the role owns. Alternatively, run `muster migrate` as another role, and turn off store.migrate.";
         report.add(
             CHECK,
             status,

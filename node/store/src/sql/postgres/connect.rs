@@ -1,7 +1,7 @@
 //! Connection settings for PostgreSQL.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use muster_protocol::limits::Limits;
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use super::passfile::PasswordFile;
 use super::tls::{PostgresTls, VerifyMode};
 
 /// The `[store]` settings that concern PostgreSQL.
@@ -21,21 +22,28 @@ pub struct PostgresSettings<'a> {
     pub schema: Option<&'a str>,
     /// Other database roles that may retain their privileges on Muster's tables.
     pub trusted_roles: &'a [String],
+    /// Whether a node leaves all changes to the schema to `muster migrate`.
+    pub skips_migration: bool,
 }
 
 /// The parts of a [`ConnectionTarget`] that come from files. They are reloaded when the files
 /// change, and each new connection uses the latest values.
 pub struct ConnectionSecrets {
-    pub password: Reloading<Option<Vec<u8>>>,
+    pub(super) passwords: Reloading<PasswordFile>,
     pub tls: Reloading<MakeRustlsConnect>,
 }
 
 impl ConnectionSecrets {
-    fn load(url: String, tls: PostgresTls) -> Result<Self, String> {
-        let passfile = Vec::from_iter(super::url::passfile(&url));
-        let password = Reloading::new("the database password", passfile, move || {
-            super::url::parse(&url).map(|(config, _)| config.get_password().map(<[u8]>::to_vec))
-        })?;
+    fn load(passfile: Option<PathBuf>, tls: PostgresTls) -> Result<Self, String> {
+        let passwords = Reloading::new(
+            "the database password",
+            Vec::from_iter(passfile.clone()),
+            move || match &passfile {
+                Some(path) => PasswordFile::read(path),
+                None => Ok(PasswordFile::default()),
+            },
+        )?;
+
         let roots = tls.roots.as_ref().map(|(_, file)| file.clone());
         let files = [
             roots,
@@ -49,7 +57,7 @@ impl ConnectionSecrets {
             files.into_iter().flatten().collect(),
             move || tls.client_config().map(MakeRustlsConnect::new),
         )?;
-        Ok(Self { password, tls })
+        Ok(Self { passwords, tls })
     }
 }
 
@@ -122,10 +130,13 @@ impl ConnectionTarget {
             config.keepalives_interval(Duration::from_secs(1));
         }
 
-        let secrets = Arc::new(
-            ConnectionSecrets::load(settings.url.to_owned(), tls)
-                .map_err(StoreError::Unavailable)?,
-        );
+        // As in libpq, a password in the URL takes precedence, and the file is then not read.
+        let passfile = match config.get_password() {
+            Some(_) => None,
+            None => super::url::passfile(settings.url),
+        };
+        let secrets =
+            Arc::new(ConnectionSecrets::load(passfile, tls).map_err(StoreError::Unavailable)?);
         Ok(Self {
             config,
             secrets,
