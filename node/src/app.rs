@@ -30,6 +30,7 @@ use crate::addresses::{Networks, limit_key};
 use crate::admission::AdmissionControl;
 use crate::auth::end_users::EndUserAuthenticator;
 use crate::auth::jwks::Jwks;
+use crate::auth::oidc::OidcClient;
 use crate::auth::{Authenticator, OperatorToken};
 use crate::config::Config;
 use crate::event_loops::EventLoops;
@@ -51,6 +52,8 @@ pub struct App {
     pub nodes: Option<Arc<ClusterNodes>>,
     pub auth: Authenticator,
     pub end_users: EndUserAuthenticator,
+    /// The identity provider of the staff, if one is configured.
+    pub oidc: Option<OidcClient>,
     /// Which browser origins may connect.
     pub origins: OriginPolicy,
     /// Proxies whose `X-Forwarded-For` is trusted.
@@ -92,6 +95,7 @@ impl App {
                 realtime: actors.realtime.clone(),
                 jwks: Jwks::new(WebhookClient::new(&config.webhooks).map_err(ConfigError)?),
             },
+            oidc: OidcClient::new(&config.oidc).map_err(ConfigError)?,
             origins: config.origin_policy()?,
             trusted_proxies: networks(&config.http.trusted_proxies)?,
             admission: AdmissionControl::new(&config.limits),

@@ -56,7 +56,7 @@ files_of() {
       ;;
     deploy) lines tests/deploy/*.test.mjs | not_in packages ;;
     browsers)
-      lines tests/{console/pages,doors/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs
+      lines tests/{console/{pages,oidc-browser},doors/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs
       lines tests/libraries/language-features.test.mjs
       ;;
     scale)

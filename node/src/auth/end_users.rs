@@ -13,13 +13,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jsonwebtoken::{AlgorithmFamily, Validation, decode, decode_header};
+use jsonwebtoken::decode_header;
 use muster_actors::realtime::Realtime;
 use muster_actors::services::Core;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes, check_name};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AppId, AppKeyId, CredentialId};
-use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::{EndUser, EndUserIdentity, TokenIssuer};
 use muster_protocol::limits::Tenant;
@@ -28,7 +27,7 @@ use muster_protocol::realtime::grant::{ConnectionDenial, RealtimeTokenClaims};
 use muster_protocol::tasks::record::tags::Tags;
 use serde::Deserialize;
 
-use super::jwks::Jwks;
+use super::jwks::{Jwks, SignatureError};
 use super::token;
 
 /// An app's agent can ask Muster to issue a token for an end user. The key id (`kid`) of such a
@@ -101,6 +100,21 @@ fn invalid_token() -> Refusal {
 
 fn expired_token() -> Refusal {
     unauthenticated("the token has expired; get a new one")
+}
+
+fn signature_error(error: SignatureError) -> Refusal {
+    unauthenticated(match error {
+        SignatureError::UnsupportedAlgorithm => {
+            "an identity provider's token must be signed with RSA, ES256, ES384 or EdDSA"
+        }
+        SignatureError::UnknownKey => {
+            "the token's signing key was not found at the identity provider. Check that the \
+             app's `jwks.url` is correct and reachable"
+        }
+        SignatureError::WrongSignature => {
+            "the token's signature is wrong. Get a new token from the identity provider"
+        }
+    })
 }
 
 /// Rejects a token with invalid tags. Ignoring the tags would exempt the end user from the limits
@@ -215,43 +229,11 @@ impl EndUserAuthenticator {
             .settings;
         let provider = settings.jwks.as_ref().ok_or_else(invalid_token)?;
 
-        // Reject HMAC algorithms. A provider's keys are public, so anybody could forge a token that
-        // uses one of those keys as an HMAC secret.
-        let header = decode_header(jwt)
-            .ok()
-            .filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
-        let header = header.ok_or_else(|| {
-            unauthenticated(
-                "an identity provider's token must be signed with RSA, ES256, ES384 or EdDSA",
-            )
-        })?;
-        let keys = self
+        let claims = self
             .jwks
-            .find(app, &provider.url, header.kid.as_deref(), now)
-            .await;
-        if keys.is_empty() {
-            return Err(unauthenticated(
-                "the token's signing key was not found at the identity provider. Check that the \
-                 app's `jwks.url` is correct and reachable",
-            ));
-        }
-
-        let mut validation = Validation::new(header.alg);
-        // The JWT library cannot use the node's clock or handle a token without `aud`. So let the
-        // library check only the signature. The token's claims are checked below.
-        validation.required_spec_claims.clear();
-        validation.validate_exp = false;
-        validation.validate_aud = false;
-        let verified = keys
-            .iter()
-            .find_map(|key| decode::<Json>(jwt, key, &validation).ok());
-        let claims = verified
-            .ok_or_else(|| {
-                unauthenticated(
-                    "the token's signature is wrong. Get a new token from the identity provider",
-                )
-            })?
-            .claims;
+            .verify(Some(app), &provider.url, jwt, now)
+            .await
+            .map_err(signature_error)?;
 
         claims::check(provider, &claims).map_err(|problem| unauthenticated(&problem))?;
         let Payload { sub, exp, nbf } = claims

@@ -1,12 +1,12 @@
-//! Fetches and caches the public keys (JWK Sets) of identity providers.
+//! Verifies the signatures of identity providers, whose public keys (JWK Sets) it fetches and caches.
 //!
 //! The keys are fetched with the webhook client, so the same restrictions on destination addresses
 //! apply.
 
 use std::sync::Arc;
 
-use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, decode, decode_header};
 use muster_actors::runtime::cache::Cache;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
@@ -91,9 +91,15 @@ struct ProviderKeys {
     fetch_lock: tokio::sync::Mutex<()>,
 }
 
+pub enum SignatureError {
+    UnsupportedAlgorithm,
+    UnknownKey,
+    WrongSignature,
+}
+
 pub struct Jwks {
     pub client: WebhookClient,
-    providers: Cache<(AppId, String), Arc<ProviderKeys>>,
+    providers: Cache<(Option<AppId>, String), Arc<ProviderKeys>>,
 }
 
 impl Jwks {
@@ -105,10 +111,42 @@ impl Jwks {
         }
     }
 
-    /// The keys that may have signed a token with this `kid`.
-    pub async fn find(
+    /// Returns the claims of a JWT that is signed with one of the keys at `url`. The caller must
+    /// check the claims. `app` is the app that uses the provider, or `None` for the staff's provider.
+    pub async fn verify(
         &self,
-        app: AppId,
+        app: Option<AppId>,
+        url: &str,
+        jwt: &str,
+        now: Timestamp,
+    ) -> Result<Json, SignatureError> {
+        // Reject HMAC algorithms. A provider's keys are public, so anybody could forge a token that
+        // uses one of those keys as an HMAC secret.
+        let header = decode_header(jwt)
+            .ok()
+            .filter(|header| header.alg.family() != AlgorithmFamily::Hmac)
+            .ok_or(SignatureError::UnsupportedAlgorithm)?;
+        let keys = self.find(app, url, header.kid.as_deref(), now).await;
+        if keys.is_empty() {
+            return Err(SignatureError::UnknownKey);
+        }
+
+        // The JWT library cannot use the node's clock or handle a token without `aud`. So let the
+        // library check only the signature.
+        let mut validation = Validation::new(header.alg);
+        validation.required_spec_claims.clear();
+        validation.validate_exp = false;
+        validation.validate_aud = false;
+        keys.iter()
+            .find_map(|key| decode::<Json>(jwt, key, &validation).ok())
+            .map(|verified| verified.claims)
+            .ok_or(SignatureError::WrongSignature)
+    }
+
+    /// The keys that may have signed a token with this `kid`.
+    async fn find(
+        &self,
+        app: Option<AppId>,
         url: &str,
         kid: Option<&str>,
         now: Timestamp,
@@ -134,7 +172,12 @@ impl Jwks {
             {
                 Ok(keys) => provider.set.lock().replace(keys, now),
                 Err(problem) => {
-                    tracing::warn!(%app, problem, "cannot fetch the keys of an identity provider")
+                    let app = app.map(|app| app.to_string());
+                    tracing::warn!(
+                        app,
+                        problem,
+                        "cannot fetch the keys of an identity provider"
+                    )
                 }
             }
         }

@@ -17,6 +17,7 @@ mod cache;
 pub mod end_users;
 pub mod jwks;
 mod lockouts;
+pub mod oidc;
 pub mod operators;
 mod principals;
 pub mod token;

@@ -21,7 +21,7 @@ use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde_json::{Value, json};
 
 use super::session::{self, ConsoleSession};
-use super::{bulk, chat, error_page, refunds, render_page, rules, task};
+use super::{bulk, chat, error_page, oidc, refunds, render_page, rules, task};
 use crate::app::App;
 use crate::audit::{AuditChange, created_id};
 use crate::http::api_response::ApiRejection;
@@ -49,19 +49,8 @@ impl FormFields {
             .filter(|text| !text.is_empty())
     }
 
-    /// Returns the page to go back to. It is always a console page, which prevents open redirects.
     fn return_path(&self) -> &str {
-        let is_console_path = |back: &&str| {
-            let path = back.split('?').next().unwrap_or_default();
-            path.starts_with("/console/")
-                && path
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
-                && back.bytes().all(|byte| byte.is_ascii_graphic())
-        };
-        self.field("back")
-            .filter(is_console_path)
-            .unwrap_or("/console")
+        session::return_path(self.field("back"))
     }
 }
 
@@ -97,6 +86,10 @@ pub async fn submit(app: State, origin: RequestOrigin, head: Parts, body: Bytes)
             form.return_path(),
         );
     };
+
+    if session.needs_renewal(&app) {
+        return oidc::unsent_form_page(&app, form.return_path());
+    }
 
     let administrator = match session
         .authenticate(&app, origin.address, Scope::Read)

@@ -13,11 +13,13 @@ mod bulk;
 mod charts;
 mod chat;
 mod content;
+mod cookies;
 mod forms;
 mod inputs;
 pub mod live;
 mod map;
 mod negotiations;
+mod oidc;
 mod pages;
 mod refunds;
 mod rules;
@@ -60,6 +62,7 @@ use crate::rest::tasks;
 const SCRIPT: &str = include_str!("assets/console.js");
 const TRY_SCRIPT: &str = include_str!("assets/try.js");
 const TAIL_SCRIPT: &str = include_str!("assets/tail.js");
+const DRAFTS_SCRIPT: &str = include_str!("assets/drafts.js");
 const MAP_SCRIPT: &str = include_str!("assets/map.js");
 const MAP_LAYOUT_SCRIPT: &str = include_str!("assets/map-layout.js");
 const STYLE: &str = include_str!("assets/console.css");
@@ -90,6 +93,10 @@ pub fn routes(routes: Routes) -> Routes {
         (
             "/console/tail.js",
             asset("text/javascript; charset=utf-8", TAIL_SCRIPT),
+        ),
+        (
+            "/console/drafts.js",
+            asset("text/javascript; charset=utf-8", DRAFTS_SCRIPT),
         ),
         (
             "/console/console.css",
@@ -136,7 +143,13 @@ pub fn routes(routes: Routes) -> Routes {
     for (path, page) in pages {
         routes = routes.current_area(path, page_options).route(path, page);
     }
+
+    // These routes wait for the identity provider, so they must not hold a permit for the store.
     routes
+        .current_area(oidc::START_PATH, RouteOptions::PLAIN)
+        .route(oidc::START_PATH, get(boxed(oidc::start)))
+        .current_area(oidc::CALLBACK_PATH, RouteOptions::PLAIN)
+        .route(oidc::CALLBACK_PATH, get(boxed(oidc::callback)))
 }
 
 /// Redirects browsers to the console. Programs get a 404, as for any other unknown path.
@@ -164,19 +177,23 @@ async fn page(app: State, origin: RequestOrigin, head: Parts) -> Response {
         .uri
         .path_and_query()
         .map_or("/console", |address| address.as_str());
+    // This address shows the form in any session, so that a token can be used whatever the identity
+    // provider does.
+    if address == "/console/sign-in" {
+        return sign_in_page(&app, StatusCode::OK, "/console");
+    }
+
     let Some(session) = ConsoleSession::from_cookie(&app, &head.headers) else {
         let status = if address == "/console" {
             StatusCode::OK
         } else {
             StatusCode::UNAUTHORIZED
         };
-        return render_page(
-            &app,
-            status,
-            None,
-            json!({ "view": "sign-in", "title": "Sign in", "back": address }),
-        );
+        return sign_in_page(&app, status, address);
     };
+    if session.needs_renewal(&app) {
+        return oidc::renewal_page(&app, address);
+    }
 
     let administrator = match session
         .authenticate(&app, origin.address, Scope::Read)
@@ -234,6 +251,11 @@ async fn stream(
     Ok(response)
 }
 
+fn sign_in_page(app: &App, status: StatusCode, back: &str) -> Response {
+    let page = json!({ "view": "sign-in", "title": "Sign in", "back": back });
+    render_page(app, status, None, page)
+}
+
 /// Renders an error page. If nobody is signed in, the error appears above the sign-in form.
 fn error_page(
     app: &App,
@@ -281,6 +303,10 @@ fn render_page(
     );
 
     page["nonce"] = nonce.into();
+    if page["view"] == "sign-in" && app.oidc.is_some() {
+        page["provider_url"] = oidc::sign_in_url(page["back"].as_str().unwrap_or_default()).into();
+    }
+
     let (Ok(html), Ok(policy)) = (
         templates::render("layout.html", administrator, page),
         HeaderValue::try_from(policy),

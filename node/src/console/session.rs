@@ -1,57 +1,52 @@
-//! The console's session cookie, and the origin check that protects it from cross-site requests.
+//! The console's session cookie, and the checks that protect it from other sites.
 //!
-//! The cookie holds the token and an expiry time. It is encrypted with a key that all nodes share,
-//! so the session works behind any load balancer. Revoking the token ends the session. The cookie
-//! cannot be used to call the API.
+//! The cookie holds a token, or a person whom the identity provider has confirmed. It is encrypted
+//! with a key that all nodes share, so the session works behind any load balancer. The cookie cannot
+//! be used to call the API.
 
 use std::net::IpAddr;
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use http::header::{COOKIE, HOST, ORIGIN};
+use http::header::{HOST, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, Uri};
 use muster_protocol::agents::account::{Principal, Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::derive_id;
+use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
+use super::cookies;
 use crate::app::App;
+use crate::auth::oidc::ConfirmedPerson;
+use crate::auth::operators::OperatorIdentity;
 use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
 
-/// Hosted agents can neither read nor set cookies whose name begins with `muster_`.
 const COOKIE_NAME: &str = "muster_console";
 const LINK_QUERY: &str = "session=";
 const LIFETIME_S: i64 = 12 * 3_600;
+/// It is empty, so that nodes of every release can read a token's session.
+const TOKEN_PURPOSE: &str = "";
 
-pub struct ConsoleSession {
-    token: Secret,
-    expires_at: Timestamp,
+pub enum ConsoleSession {
+    Token(TokenSession),
+    Provider(ProviderSession),
 }
 
 impl ConsoleSession {
     pub fn new(app: &App, token: Secret) -> Self {
-        Self {
+        Self::Token(TokenSession {
             token,
             expires_at: app.core.environment.now().plus_ms(LIFETIME_S * 1_000),
-        }
+        })
     }
 
     pub fn from_cookie(app: &App, headers: &HeaderMap) -> Option<Self> {
-        // The cookies are read as bytes, because another application on this host may have set a
-        // cookie that is not ASCII.
-        let cookies = headers
-            .get_all(COOKIE)
-            .iter()
-            .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let mut values = cookies.filter_map(|cookie| {
-            cookie
-                .trim_ascii()
-                .strip_prefix(COOKIE_NAME.as_bytes())?
-                .strip_prefix(b"=")
-        });
-        Self::unseal(app, values.next()?)
+        match TokenSession::unseal(app, cookies::find(headers, COOKIE_NAME)?) {
+            Some(session) => Some(Self::Token(session)),
+            None => ProviderSession::from_cookie(app, headers).map(Self::Provider),
+        }
     }
 
     /// Reads the session from a sign-in link that `muster dev` printed.
@@ -67,56 +62,38 @@ impl ConsoleSession {
         }
 
         let sealed = request.uri.query()?.strip_prefix(LINK_QUERY)?;
-        Self::unseal(app, sealed.as_bytes())
+        TokenSession::unseal(app, sealed.as_bytes()).map(Self::Token)
     }
 
     pub fn link_query(&self, app: &App) -> String {
         format!("{LINK_QUERY}{}", self.seal(app).unwrap_or_default())
     }
 
-    fn unseal(app: &App, text: &[u8]) -> Option<Self> {
-        let mut sealed = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (nonce, content) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-        let content = cookie_key(app)?
-            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content)
-            .ok()?;
-        let (expiry, token) = content.split_first_chunk()?;
-        let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
-        let token = Secret::parse(std::str::from_utf8(token).ok()?)?;
-        (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
-    }
-
     fn seal(&self, app: &App) -> Option<String> {
-        let nonce: [u8; NONCE_LEN] = app.core.environment.random();
-        let mut content = [
-            &self.expires_at.unix_ms().to_be_bytes(),
-            self.token.reveal().as_bytes(),
-        ]
-        .concat();
-        cookie_key(app)?
-            .seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                Aad::empty(),
-                &mut content,
-            )
-            .ok()?;
-        Some(URL_SAFE_NO_PAD.encode([&nonce[..], &content].concat()))
+        match self {
+            Self::Token(session) => session.seal(app),
+            Self::Provider(session) => session.seal(app),
+        }
     }
 
     /// The `Set-Cookie` value for a sign-in request with these headers.
     pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
-        let value = self.seal(app)?;
         // `Origin` shows that the browser uses HTTPS even if a load balancer terminates TLS.
-        let secure = if header(headers, &ORIGIN).is_some_and(|origin| origin.starts_with("https:"))
-        {
-            "; Secure"
-        } else {
-            ""
-        };
+        self.cookie_for_url(app, header(headers, &ORIGIN).unwrap_or_default())
+    }
 
+    /// The `Set-Cookie` value for a browser that reaches the console at this URL.
+    pub fn cookie_for_url(&self, app: &App, browser_url: &str) -> Option<String> {
+        let value = self.seal(app)?;
+        let attributes = cookies::attributes(browser_url);
         Some(format!(
-            "{COOKIE_NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"
+            "{COOKIE_NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; {attributes}"
         ))
+    }
+
+    /// Whether the session grants nothing until the identity provider confirms the person again.
+    pub fn needs_renewal(&self, app: &App) -> bool {
+        matches!(self, Self::Provider(session) if session.needs_renewal(app))
     }
 
     pub async fn authenticate(
@@ -125,18 +102,30 @@ impl ConsoleSession {
         client_ip: IpAddr,
         scope: Scope,
     ) -> Result<Administrator, Refusal> {
-        Administrator::authenticate(app, Some(&self.token), client_ip, scope).await
+        match self {
+            Self::Token(session) => {
+                Administrator::authenticate(app, Some(&session.token), client_ip, scope).await
+            }
+            Self::Provider(session) if session.needs_renewal(app) => {
+                Err(ErrorCode::Unauthenticated.into())
+            }
+            Self::Provider(session) => {
+                let administrator = session.administrator(app, client_ip);
+                administrator.caller().principal.require(scope)?;
+                Ok(administrator)
+            }
+        }
     }
 
     /// Returns the principal (the signed-in identity) with an expiry time that is no later than the
     /// end of this session. The node closes a connection when its principal expires, so connections
     /// opened with the result close when the session ends.
     pub fn limit_expiry(&self, principal: Principal) -> Principal {
-        let expires_at = principal
-            .expires_at
-            .into_iter()
-            .chain([self.expires_at])
-            .min();
+        let ends_at = match self {
+            Self::Token(session) => session.expires_at,
+            Self::Provider(session) => session.ends_at,
+        };
+        let expires_at = principal.expires_at.into_iter().chain([ends_at]).min();
         Principal {
             expires_at,
             ..principal
@@ -144,14 +133,108 @@ impl ConsoleSession {
     }
 }
 
+/// The session of somebody who signed in with a token. Revoking the token ends the session.
+pub struct TokenSession {
+    token: Secret,
+    expires_at: Timestamp,
+}
+
+impl TokenSession {
+    fn seal(&self, app: &App) -> Option<String> {
+        let content = [
+            &self.expires_at.unix_ms().to_be_bytes(),
+            self.token.reveal().as_bytes(),
+        ]
+        .concat();
+        cookies::seal(app, TOKEN_PURPOSE, content)
+    }
+
+    fn unseal(app: &App, text: &[u8]) -> Option<Self> {
+        let content = cookies::unseal(app, TOKEN_PURPOSE, text)?;
+        let (expiry, token) = content.split_first_chunk()?;
+        let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
+        let token = Secret::parse(std::str::from_utf8(token).ok()?)?;
+        (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
+    }
+}
+
+/// The session of a person who signed in at the identity provider. It holds none of the provider's
+/// tokens, so a stolen copy cannot be renewed.
+#[derive(Serialize, Deserialize)]
+pub struct ProviderSession {
+    pub person: ConfirmedPerson,
+    confirmed_at: Timestamp,
+    /// From this time on, the session is not renewed.
+    pub ends_at: Timestamp,
+}
+
+impl ProviderSession {
+    pub fn new(person: ConfirmedPerson, confirmed_at: Timestamp) -> Self {
+        Self {
+            person,
+            confirmed_at,
+            ends_at: confirmed_at.plus_ms(LIFETIME_S * 1_000),
+        }
+    }
+
+    /// Also returns a session that needs renewal.
+    pub fn from_cookie(app: &App, headers: &HeaderMap) -> Option<Self> {
+        let sealed = cookies::find(headers, COOKIE_NAME)?;
+        let content = cookies::unseal(app, &Self::purpose(app)?, sealed)?;
+        let session: Self = serde_json::from_slice(&content).ok()?;
+        (app.core.environment.now() < session.ends_at).then_some(session)
+    }
+
+    fn seal(&self, app: &App) -> Option<String> {
+        cookies::seal(app, &Self::purpose(app)?, serde_json::to_vec(self).ok()?)
+    }
+
+    /// Names the provider, so that replacing or removing the provider ends its sessions.
+    fn purpose(app: &App) -> Option<String> {
+        let client = app.oidc.as_ref()?;
+        let purpose = format!("session at {} for {}", client.issuer(), client.client_id());
+        Some(purpose)
+    }
+
+    fn confirmed_until(&self, app: &App) -> Timestamp {
+        self.confirmed_at.plus_ms(app.config.oidc.recheck_ms)
+    }
+
+    pub fn needs_renewal(&self, app: &App) -> bool {
+        self.confirmed_until(app) <= app.core.environment.now()
+    }
+
+    /// The result expires with the provider's confirmation, which closes its sockets and streams.
+    pub fn administrator(&self, app: &App, client_ip: IpAddr) -> Administrator {
+        // Connections are counted for each credential, so each person gets an id of their own.
+        let subject = self.person.subject.as_bytes();
+        let credential = CredentialId::from_bytes(derive_id(&[b"staff subject", subject]));
+
+        let identity = OperatorIdentity::staff(
+            self.person.member.clone(),
+            credential,
+            self.confirmed_until(app),
+            app.core.connections.revocation_count(),
+        );
+        Administrator::for_operator(&identity, client_ip)
+    }
+}
+
 pub fn removal_cookie() -> String {
     format!("{COOKIE_NAME}=; Path=/console; Max-Age=0")
 }
 
-fn cookie_key(app: &App) -> Option<LessSafeKey> {
-    UnboundKey::new(&AES_256_GCM, &app.admin.session_key)
-        .ok()
-        .map(LessSafeKey::new)
+/// Returns the page to go back to. It is always a console page, which prevents open redirects.
+pub fn return_path(requested: Option<&str>) -> &str {
+    let is_console_path = |back: &&str| {
+        let path = back.split('?').next().unwrap_or_default();
+        path.starts_with("/console/")
+            && path
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
+            && back.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    requested.filter(is_console_path).unwrap_or("/console")
 }
 
 /// Accepts a request only if it comes from one of the console's own pages. The setting

@@ -17,6 +17,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     templates.add_template("layout.html", include_str!("templates/layout.html"))?;
     templates.add_template("forms.html", include_str!("templates/forms.html"))?;
+    templates.add_template("sign-in.html", include_str!("templates/sign-in.html"))?;
     templates.add_template("bulk.html", include_str!("templates/bulk.html"))?;
     templates.add_template("usage.html", include_str!("templates/usage.html"))?;
     templates.add_template("map.html", include_str!("templates/map.html"))?;

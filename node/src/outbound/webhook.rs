@@ -1,5 +1,5 @@
-//! Sends requests to URLs that users provide. It delivers webhooks, and fetches the public keys of
-//! identity providers.
+//! Sends requests to URLs that users provide. It delivers webhooks, and calls identity
+//! providers.
 //!
 //! Private addresses are forbidden unless the operator allows them. DNS rebinding cannot bypass
 //! this check, because the host name is resolved only once, and the connection goes to one of the
@@ -18,7 +18,9 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER, USER_AGENT};
+use http::header::{
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER, USER_AGENT,
+};
 use http::uri::Scheme;
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
@@ -56,6 +58,16 @@ pub struct WebhookClient {
     allowed_private: Networks,
     timeout: Duration,
     tls: TlsConnector,
+}
+
+/// A request whose response is expected to be JSON.
+pub struct JsonRequest<'a> {
+    pub url: &'a str,
+    /// The value of the `Authorization` header.
+    pub authorization: Option<String>,
+    /// A URL-encoded form, which makes the request a POST instead of a GET.
+    pub form: Option<String>,
+    pub response_bytes_max: usize,
 }
 
 /// A parsed and validated URL.
@@ -163,28 +175,47 @@ impl WebhookClient {
     /// Sends a GET and returns the response body. Fails unless the status is 200 and the body has
     /// at most `bytes_max` bytes.
     pub async fn get(&self, url: &str, bytes_max: usize) -> Result<Bytes, String> {
+        let request = JsonRequest {
+            url,
+            authorization: None,
+            form: None,
+            response_bytes_max: bytes_max,
+        };
+        match self.fetch(request).await? {
+            (StatusCode::OK, body) => Ok(body),
+            (status, _) => Err(format!("the server returned the status {status}")),
+        }
+    }
+
+    /// Sends a request, and returns the response's status and body.
+    pub async fn fetch(&self, request: JsonRequest<'_>) -> Result<(StatusCode, Bytes), String> {
+        let bytes_max = request.response_bytes_max;
         let fetch = async {
-            let target = WebhookUrl::parse(url)?;
-            let request = target
-                .request_builder(Method::GET)
+            let target = WebhookUrl::parse(request.url)?;
+            let mut builder = match request.form {
+                Some(_) => target
+                    .request_builder(Method::POST)
+                    .header(CONTENT_TYPE, "application/x-www-form-urlencoded"),
+                None => target.request_builder(Method::GET),
+            };
+            if let Some(authorization) = request.authorization {
+                builder = builder.header(AUTHORIZATION, authorization);
+            }
+            let http_request = builder
                 .header(ACCEPT, "application/json, */*")
-                .body(Full::default());
+                .body(Full::new(Bytes::from(request.form.unwrap_or_default())))
+                .map_err(|_| "the URL or a header is malformed")?;
+
             let mut addresses = self.resolve(&target).await?;
             addresses.truncate(ADDRESSES_MAX);
-
             let stream = self.connect_any(&target, &addresses, self.timeout).await?;
-            let mut response = exchange(stream, request.map_err(|_| "not a URL")?).await?;
-            if response.status != StatusCode::OK {
-                return Err(format!(
-                    "the server returned the status {}",
-                    response.status
-                ));
-            }
+            let mut response = exchange(stream, http_request).await?;
 
             let read = axum::body::to_bytes(axum::body::Body::new(response.body), bytes_max);
-            with_connection(read, &mut response.connection)
-                .await
-                .map_err(|error| format!("HTTP: {error}"))
+            match with_connection(read, &mut response.connection).await {
+                Ok(body) => Ok((response.status, body)),
+                Err(error) => Err(format!("HTTP: {error}")),
+            }
         };
         timeout(self.timeout, fetch)
             .await

@@ -20,7 +20,10 @@ export default {
     ["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"],
     ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
   ],
-  "docs/staff.md": [["Staff tokens", "sh", "tests/access/staff.test.mjs"]],
+  "docs/staff.md": [
+    ["Staff tokens", "sh", "tests/access/staff.test.mjs"],
+    ["Sign in with OpenID Connect", "toml", "tests/console/oidc.test.mjs"],
+  ],
   "docs/restore.md": [
     ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
     ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],

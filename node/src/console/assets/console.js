@@ -1,6 +1,7 @@
 // Keeps a console page up to date with the HTML that the server sends over a WebSocket.
 // The types are in JSDoc and checked by tsc, so that building the server does not need Node.js.
 
+import { restoreDrafts, saveDrafts } from "./drafts.js";
 import { Tail } from "./tail.js";
 
 const RETRY_MS = 2_000;
@@ -142,8 +143,12 @@ function followPage(stopped, onRendered) {
     // The browser does not reveal why a WebSocket handshake failed. Send an HTTP request to find out whether the
     // session has ended.
     const response = await fetch("/console/try", { method: "HEAD" }).catch(() => null);
-    if (response?.status === 401) location.reload();
-    else setTimeout(followPage, RETRY_MS, stopped, onRendered);
+    if (response?.status === 401) {
+      saveDrafts();
+      location.reload();
+    } else {
+      setTimeout(followPage, RETRY_MS, stopped, onRendered);
+    }
   };
 }
 
@@ -240,4 +245,5 @@ document.querySelectorAll("textarea").forEach(setUpComposer);
 const current = document.querySelector("nav [aria-current]");
 if (current instanceof HTMLElement) current.closest("nav")?.scrollTo(current.offsetLeft - innerWidth / 3, 0);
 
+if (!document.getElementById("renewal")) restoreDrafts();
 if (document.getElementById("live")) stayLive();
