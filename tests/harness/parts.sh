@@ -51,7 +51,7 @@ files_of() {
       lines tests/{libraries/examples,libraries/example-workers,libraries/test-kit,projects/site,commands/demo}.test.mjs
       ;;
     packages)
-      lines tests/deploy/{packages,image,release,registry}.test.mjs tests/{libraries/packages,hosted/package}.test.mjs
+      lines tests/deploy/{packages,image,release,registry,pods}.test.mjs tests/{libraries/packages,hosted/package}.test.mjs
       lines tests/manual/{connect,examples,quick-start}.test.mjs tests/rest/generated-clients.test.mjs
       ;;
     deploy) lines tests/deploy/*.test.mjs | not_in packages ;;
