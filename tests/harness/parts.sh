@@ -30,7 +30,7 @@ files_of() {
       lines postgres:tests/{tasks/{cleanups,undos,retries,named-workers},operations/{rollback,failing-store}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
       lines postgres:tests/{console/{admin-api,deals,map-api,tasks},rest/null-characters,hosted/durable,money/{recovery,strangers,invitations}}.test.mjs
-      lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
+      lines tests/{store/{postgres-providers,round-trips,separate-migration},queues/query-plans,tasks/statement-count}.test.mjs
       ;;
     cluster)
       lines tests/*/*cluster.test.mjs | not_in faults

@@ -221,10 +221,13 @@ describe("on PostgreSQL", () => {
 
   test("a migration extends the privileges of running nodes in its own transaction, even without the flag", async (t) => {
     const db = await database();
-    const pooler = await startPooler(db.ownerUrl, TRANSACTION_MODE);
-    t.after(pooler.close);
-    await assertSucceeds(db.migrate, { MUSTER_STORE_URL: pooler.url });
-    const previous = await serve(t, db.node);
+    async function pooled(url) {
+      const pooler = await startPooler(url, TRANSACTION_MODE);
+      t.after(pooler.close);
+      return { MUSTER_STORE_URL: pooler.url };
+    }
+    await assertSucceeds(db.migrate, await pooled(db.ownerUrl));
+    const previous = await serve(t, { ...db.node, ...(await pooled(db.nodeUrl)) });
 
     await assertFails(["serve"], { ...db.node, ...NEXT_RELEASE }, /`muster migrate`/);
     await assertSucceeds(["migrate"], { ...db.owner, ...NEXT_RELEASE });
@@ -237,7 +240,7 @@ describe("on PostgreSQL", () => {
     await assertStreams(await serve(t, { ...db.node, ...NEXT_RELEASE }));
   });
 
-  test("a node and the doctor name the command for whatever a node cannot repair", async (t) => {
+  test("a node and the doctor name the command for whatever a node cannot repair", async () => {
     const db = await database();
     async function assertStops(reason, env = db.node) {
       await assertFails(["serve"], env, reason);

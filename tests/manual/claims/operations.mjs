@@ -24,6 +24,7 @@ export default {
     ["Staff tokens", "sh", "tests/access/staff.test.mjs"],
     ["Sign in with OpenID Connect", "toml", "tests/console/oidc.test.mjs"],
   ],
+  "docs/reference/postgresql.md": [["Migrating as a separate step", "sh", "tests/store/separate-migration.test.mjs"]],
   "docs/restore.md": [
     ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
     ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
