@@ -8,6 +8,7 @@ import WebSocket from "ws";
 import { Cast, PUSHES, REQUESTS, TOOLS, TOPICS } from "./lib/access.mjs";
 import { OTHER_WAYS, tool } from "./lib/other-ways.mjs";
 import { PRIVATE, Trade } from "./lib/purchases.mjs";
+import { SECRET } from "./lib/staff.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { Poller } from "../harness/longpoll.mjs";
 import { headersOf, initialize, LEGACY, modern, said, send } from "../harness/mcp.mjs";
@@ -16,7 +17,19 @@ import { sized } from "../harness/size.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
 const SCOPES = ["connect", "read", "write"];
-const KINDS = ["operator", "owner", "party", "other", "stranger", "revoked", "expired", "suspended", ...SCOPES, "none"];
+const OPERATORS = ["operator", "staff", "viewer"];
+const KINDS = [
+  ...OPERATORS,
+  "owner",
+  "party",
+  "other",
+  "stranger",
+  "revoked",
+  "expired",
+  "suspended",
+  ...SCOPES,
+  "none",
+];
 /** Where nobody gets in without `connect`, the other scopes show only together with it. */
 const WITH_CONNECT = ["connect read", "connect write"];
 const BUYER_AND_SELLER = ["child", "cleanup", "purchase"].flatMap((task) => [`buyer, ${task}`, `seller, ${task}`]);
@@ -29,7 +42,7 @@ const COLUMNS = {
   "Between owners, in other ways": BUYER_AND_SELLER,
 };
 /** Where these are refused, it is for their credential and changes nothing, so they can ask about the same thing. */
-const SHARING = ["revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
+const SHARING = ["viewer", "revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
 /** How many rows are asked about at once. */
 const AT_ONCE = 8;
 
@@ -88,6 +101,8 @@ function asking(cast, whose, kind) {
   const agent = party === user ? client : party;
   const kinds = {
     operator: [operator, agent],
+    staff: [cast.staff, agent],
+    viewer: [cast.viewer, agent],
     owner: [user, client],
     party: [party, agent],
     other: [other, other],
@@ -103,7 +118,7 @@ function asking(cast, whose, kind) {
 
 /** The credential to show where the request ends it. */
 async function spending(cast, what, kind, { shown, party }) {
-  if (["operator", "none", "end user", "other end user"].includes(kind)) return shown;
+  if ([...OPERATORS, "none", "end user", "other end user"].includes(kind)) return shown;
   if (what === "session") {
     if (["revoked", "expired", "suspended"].includes(kind)) return party.sessions[kind];
     // These have no session to end.
@@ -195,8 +210,15 @@ describe("who is let in", () => {
   }
 
   /** Whoever has several agents may have to say as which of them they speak. */
-  const mayName = (kind) => ["operator", "owner"].includes(kind);
+  const mayName = (kind) => [...OPERATORS, "owner"].includes(kind);
   const withUnknown = (ids) => Object.fromEntries(Object.keys(ids).map((part) => [part, UNKNOWN_ID]));
+
+  test("the table lets a viewer into nothing but reading endpoints", () => {
+    const open = Object.values(rows)
+      .flat()
+      .filter(({ name, expected }) => isLetIn(expected.viewer) && !name.startsWith("GET "));
+    assert.deepEqual(open, []);
+  });
 
   test("every endpoint lets in whom the table says", async () => {
     const { paths } = await (await fetch(`${server.url}/api/v1/openapi.json`)).json();
@@ -226,6 +248,7 @@ describe("who is let in", () => {
     await compare(rows.endpoints, async ({ row, kind, subject, there, complain, ...who }) => {
       if (subject.spends) who.shown = await spending(there, subject.spends, kind, who);
       const answer = await request(row, subject, who);
+      if (kind === "viewer" && SECRET.test(answer.text)) complain(`reads ${SECRET.exec(answer.text)}`);
       const isPublic = row.expected.none === "yes";
       if (kind === "stranger" && !isPublic) {
         const another = { shown: there.another, as: who.as };

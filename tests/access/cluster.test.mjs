@@ -6,6 +6,7 @@ import net from "node:net";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { staffToken } from "./lib/staff.mjs";
 import { watcher } from "./lib/watcher.mjs";
 
 const world = onCluster({
@@ -32,6 +33,20 @@ describe("audiences on a cluster", () => {
         ({ id }) => id === hidden.id,
       );
     assert.deepEqual([await found(sibling), await found(stranger), other.told(hidden)], [true, false, false]);
+  });
+});
+
+describe("a staff token on a cluster", () => {
+  test("works on every node, and its revocation on one node closes its stream on another", async () => {
+    const { task } = await world.cast(world.one);
+    const viewer = await staffToken(world.one, "ada@example.com", "viewer");
+    const reader = await world.sse(world.two, viewer, task);
+    assert.equal(reader.ended, false);
+
+    const path = `/api/v1/admin/staff-tokens/${viewer.credential.id}`;
+    await world.one.ok("DELETE", path, { token: world.one.adminToken });
+    assert.equal((await world.two.request("GET", "/api/v1/admin/overview", { token: viewer.token })).status, 401);
+    await until("the stream ends", () => reader.ended);
   });
 });
 

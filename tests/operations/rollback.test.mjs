@@ -5,6 +5,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
 import { after, before, describe, test } from "node:test";
+import { staffToken } from "../access/lib/staff.mjs";
 import { muster } from "../harness/cli.mjs";
 import { Terminal } from "../harness/manual.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -63,8 +64,10 @@ describe("one store, through an upgrade and a rollback", () => {
     const rules = new Rules(await Fleet.make(server, []));
     await rules.set("older", { running: 5 });
     assert.equal((await rules.ask("PUT", "newer", { open: 5 })).error?.code, "UPGRADE_PENDING");
+    await assert.rejects(staffToken(server, "Ada", "viewer"), /UPGRADE_PENDING/);
     await terminal.paste((await terminal.examples("docs/operations.md", "Finalize an upgrade"))[0]);
     await rules.set("newer", { open: 5 });
+    await staffToken(server, "Ada", "viewer");
   });
 
   test("an upgrade that no node has begun cannot be finalized", async () => {

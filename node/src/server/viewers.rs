@@ -16,9 +16,9 @@ use crate::http::credentials::presented_secret;
 use crate::http::revealed_secret::{HoldsSecret, mask_response};
 use crate::http::routes::RouteEntry;
 
-/// The routes whose responses may contain secrets that masking cannot find, and all routes below
-/// them. See also `Administrator::may_read_list`.
-const HIDDEN_ROUTES: [&str; 5] = [
+/// The routes that a viewer may not even read, together with all routes below them. Most may return
+/// secrets that masking cannot find. See also `Administrator::may_read_list`.
+const HIDDEN_ROUTES: [&str; 7] = [
     // A hosted agent keeps its access tokens for other services in its state or database.
     "/api/v1/admin/instances",
     // Many services authenticate a webhook by its URL alone.
@@ -28,6 +28,9 @@ const HIDDEN_ROUTES: [&str; 5] = [
     // These two have the headers with which other services called a task's callback URL.
     "/api/v1/tasks/{id}/events",
     "/api/v1/tasks/{id}/replay",
+    // These two are for workers, and cancel the task if they find its stored data corrupt.
+    "/api/v1/tasks/{id}/records",
+    "/api/v1/tasks/{id}/state",
 ];
 
 /// Returns whether the request comes from a viewer.

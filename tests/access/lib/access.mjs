@@ -12,6 +12,7 @@ import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
 import { DAY_MS } from "../../harness/time.mjs";
 import { REFUND_REQUESTS } from "./refunds.mjs";
+import { staffToken } from "./staff.mjs";
 
 const IDLE_RULE = { match: { org: "none" }, running: 1 };
 
@@ -40,6 +41,8 @@ export class Cast {
   static async #on(server, connections) {
     const cast = new Cast();
     Object.assign(cast, { server, connections, operator: { token: server.adminToken } });
+    cast.staff = await staffToken(server, "ada@example.com", "operator");
+    cast.viewer = await staffToken(server, "bob@example.com", "viewer");
     [cast.user, cast.another] = [await server.user("Owner"), await server.user("Another")];
     const agent = (name, owner) => signingAgent(server, { name, owner, credit: "100000" });
     cast.client = await agent("Client", cast.user);
@@ -354,6 +357,11 @@ export const REQUESTS = {
   },
   "GET /admin/payment-channels": nothing,
   "POST /admin/payment-channels/{id}/resolve": made("disputed", { balance_a: 1, balance_b: 1 }),
+  "GET /admin/staff-tokens": nothing,
+  "POST /admin/staff-tokens": () => ({ body: { name: "New", role: "viewer" } }),
+  "DELETE /admin/staff-tokens/{id}": async (cast) => ({
+    in: (await staffToken(cast.server, "New", "viewer")).credential,
+  }),
   "GET /admin/users": nothing,
   "DELETE /admin/users/{id}": async (cast) => ({ in: await cast.server.user() }),
   "POST /admin/users": () => ({ body: { name: "New" } }),

@@ -452,7 +452,8 @@ pub async fn task_details_for(
     };
 
     // A worker cannot run a task whose stored data is damaged, so the task is ended here.
-    if is_worker && damage::must_end_task(&task, checkpoint.as_ref()) {
+    let may_end_task = is_worker && !caller.principal.is_staff_viewer();
+    if may_end_task && damage::must_end_task(&task, checkpoint.as_ref()) {
         return Err(tasks.completion.cancel_corrupt_task(id).await.into());
     }
 

@@ -1,0 +1,287 @@
+// Staff tokens: their lifetime, what is recorded about the person, and what a viewer cannot do or read.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { before, test } from "node:test";
+import WebSocket from "ws";
+import { cookieOf, HASTY, populate, submit } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { answers } from "../harness/conversations.mjs";
+import { Terminal } from "../harness/manual.mjs";
+import { onNode } from "../harness/node.mjs";
+import { assertRefused } from "../harness/rest.mjs";
+import { cast, until } from "../harness/server.mjs";
+import { readByFetch } from "../harness/sse.mjs";
+import { DAY_MS } from "../harness/time.mjs";
+import { Cast } from "./lib/access.mjs";
+import { REFUND_REQUESTS } from "./lib/refunds.mjs";
+import { SECRET, staffToken } from "./lib/staff.mjs";
+
+const ADA = "ada@example.com";
+const TOKENS = "/admin/staff-tokens";
+
+onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
+  let server;
+  let parties;
+  let ada;
+  let viewer;
+  before(async () => {
+    server = await until("the node is there", () => world.server);
+    [parties] = await Cast.several(1, server, world.connections);
+    ({ staff: ada, viewer } = parties);
+  });
+
+  const page = (path, cookie) => server.request("GET", path, { headers: { cookie } });
+  const auditLine = (action, id) =>
+    until(`the audit line of ${action}`, () => {
+      const lines = server.logs.split("\n").filter((line) => line.includes(`"action":"${action}"`));
+      return lines.find((line) => line.includes(id));
+    });
+
+  /** Opens a live page of the console, and waits for its first rendering. */
+  async function livePage(path, cookie) {
+    const headers = { cookie, origin: server.url };
+    const socket = new WebSocket(`${server.ws}/console/live?page=${path}`, { headers });
+    world.closers.push(() => socket.terminate());
+    const closed = once(socket, "close");
+    const [html] = await once(socket, "message");
+    return { html: String(html), closed };
+  }
+
+  test("the commands create, list and revoke a token, whose secret is shown once", async () => {
+    const command = (token, ...args) => muster(args, { env: { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: token } });
+    const created = await command(server.adminToken, "staff", "create", "grace@example.com", "--role", "operator");
+    const { token, credential } = JSON.parse(created.stdout);
+    assert.equal(Date.parse(credential.expires_at) - Date.parse(credential.created_at), 30 * DAY_MS);
+
+    const listed = await command(token, "staff", "list");
+    assert.match(listed.stdout, /grace@example\.com/);
+    assert.doesNotMatch(listed.stdout + server.logs.replace(server.adminToken, ""), SECRET);
+    const extended = await command(token, "staff", "create", "grace@example.com", "--role", "operator");
+    assert.match(extended.stderr, /only the operator token can create staff tokens/);
+
+    assert.equal((await command(server.adminToken, "staff", "revoke", credential.id)).code, 0);
+    assert.match((await command(token, "staff", "list")).stderr, /unknown, revoked or expired/);
+  });
+
+  test("the manual's example creates and lists a token", async (t) => {
+    const terminal = await Terminal.open({ MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken });
+    t.after(() => terminal.close());
+    await terminal.paste((await terminal.examples("docs/staff.md", "Staff tokens"))[0]);
+
+    const [newest] = await world.ok("GET", TOKENS, viewer);
+    assert.deepEqual([newest.name, newest.role], [ADA, "operator"]);
+    assert.notEqual(newest.id, ada.credential.id);
+  });
+
+  test("a token needs a person's name, a role and an expiry within a year", async () => {
+    const inDays = (days) => new Date(Date.now() + days * DAY_MS).toISOString();
+    for (const [field, value] of [
+      ["name", " "],
+      ["name", "Operator"],
+      ["name", "two\nlines"],
+      ["name", "a".repeat(255)],
+      ["role", "root"],
+      ["expires_at", inDays(-1)],
+      ["expires_at", inDays(367)],
+      ["expires", inDays(1)],
+    ]) {
+      const answer = await world.ask("POST", TOKENS, world.operator, { name: ADA, role: "viewer", [field]: value });
+      assert.equal(answer.status, 422, `${field}: ${answer.text}`);
+    }
+  });
+
+  test("the audit log names the person for a request, an admin action and a console form", async () => {
+    const user = await world.ok("POST", "/admin/users", ada, { name: "New" });
+    const issued = await world.ok("POST", `/admin/users/${user.id}/tokens`, ada, {});
+    const task = await parties.task();
+    await world.ok("POST", `/admin/tasks/${task.id}/cancel`, ada, {});
+    const cookie = await cookieOf(server, ada.token);
+    await submit(server, `users/${user.id}/suspended`, {}, { origin: server.url, cookie });
+
+    for (const [action, id] of [
+      ["create token", issued.credential.id],
+      ["cancel task", task.id],
+      ["set user status", user.id],
+    ]) {
+      const line = await auditLine(action, id);
+      assert.ok(line.includes(`"by":"${ADA}","role":"operator","credential":"${ada.credential.id}"`), line);
+    }
+    assert.match(await auditLine("create staff token", ada.credential.id), /"by":"operator"/);
+  });
+
+  test("an answer names the person in the timeline, but not in the output that end users read", async () => {
+    const cookie = await cookieOf(server, ada.token);
+    const ways = [
+      (id) => world.ok("POST", `/admin/tasks/${id}/answers`, ada, answers("q", true)),
+      (id) => submit(server, `tasks/${id}/answer`, { question: "q", value: "true" }, { origin: server.url, cookie }),
+      () => world.ok("POST", "/tasks/bulk", ada, { action: "answer", capability: "code", question: "q", value: true }),
+    ];
+
+    for (const answer of ways) {
+      const { id } = await parties.asking();
+      await answer(id);
+      const timeline = await world.ok("GET", `/tasks/${id}/timeline`, parties.client);
+      assert.equal(timeline.find(({ event }) => event === "task_answered").message, ADA);
+      assert.match((await page(`/console/tasks/${id}`, cookie)).text, /Questions answered by.*ada@example\.com/);
+
+      const output = await world.ask("GET", `/tasks/${id}/stream?parts=true`, parties.client);
+      assert.deepEqual([output.text.includes('"answer"'), output.text.includes(ADA)], [true, false], output.text);
+    }
+  });
+
+  test("a caller cannot put a name on an answer or a decision", async () => {
+    const { id } = await parties.asking();
+    const forged = { answers: [{ question: "q", value: true, staff_name: ADA }] };
+    await world.ok("POST", `/tasks/${id}/answers`, parties.client, forged);
+    const timeline = await world.ok("GET", `/tasks/${id}/timeline`, parties.client);
+    assert.equal(timeline.find(({ event }) => event === "task_answered").message, undefined);
+
+    const path = `/admin/payment-channels/${(await parties.disputed()).id}/resolve`;
+    assert.equal((await world.ok("POST", path, world.operator, { staff_name: ADA })).decided_by, undefined);
+  });
+
+  test("the decision of a dispute names the person, and a repeat by somebody else does not change that", async () => {
+    const { in: task, body } = await REFUND_REQUESTS["POST /admin/tasks/{id}/resolve"](parties);
+    await world.ok("POST", `/admin/tasks/${task.id}/resolve`, ada, body);
+    await world.ok("POST", `/admin/tasks/${task.id}/resolve`, await staffToken(server, "Grace", "operator"), body);
+    assert.equal((await world.ok("GET", `/tasks/${task.id}`, parties.client)).dispute.decided_by, ADA);
+
+    const channel = await parties.disputed();
+    const cookie = await cookieOf(server, ada.token);
+    await submit(server, `payment-channels/${channel.id}/resolve`, {}, { origin: server.url, cookie });
+    assert.equal((await world.ok("GET", `/payment-channels/${channel.id}`, parties.client)).decided_by, ADA);
+  });
+
+  test("a viewer does not get the stored response to an operator's request", async () => {
+    const headers = { "idempotency-key": "once" };
+    assert.equal((await world.ask("POST", "/admin/users", ada, { name: "Once" }, { headers })).status, 201);
+    assertRefused(await world.ask("POST", "/admin/users", viewer, { name: "Once" }, { headers }), 403, "FORBIDDEN");
+  });
+
+  test("the secrets in a task's data are masked for a viewer, in responses, streams and pages", async () => {
+    const file = await parties.file();
+    const signed = await world.ok("POST", `/files/${file.id}/url`, parties.client, {});
+    const task = await parties.task({ input: { key: parties.client.key, link: signed.url, file } });
+    const { url } = await world.ok("POST", `/tasks/${task.id}/callbacks`, parties.provider, { name: "paid" });
+    await server.emit(task, parties.provider, `Call ${url} when you are done`);
+    await fetch(url, { method: "POST", headers: { authorization: "Basic their-password" }, body: "{}" });
+
+    async function everythingReadBy(who) {
+      const cookie = await cookieOf(server, who.token);
+      const texts = [(await page(`/console/tasks/${task.id}`, cookie)).text];
+      texts.push((await livePage(`/console/tasks/${task.id}`, cookie)).html);
+      for (const path of [`/tasks/${task.id}`, `/tasks/${task.id}/stream`, `/admin/tasks/${task.id}`])
+        texts.push((await world.ask("GET", path, who)).text);
+
+      const reader = await readByFetch(server, who, task);
+      await until("the chunk arrives", () => reader.seqs().length > 0);
+      reader.close();
+      texts.push(JSON.stringify(reader.events));
+
+      const headers = { cookie, accept: "text/event-stream" };
+      const tail = await fetch(`${server.url}/console/tasks/${task.id}/stream`, { headers });
+      let received = "";
+      for await (const part of tail.body.pipeThrough(new TextDecoderStream())) {
+        received += part;
+        if (received.includes("when you are done")) break;
+      }
+      return [...texts, received];
+    }
+
+    for (const text of await everythingReadBy(ada)) assert.match(text, SECRET);
+    for (const text of await everythingReadBy(viewer)) {
+      assert.doesNotMatch(text, SECRET);
+      assert.doesNotMatch(text, /their-password/);
+      assert.match(text, /(ap|cb)_\*{43}/);
+    }
+  });
+
+  test("no page that a viewer can reach has a form that changes something, and every form is rejected", async () => {
+    const fleet = await populate(world, "translate");
+    await parties.asking();
+    await parties.disputed();
+    await REFUND_REQUESTS["POST /admin/tasks/{id}/resolve"](parties);
+
+    /** Follows the console's links, to at most three pages of each kind. Returns the forms that have a button. */
+    async function crawl(cookie, check) {
+      const paths = new Set(["/console", `/console/apps/${fleet.app.id}`]);
+      const visits = new Map();
+      const forms = new Set();
+      for (const path of paths) {
+        const kind = path.replaceAll(/[0-9a-f-]{36}/g, "");
+        visits.set(kind, (visits.get(kind) ?? 0) + 1);
+        if (visits.get(kind) > 3) continue;
+
+        const answer = await page(path, cookie);
+        check?.(path, answer);
+        const html = answer.text.replaceAll("&#x2f;", "/");
+        for (const [, link] of html.matchAll(/<a [^>]*href="(\/console[\w/-]*)"/g)) paths.add(link);
+        for (const [, form, content] of html.matchAll(/method="post" action="\/console\/([^"]*)"(.*?)<\/form>/gs))
+          if (content.includes("<button")) forms.add(form);
+      }
+      forms.delete("sign-out");
+      return [...forms];
+    }
+
+    const cookie = await cookieOf(server, viewer.token);
+    const broken = [];
+    const offered = await crawl(cookie, (path, { status, text }) => {
+      if (status !== 200) broken.push(path);
+      assert.doesNotMatch(text, SECRET, path);
+    });
+    assert.deepEqual({ offered, broken }, { offered: [], broken: [] });
+
+    const forms = await crawl(await cookieOf(server, ada.token));
+    assert.ok(forms.length > 20, String(forms));
+    for (const form of forms)
+      assert.equal((await submit(server, form, {}, { origin: server.url, cookie })).status, 403, form);
+    for (const hidden of ["webhooks", "connections", "instances", "instances/show?q=a/b"])
+      assert.equal((await page(`/console/${hidden}`, cookie)).status, 403, hidden);
+    assert.doesNotMatch((await world.ask("GET", `/admin/search?q=${fleet.webhook.id}`, viewer)).text, /http:/);
+  });
+
+  test("revocation and expiry end a token's requests, streams and live pages", async () => {
+    const { task } = await cast(server);
+    const endings = [
+      ({ credential }) => world.ok("DELETE", `${TOKENS}/${credential.id}`, ada),
+      () => server.advanceClock(2 * 3_600_000),
+    ];
+
+    for (const end of endings) {
+      const expires_at = new Date(Date.now() + 3_600_000).toISOString();
+      const who = await staffToken(server, "Grace", "viewer", { expires_at });
+      const cookie = await cookieOf(server, who.token);
+      const live = await livePage("/console", cookie);
+      const reader = await (await readByFetch(server, who, task)).joined();
+      assert.equal(reader.ended, false);
+
+      await end(who);
+      await live.closed;
+      await until("the stream ends", () => reader.ended);
+      assert.equal((await world.ask("GET", "/admin/overview", who)).status, 401);
+      assert.equal((await page("/console", cookie)).status, 401);
+    }
+  });
+
+  test("a token is deleted 30 days after it has ended", async () => {
+    const lasting = await staffToken(server, ADA, "viewer", { expires_at: new Date(Date.now() + 90 * DAY_MS) });
+    await server.advanceClock(61 * DAY_MS, { purge: true });
+    assert.deepEqual(await world.ok("GET", TOKENS, lasting), [lasting.credential]);
+  });
+});
+
+onNode("an address that guesses staff tokens", ["limits.ip_limit_exempt=[]"], (world) => {
+  test("is locked out, but a valid token still works, and is not a guess where it is not accepted", async () => {
+    const valid = await staffToken(world.server, ADA, "operator");
+    for (let attempt = 0; attempt < 15; attempt++)
+      assert.equal((await world.ask("POST", "/auth/authenticate", valid)).status, 401);
+
+    const guess = async (number) =>
+      (await world.ask("GET", "/admin/users", { token: `sf_${String(number).padStart(43, "0")}` })).status;
+    assert.equal(await guess(0), 401);
+    for (let number = 1; number < 15; number++) await guess(number);
+    assert.equal(await guess(15), 429);
+    assert.equal((await world.ask("GET", "/admin/users", valid)).status, 200);
+  });
+});
