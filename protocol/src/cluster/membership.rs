@@ -104,6 +104,9 @@ pub enum AdmissionError {
          the database, and that `store.url` names the same database and not a copy"
     )]
     Unregistered { key: NodeKey },
+    /// The process has said goodbye, and has removed its row from the registry.
+    #[error("the node {key} has left the cluster")]
+    Departed { key: NodeKey },
 }
 
 /// A node's liveness status.
@@ -241,8 +244,10 @@ impl ClusterMembership {
 
         let peer = self.peers.get(&key.name);
         let is_up = peer.is_some_and(|peer| peer.key == *key && peer.is_up());
+        let has_left = peer.is_some_and(|peer| peer.key == *key && peer.liveness == Liveness::Left);
         match registry.enrolment(key, is_up) {
             Enrolment::Registered => Ok(()),
+            _ if has_left => Err(AdmissionError::Departed { key: key.clone() }),
             Enrolment::Undecided => Err(AdmissionError::RegistrationUnknown),
             Enrolment::Unregistered => Err(AdmissionError::Unregistered { key: key.clone() }),
         }

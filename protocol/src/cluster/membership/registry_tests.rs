@@ -407,6 +407,33 @@ fn dead_nodes_are_forgotten_and_the_last_node_goes_on() {
 }
 
 #[test]
+fn a_node_that_has_left_is_not_taken_for_one_on_another_database() {
+    let mut cluster = Simulation::with("abc");
+    let key = cluster.nodes.remove(&'c').unwrap().membership.me;
+    let goodbye = LivenessReport {
+        key: key.clone(),
+        draining: true,
+        goodbye: true,
+        cannot_work: true,
+        renewal: None,
+        sightings: None,
+    };
+    let now_ms = cluster.now_ms;
+    cluster
+        .node('a')
+        .membership
+        .record_frame(&goodbye, now_ms)
+        .unwrap();
+    cluster.databases[0].remove(&key);
+    cluster.run(3_000);
+
+    let admission = cluster.nodes[&'a']
+        .membership
+        .check_admission(&key, cluster.now_ms);
+    assert_eq!(admission, Err(AdmissionError::Departed { key }));
+}
+
+#[test]
 fn a_paused_node_stops_no_node_when_it_resumes() {
     for pause_ms in [6_000, 45_000] {
         let mut cluster = Simulation::with("abc");

@@ -269,6 +269,8 @@ impl ClusterNodes {
         match refusal {
             // The first frames of every new node arrive before its row has been read.
             AdmissionError::RegistrationUnknown => {}
+            // A frame that took another route can arrive after the node's goodbye.
+            AdmissionError::Departed { .. } => {}
             AdmissionError::Unregistered { .. } => {
                 self.metrics.refused("database");
                 UNREGISTERED.record_failure(refusal);
