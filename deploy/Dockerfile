@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # The image of a node.
 #
-#   docker build -f deploy/Dockerfile -t muster:0.1.0 .
+#   docker build -f deploy/Dockerfile -t muster:build-1 .
 #
 # It runs as a user of its own, and writes nowhere but to /var/lib/muster, so its root file system may be read-only.
 

@@ -220,14 +220,14 @@ groups:
           summary: "{{ $labels.instance }} closes readers that take nothing"
           description: "They come back and go on from where they were; many at once are a network that loses connections silently."
 
-  # Every node reports the whole cluster's work. Clusters that share a job are in namespaces of their own.
+  # Every node reports the whole cluster's work. Clusters that share a job differ in their namespace or their Helm release.
   - name: muster-work
     rules:
       - alert: MusterQueueWithoutWorker
         # A worker that holds a lease over REST has no connection, so running tasks count too.
         expr: |
-          max by (job, namespace, kubernetes_namespace, capability) (muster_queue_tasks_waiting) > 0
-            unless max by (job, namespace, kubernetes_namespace, capability) (muster_queue_tasks_running + muster_queue_workers) > 0
+          max by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, capability) (muster_queue_tasks_waiting) > 0
+            unless max by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, capability) (muster_queue_tasks_running + muster_queue_workers) > 0
         for: 2m
         labels:
           severity: critical
@@ -236,7 +236,7 @@ groups:
           description: "No worker for it is connected, and none of its tasks runs. Start one, or look at why the workers cannot connect."
 
       - alert: MusterTasksStuck
-        expr: max by (job, namespace, kubernetes_namespace) (muster_tasks_stuck) > 0
+        expr: max by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) (muster_tasks_stuck) > 0
         for: 5m
         labels:
           severity: warning
@@ -254,7 +254,7 @@ groups:
           description: "No connected host runs their class, or has room for them. Start one, or look at why the hosts cannot connect."
 
       - alert: MusterUsersAtQuota
-        expr: max by (job, namespace, kubernetes_namespace) (muster_users_at_quota) > 0
+        expr: max by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) (muster_users_at_quota) > 0
         for: 1m
         labels:
           severity: warning
@@ -263,7 +263,7 @@ groups:
           description: "Their new work is refused. The console's page Storage names them: have them delete data, or raise limits.stored_bytes_per_owner_max."
 
       - alert: MusterOwnerlessAtQuota
-        expr: max by (job, namespace, kubernetes_namespace) (muster_stored_bytes{owner="none"} >= (muster_quota_bytes{owner="none"} > 0))
+        expr: max by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) (muster_stored_bytes{owner="none"} >= (muster_quota_bytes{owner="none"} > 0))
         for: 1m
         labels:
           severity: warning
@@ -275,10 +275,10 @@ groups:
   - name: muster-cluster
     rules:
       - alert: MusterNodesApart
-        # Fewer than give metrics themselves. Clusters that share a job are in namespaces of their own.
+        # Fewer than give metrics themselves. Clusters that share a job differ in their namespace or their Helm release.
         expr: |
-          muster_cluster_nodes < on (job, namespace, kubernetes_namespace) group_left ()
-            count by (job, namespace, kubernetes_namespace) (muster_cluster_nodes)
+          muster_cluster_nodes < on (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) group_left ()
+            count by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) (muster_cluster_nodes)
         for: 2m
         labels:
           severity: critical

@@ -231,6 +231,17 @@ tests:
         exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="b"}', value: 1}, {labels: '{instance="c"}', value: 1}]
       - {expr: 'count(ALERTS{alertname="MusterNodesApart"}) or vector(0)', eval_time: 25m, exp_samples: [{labels: "{}", value: 0}]}
 
+  - name: two Helm releases in one namespace are separate clusters
+    interval: 1m
+    input_series:
+      - {series: 'muster_cluster_nodes{job="muster", instance="a", app_kubernetes_io_instance="staging"}', values: "1x10"}
+      - {series: 'muster_cluster_nodes{job="muster", instance="b", app_kubernetes_io_instance="prod"}', values: "2x10"}
+      - {series: 'muster_cluster_nodes{job="muster", instance="c", app_kubernetes_io_instance="prod"}', values: "1x10"}
+    promql_expr_test:
+      - expr: 'sum by (instance) (ALERTS{alertname="MusterNodesApart"})'
+        eval_time: 9m
+        exp_samples: [{labels: '{instance="c"}', value: 1}]
+
   - name: somebody who writes to Redis without the secret, and what only an old connection left there
     interval: 1m
     input_series:

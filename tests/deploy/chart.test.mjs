@@ -128,14 +128,31 @@ test("values that cannot work are rejected with the reason", async () => {
     [{ cluster: { enabled: "yes" } }, /boolean/],
     [{ autoscaling: { enabled: true } }, /autoscaling.enabled requires cluster.enabled/],
     [{ migration: { enabled: true } }, /migration.enabled requires cluster.enabled/],
+    [{ ...CLUSTER, autoscaling: { minReplicas: 3, maxReplicas: 3 } }, /only with autoscaling.enabled/],
+    [{ ...CLUSTER, migration: { enabled: true } }, /requires migration.grantTo/],
+    [{ ...CLUSTER, migration: { enabled: true, secret: "muster-stores", grantTo: "node" } }, /would not use the role/],
     [{ ingress: { enabled: true } }, /requires ingress.host/],
     [{ httpRoute: { enabled: true } }, /requires httpRoute.parentRefs/],
     [{ settings: { store: { url: "postgres://muster:password@db/muster" } } }, /store.url is not allowed.*Secret/],
     [{ settings: { oidc: { client_secret: "secret" } } }, /client_secret is not allowed.*Secret/],
     [{ settings: { http: { listen: "0.0.0.0:80" } } }, /http.listen is not allowed/],
+    [{ settings: { http: { tls_key: "key.pem" } } }, /http.tls_key is not allowed.*plain HTTP/],
+    [{ settings: { http: { origins: [null] } } }, /http.origins has a null/],
+    [{ settings: { drain: { timeout_ms: "60s" } } }, /timeout_ms must be a number of milliseconds/],
+    [{ settings: { oidc: { client_id: 1234 } } }, /client_id.*string/],
+    [{ settings: { limits: { connects_per_ip: { burst: 2 ** 53 } } } }, /connects_per_ip has a number so large/],
   ];
   for (const [values, reason] of cases) await assert.rejects(render(values), { stderr: reason });
   await assert.rejects(renderText([], "x".repeat(46)), { stderr: /name is too long/ });
+  for (const release of ["2026", "1prod", "prod.eu"]) {
+    await assert.rejects(renderText([], release), { stderr: /must start with a letter and contain no dots/ });
+  }
+});
+
+test("a null leaves a setting at the node's default", async () => {
+  const objects = await render({ settings: { log: { level: null }, accounts: { open_registration: null } } });
+  const settings = await settingsIn(find(objects, "ConfigMap"));
+  assert.deepEqual([settings["log.level"], settings["accounts.open_registration"]], ["info", "true"]);
 });
 
 test("large numbers, tables and any text reach the node unchanged", async () => {
@@ -192,6 +209,16 @@ test("only the Job gets the privileged role, and it shares the nodes' settings a
   }
 });
 
+test("the Job has its own annotations and service account", async () => {
+  const [example] = await codeBlocks("Migrating in a Job", "yaml");
+  const objects = await render(CLUSTER, yaml(example), { migration: { serviceAccount: "owner" } });
+
+  const { metadata, spec } = find(objects, "Job", "muster-migrate").spec.template;
+  assert.deepEqual(metadata.annotations, { "sidecar.istio.io/inject": "false" });
+  assert.equal(spec.serviceAccountName, "owner");
+  assert.doesNotMatch(JSON.stringify(find(objects, "StatefulSet")), /istio|"owner"|"muster-stores"/);
+});
+
 test("without Redis, the nodes need none of its secrets", async () => {
   const node = find(await render({ cluster: { enabled: true, redis: false } }), "StatefulSet");
   assert.doesNotMatch(JSON.stringify(node), /redis-url|MUSTER_CLUSTER_SECRET/);
@@ -210,6 +237,7 @@ test("the routes lead to the nodes, and outwait an idle WebSocket", async () => 
     const [route] = spec.rules[0].http.paths;
     assert.deepEqual(find(objects, "Service", route.backend.service.name).spec.selector, labels);
     assert.ok(metadata.annotations["nginx.ingress.kubernetes.io/proxy-read-timeout"] * 1_000 > idleMs);
+    assert.equal(metadata.annotations["nginx.ingress.kubernetes.io/proxy-next-upstream"], "off");
     assert.equal(metadata.annotations.team, "platform");
     if (metadata.annotations["nginx.ingress.kubernetes.io/upstream-hash-by"]) hashedPaths.push(route.path);
   }
@@ -218,6 +246,10 @@ test("the routes lead to the nodes, and outwait an idle WebSocket", async () => 
   const [{ backendRefs, timeouts }] = find(objects, "HTTPRoute").spec.rules;
   assert.equal(find(objects, "Service", backendRefs[0].name).spec.ports[0].port, backendRefs[0].port);
   assert.deepEqual(timeouts, { request: "0s" });
+
+  const [policy] = await codeBlocks("Gateways", "yaml");
+  const [{ kind, name }] = yaml(policy).spec.targetRefs;
+  assert.equal(find(objects, kind, name).spec.rules[0].matches[0].path.value, "/mcp");
 });
 
 test("monitoring has the alerts, the dashboard, and the job's name that the alerts need", async () => {
@@ -236,6 +268,7 @@ test("monitoring has the alerts, the dashboard, and the job's name that the aler
   const pods = find(objects, "StatefulSet").spec.template;
   assert.deepEqual(monitor.selector.matchLabels, pods.metadata.labels);
   assert.equal(pods.metadata.labels[monitor.jobLabel], "muster");
+  assert.deepEqual(monitor.podTargetLabels, ["app.kubernetes.io/instance"]);
   assert.ok(pods.spec.containers[0].ports.some(({ name }) => name === monitor.podMetricsEndpoints[0].port));
 });
 
@@ -243,14 +276,20 @@ test("two releases in one namespace share no object, and their nodes look for di
   const values = {
     cluster: { enabled: true, certManager: true },
     autoscaling: { enabled: true },
-    migration: { enabled: true },
+    migration: { enabled: true, grantTo: "muster" },
+    httpRoute: { enabled: true, parentRefs: [{ name: "public" }] },
     ingress: { enabled: true, host: "muster.example" },
     monitoring: { prometheusOperator: true, grafanaDashboard: true },
   };
   const objects = documents(await renderText([values], "staging"));
 
   for (const { metadata } of objects) assert.match(metadata.name, /^staging-muster/);
-  const { env } = podOf(find(objects, "StatefulSet", "staging-muster")).containers[0];
+  const { containers, volumes } = podOf(find(objects, "StatefulSet", "staging-muster"));
+  const writtenSecrets = objects.filter(({ kind }) => kind === "Certificate").map(({ spec }) => spec.secretName);
+  assert.deepEqual(writtenSecrets, ["staging-muster-cluster-ca", "staging-muster-cluster-tls"]);
+  assert.equal(volumes.find(({ name }) => name === "cluster").secret.secretName, "staging-muster-cluster-tls");
+
+  const { env } = containers[0];
   assert.equal(env.find(({ name }) => name === "MUSTER_CLUSTER_DNS").value, "staging-muster-headless:4100");
   const { selector } = find(objects, "Service", "staging-muster-headless").spec;
   assert.equal(selector["app.kubernetes.io/instance"], "staging");

@@ -86,9 +86,9 @@ test("the namespaces reject a pod that is not restricted", async () => {
   await assert.rejects(user.run("kubectl run plain --image muster"), { stderr: /violates PodSecurity "restricted/ });
 });
 
-test("the chart installs and upgrades one node, and keeps its volume", async () => {
+test("the chart installs and upgrades one node, and keeps its volume for the move to a cluster", async () => {
   const user = await Installation.create("single");
-  const [operatorSecret] = await codeBlocks("Secrets", "sh");
+  const [operatorSecret, clusterSecrets] = await codeBlocks("Secrets", "sh");
   const [install] = await codeBlocks("Helm", "sh");
   await user.run(operatorSecret, install);
   await user.rolledOut(1);
@@ -103,10 +103,18 @@ test("the chart installs and upgrades one node, and keeps its volume", async () 
   const { selector } = (await user.get("services/muster")).spec;
   const selected = await user.get(`pods?labelSelector=${Object.entries(selector).map((pair) => pair.join("="))}`);
   assert.deepEqual(uidsOf(selected.items), uidsOf(pods), "clients do not reach a second store");
+  await assert.rejects(user.run(upgrade), { stderr: /must have one pod/ });
+  await user.run("kubectl scale statefulset muster --replicas 1");
 
   await assert.rejects(user.run(`${upgrade} --set cluster.enabled=true`), { stderr: /cannot switch/ });
+  await assert.rejects(user.run(`${upgrade} --set volume.size=20Gi`), { stderr: /volume.size. Restore it to 10Gi/ });
+  await assert.rejects(user.run(`${upgrade} --set volume.storageClass=ssd`), { stderr: /change volume.storageClass/ });
+  await user.run(`${upgrade} --set volume.size=10240Mi`);
 
-  await user.run("helm uninstall muster");
+  await user.run(clusterSecrets, ...(await codeBlocks("From one node to a cluster", "sh")));
+  const copyPod = statuses.started.find(({ spec }) => spec.containers[0].name === "copy");
+  assert.deepEqual(imagesOf([copyPod]), ["registry.example/muster:build-1"]);
+  assert.equal(copyPod.spec.volumes[0].persistentVolumeClaim.claimName, claim.metadata.name);
   const { metadata } = await user.get("persistentvolumeclaims/data-muster-0");
   assert.deepEqual([metadata.uid, metadata.deletionTimestamp], [claim.metadata.uid, undefined]);
 });
@@ -153,7 +161,7 @@ describe("a cluster from the chart", () => {
 
     await user.run("kubectl scale statefulset muster --replicas 2");
     const restored = await user.runKeepingSize(2, "helm rollback muster");
-    assert.deepEqual(imagesOf(restored), ["registry.example/muster:0.1.0"]);
+    assert.deepEqual(imagesOf(restored), ["registry.example/muster:build-1"]);
   });
 
   test("a failed migration leaves the nodes unchanged, and the next upgrade succeeds", async () => {

@@ -405,7 +405,7 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     await writeFile(path.join(own, "kustomization.yaml"), `${overlay}  - ../../components/cert-manager\n`);
     const all = new Rendered(await render(own));
     assert.ok(all.all.every(({ metadata }) => metadata.namespace === "muster"));
-    assert.equal(all.container.image, "registry.example/muster:0.1.0");
+    assert.equal(all.container.image, "registry.example/muster:build-1");
     const secret = all.node.spec.template.spec.volumes.find((volume) => volume.secret).secret.secretName;
     const certificates = all.of("Certificate");
     const issuers = all.of("Issuer");

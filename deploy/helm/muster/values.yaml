@@ -2,7 +2,7 @@
 
 image:
   repository: muster
-  # The default is the chart's appVersion.
+  # The default is the chart's appVersion. If you build the image yourself, give each build a new tag.
   tag: ""
   pullSecrets: []
 
@@ -11,7 +11,7 @@ operatorSecret: muster-operator
 # The Secret with the OpenID Connect client secret, under the key `client-secret`. The rest goes into `settings.oidc`.
 oidcSecret: ""
 
-# The volume of a single node. A cluster has none.
+# The volume of a single node. A cluster has none. An upgrade cannot change these; see "The volume" in deploy/README.md.
 volume:
   size: 10Gi
   # Every acknowledgement waits for an fsync, so choose an SSD. The default is the default class.
@@ -28,7 +28,8 @@ cluster:
   # The Secret that encrypts messages through Redis, under the key `secret`.
   encryptionSecret: muster-cluster
   # The Secret with the nodes' certificate, under the keys `ca.crt`, `tls.crt` and `tls.key`.
-  tlsSecret: muster-cluster-tls
+  # The default is muster-cluster-tls. With cert-manager, it is the StatefulSet's name followed by -cluster-tls.
+  tlsSecret: ""
   # Lets cert-manager create that Secret.
   certManager: false
 
@@ -44,8 +45,12 @@ migration:
   enabled: false
   # The Secret with the URL of the role that owns the schema, under the key `postgres-url`.
   secret: muster-migration
-  # The nodes' role, which the Job allows to read and write the tables.
+  # The nodes' role, which the Job allows to read and write the tables. It is required if the nodes use another Secret.
   grantTo: ""
+  # An existing service account for the Job, for example one with a cloud identity. The default is the namespace's.
+  serviceAccount: ""
+  # The Job never completes while a sidecar runs, so turn off your service mesh's injection here.
+  podAnnotations: {}
 
 ingress:
   enabled: false
@@ -55,7 +60,8 @@ ingress:
   # These are added to the chart's own annotations for ingress-nginx, and override them.
   annotations: {}
 
-# An HTTPRoute of the Gateway API.
+# Routes of the Gateway API. With a cluster, MCP works only after you add your gateway's own policy for sticky routing.
+# See "Gateways" in deploy/README.md.
 httpRoute:
   enabled: false
   parentRefs: []
@@ -75,6 +81,7 @@ monitoring:
   labels: {}
 
 # The sections of muster.toml; see docs/configuration.md. Pass secrets in `extraEnv` instead.
+# A null leaves a setting at the node's default.
 settings:
   http:
     # TLS ends at the ingress or the load balancer.
@@ -89,7 +96,7 @@ settings:
     open_registration: false
   tasks:
     require_base_price: true
-  # The pods' grace period follows from these two.
+  # The pods' grace period follows from these two, so they must be numbers without a unit.
   drain:
     unready_ms: 5000
     timeout_ms: 25000

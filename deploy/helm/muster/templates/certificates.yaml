@@ -37,7 +37,7 @@ kind: Certificate
 metadata:
   name: {{ $name }}-cluster-tls
 spec:
-  secretName: {{ .Values.cluster.tlsSecret | quote }}
+  secretName: {{ include "muster.tlsSecret" . | quote }}
   duration: 8760h
   renewBefore: 2160h
   privateKey:

@@ -6,7 +6,9 @@ nginx.ingress.kubernetes.io/proxy-send-timeout: "120"
 nginx.ingress.kubernetes.io/proxy-buffering: "off"
 nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
 nginx.ingress.kubernetes.io/proxy-body-size: "0"
-# Query strings contain credentials.
+# nginx would repeat a GET, PUT or DELETE that a node has already received, which can run a hosted agent's code twice.
+nginx.ingress.kubernetes.io/proxy-next-upstream: "off"
+# Query strings contain credentials. Only the controller's own configuration can keep them out of the error log.
 nginx.ingress.kubernetes.io/enable-access-log: "false"
 {{- end }}
 

@@ -1,7 +1,7 @@
 {{- if .Values.migration.enabled }}
 {{- $name := printf "%s-migrate" (include "muster.name" .) -}}
 # Hooks run before the release's other objects are created or updated. The Job therefore has its own copy of the
-# settings, and uses the namespace's default service account.
+# settings, and cannot use the nodes' service account.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -29,8 +29,14 @@ spec:
       labels:
         app.kubernetes.io/name: muster-migrate
         app.kubernetes.io/instance: {{ .Release.Name | quote }}
+      {{- with .Values.migration.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       {{- include "muster.pod" . | nindent 6 }}
+      {{- with .Values.migration.serviceAccount }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       restartPolicy: Never
       containers:
         - name: migrate

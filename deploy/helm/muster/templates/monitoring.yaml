@@ -9,6 +9,9 @@ metadata:
 spec:
   # This names the job `muster`, which the alerts need to detect a node that has never responded.
   jobLabel: app.kubernetes.io/name
+  # The alerts tell the releases in one namespace apart by this label.
+  podTargetLabels:
+    - app.kubernetes.io/instance
   selector:
     matchLabels: {{- include "muster.selector" . | nindent 6 }}
   podMetricsEndpoints:

@@ -146,7 +146,7 @@ spec:
             sizeLimit: 64Mi
         - name: cluster
           secret:
-            secretName: {{ $cluster.tlsSecret | quote }}
+            secretName: {{ include "muster.tlsSecret" . | quote }}
             # This is 0440. YAML parsers disagree about octal numbers.
             defaultMode: 288
         {{- end }}

@@ -3,7 +3,8 @@ kind: StatefulSet
 metadata:
   name: muster
 spec:
-  # Removing this would shrink every running cluster to one pod at its next apply. See components/node-scaling.
+  # Every apply undoes a scaling. To scale, add components/node-scaling instead of editing this number.
+  # The field stays, because removing it would shrink every running cluster to one pod at its next apply.
   replicas: 3
   template:
     spec:
