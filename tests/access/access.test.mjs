@@ -12,7 +12,7 @@ import { SECRET } from "./lib/staff.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { Poller } from "../harness/longpoll.mjs";
 import { headersOf, initialize, LEGACY, modern, said, send } from "../harness/mcp.mjs";
-import { Server } from "../harness/server.mjs";
+import { Server, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
@@ -245,6 +245,14 @@ describe("who is let in", () => {
     const isIn = ({ status, data }) =>
       status === 409 || (status < 300 && !(Array.isArray(data) && data.some(isRefused)));
 
+    /** Every change by a staff member is in the audit log, under the person's name. */
+    async function assertAudited({ name }, { status, headers, data }) {
+      const hasChangedNothing = name.startsWith("GET ") || status >= 300 || data?.done === 0;
+      if (hasChangedNothing) return;
+      const isEntry = (line) => line.includes(headers.get("x-request-id")) && line.includes('"by":"ada@example.com"');
+      await until(`${name} is in the audit log`, () => server.logs.split("\n").some(isEntry));
+    }
+
     await compare(rows.endpoints, async ({ row, kind, subject, there, complain, ...who }) => {
       if (subject.spends) who.shown = await spending(there, subject.spends, kind, who);
       const answer = await request(row, subject, who);
@@ -255,6 +263,7 @@ describe("who is let in", () => {
         if (isIn(await request(row, subject, another, there.client.id))) complain("another user speaks as the client");
         if (!isIn(answer) && isIn(await request(row, subject, another))) complain("another user is let in");
       }
+      if (kind === "staff") await assertAudited(row, answer);
       if (isIn(answer)) {
         if (
           subject.lists &&
@@ -264,7 +273,11 @@ describe("who is let in", () => {
           complain(`lists ${answer.text}`);
         return "yes";
       }
-      if (mayName(kind) && isIn(await request(row, subject, who, who.as.id))) return "named";
+      if (mayName(kind)) {
+        const named = await request(row, subject, who, who.as.id);
+        if (kind === "staff") await assertAudited(row, named);
+        if (isIn(named)) return "named";
+      }
       // A user still knows what is theirs when their agents are suspended.
       const knowsOfIt = ["owner", "other"].includes(kind) || (kind === "suspended" && row.whose === "owner");
       if (subject.in && !knowsOfIt) {

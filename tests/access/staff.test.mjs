@@ -12,6 +12,7 @@ import { onNode } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { cast, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
+import { rate } from "../harness/streams.mjs";
 import { DAY_MS } from "../harness/time.mjs";
 import { Cast } from "./lib/access.mjs";
 import { REFUND_REQUESTS } from "./lib/refunds.mjs";
@@ -19,6 +20,7 @@ import { SECRET, staffToken } from "./lib/staff.mjs";
 
 const ADA = "ada@example.com";
 const TOKENS = "/admin/staff-tokens";
+const RATES = ["requests", "owned_requests"].map((name) => `limits.${name}_per_credential=${rate(2, 1, DAY_MS)}`);
 
 onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
   let server;
@@ -110,6 +112,17 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     assert.match(await auditLine("create staff token", ada.credential.id), /"by":"operator"/);
   });
 
+  test("a change that is ordinary work for others is logged for the staff, without a callback's secret", async () => {
+    const { id } = await parties.task();
+    await world.ok("POST", `/tasks/${id}/events`, ada, { name: "paid" });
+    const line = await auditLine("other change", id);
+    assert.ok(line.includes("POST /api/v1/tasks/{id}/events") && line.includes(ADA), line);
+
+    const { url } = await world.ok("POST", `/tasks/${id}/callbacks`, parties.provider, { name: "paid" });
+    await server.ok("POST", new URL(url).pathname, { token: ada.token, body: {} });
+    assert.doesNotMatch(await auditLine("other change", "/callbacks/"), SECRET);
+  });
+
   test("an answer names the person in the timeline, but not in the output that end users read", async () => {
     const cookie = await cookieOf(server, ada.token);
     const ways = [
@@ -165,7 +178,6 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     const task = await parties.task({ input: { key: parties.client.key, link: signed.url, file } });
     const { url } = await world.ok("POST", `/tasks/${task.id}/callbacks`, parties.provider, { name: "paid" });
     await server.emit(task, parties.provider, `Call ${url} when you are done`);
-    await fetch(url, { method: "POST", headers: { authorization: "Basic their-password" }, body: "{}" });
 
     async function everythingReadBy(who) {
       const cookie = await cookieOf(server, who.token);
@@ -192,9 +204,45 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     for (const text of await everythingReadBy(ada)) assert.match(text, SECRET);
     for (const text of await everythingReadBy(viewer)) {
       assert.doesNotMatch(text, SECRET);
-      assert.doesNotMatch(text, /their-password/);
       assert.match(text, /(ap|cb)_\*{43}/);
     }
+  });
+
+  test("an operator reads what a callback has sent, and a viewer does not, not even in a step", async () => {
+    const { id } = await parties.claimed();
+    const { url } = await world.ok("POST", `/tasks/${id}/callbacks`, parties.provider, { name: "paid" });
+    await fetch(`${url}?key=their-password`, {
+      method: "POST",
+      headers: { "x-key": "their-password" },
+      body: "their-password",
+    });
+
+    // The libraries save the whole event as the result of its step.
+    const [result] = await world.ok("GET", `/tasks/${id}/events`, parties.provider);
+    const step = { number: 1, revision: 1, key: "/event:paid#1", kind: "event", name: "paid", status: "completed" };
+    await world.ok("POST", `/tasks/${id}/renew`, parties.provider, { records: [{ ...step, event: 1, result }] });
+
+    async function placesWithPassword({ token }) {
+      const cookie = await cookieOf(server, token);
+      const texts = { report: (await world.ask("GET", `/admin/tasks/${id}`, { token })).text };
+      for (const path of ["events", "records", "steps/1"])
+        texts[path] = (await world.ask("GET", `/tasks/${id}/${path}`, { token, agent: parties.provider.id })).text;
+      texts["task page"] = (await page(`/console/tasks/${id}`, cookie)).text;
+      texts["step page"] = (await page(`/console/tasks/${id}/steps/1`, cookie)).text;
+      return Object.keys(texts).filter((place) => texts[place].includes("their-password"));
+    }
+
+    const everywhere = ["report", "events", "records", "steps/1", "task page", "step page"];
+    assert.deepEqual(await placesWithPassword(ada), everywhere);
+    assert.deepEqual(await placesWithPassword(viewer), []);
+  });
+
+  test("a secret that a preview has cut short is masked too", async () => {
+    const { id } = await parties.claimed();
+    const digits = parties.client.key.slice(3, -2);
+    await world.ok("POST", `/tasks/${id}/events`, parties.client, { name: "note", body: `key ap_${digits}` });
+    assert.ok((await world.ask("GET", `/admin/tasks/${id}`, ada)).text.includes(digits));
+    assert.ok(!(await world.ask("GET", `/admin/tasks/${id}`, viewer)).text.includes(digits));
   });
 
   test("no page that a viewer can reach has a form that changes something, and every form is rejected", async () => {
@@ -238,7 +286,10 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
       assert.equal((await submit(server, form, {}, { origin: server.url, cookie })).status, 403, form);
     for (const hidden of ["webhooks", "connections", "instances", "instances/show?q=a/b"])
       assert.equal((await page(`/console/${hidden}`, cookie)).status, 403, hidden);
-    assert.doesNotMatch((await world.ask("GET", `/admin/search?q=${fleet.webhook.id}`, viewer)).text, /http:/);
+
+    const findsWebhook = async (who) =>
+      (await world.ask("GET", `/admin/search?q=${fleet.webhook.id}`, who)).text.includes(fleet.webhook.url);
+    assert.deepEqual([await findsWebhook(ada), await findsWebhook(viewer)], [true, false]);
   });
 
   test("revocation and expiry end a token's requests, streams and live pages", async () => {
@@ -268,6 +319,20 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     const lasting = await staffToken(server, ADA, "viewer", { expires_at: new Date(Date.now() + 90 * DAY_MS) });
     await server.advanceClock(61 * DAY_MS, { purge: true });
     assert.deepEqual(await world.ok("GET", TOKENS, lasting), [lasting.credential]);
+  });
+});
+
+onNode("a viewer's requests", RATES, (world) => {
+  test("are rate limited, unlike an operator's", async () => {
+    for (const [role, expected] of [
+      ["operator", [200, 200, 200]],
+      ["viewer", [200, 200, 429]],
+    ]) {
+      const who = await staffToken(world.server, ADA, role);
+      const statuses = [];
+      for (const _ of expected) statuses.push((await world.ask("GET", "/admin/users", who)).status);
+      assert.deepEqual(statuses, expected);
+    }
   });
 });
 

@@ -69,7 +69,11 @@ pub async fn page(
     let inspector = administrator
         .user()
         .map_or(TaskInspector::Operator, TaskInspector::User);
-    let detail = app.core.tasks.steps.get(&task, number, inspector).await?;
+    let mut detail = app.core.tasks.steps.get(&task, number, inspector).await?;
+    if administrator.is_viewer() {
+        detail.hide_received_event();
+    }
+
     let labels = step_labels::load(app, administrator, std::slice::from_ref(&detail.step)).await?;
     Ok(json!({
         "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry, "labels": labels,

@@ -12,7 +12,7 @@ use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::app::App;
 use crate::audit::{AuditActor, AuditChange, created_id};
@@ -98,8 +98,15 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
     ("DELETE", "/v1/peers/{peer}", "disconnect peer"),
 ];
 
-/// The path parameters of these routes may identify a person, so they are not logged.
-const ROUTES_WITH_PERSONAL_NAMES: [&str; 3] = ["/conversations/", "/external-clients/", "/peers/"];
+/// The path parameters of these routes identify a person or are secret, so they are not logged.
+const ROUTES_WITH_PRIVATE_NAMES: [&str; 4] = [
+    "/conversations/",
+    "/external-clients/",
+    "/peers/",
+    "/callbacks/",
+];
+/// The action of a staff member's change that is ordinary work for anybody else.
+const OTHER_STAFF_ACTION: &str = "other change";
 /// The only fields of a request's body that are logged.
 const LOGGED_BODY_FIELDS: [&str; 9] = [
     "status",
@@ -117,8 +124,24 @@ const VALUE_CHARS_MAX: usize = 200;
 const BODY_BYTES_MAX: usize = 16 * 1024;
 
 /// The name of the administrative change that a request to this route makes, if any.
-pub(super) fn audit_action(method: &Method, route: &str) -> Option<&'static str> {
+pub(super) fn audit_action(request: &Request<Bytes>, route: &str) -> Option<&'static str> {
+    if request.method().is_safe() {
+        return None;
+    }
+
     let route = route.strip_prefix("/api/v1/").unwrap_or(route);
+    if let Some(action) = listed_action(request.method(), route) {
+        return Some(action);
+    }
+
+    // Every change by a staff member is logged, even on a route that is not listed.
+    let has_own_entry = route.starts_with("admin/") || route == "tasks/bulk";
+    let is_staff =
+        presented_secret(request.headers()).is_some_and(|secret| secret.has_staff_format());
+    (is_staff && !has_own_entry).then_some(OTHER_STAFF_ACTION)
+}
+
+fn listed_action(method: &Method, route: &str) -> Option<&'static str> {
     AUDITED_ROUTES
         .iter()
         .find(|&&(change_method, change_route, _)| {
@@ -155,13 +178,19 @@ impl PendingAuditEntry {
                 .ok()
         };
 
+        let details = if action == OTHER_STAFF_ACTION {
+            Some(json!({ "request": format!("{} {route}", request.method()) }).to_string())
+        } else {
+            logged_details(request.body())
+        };
+
         let change = AuditChange {
             action,
             id: last_path_parameter(route, request.uri().path()),
             on_behalf_of: id_from_header("x-agent-id")
                 .or_else(|| id_from_header("x-user-id"))
                 .map(|id| id.to_string()),
-            details: logged_details(request.body()),
+            details,
             ..AuditChange::default()
         };
         Ok(Box::new(Self { actor, change }))
@@ -224,7 +253,7 @@ async fn identify_actor(app: &App, request: &Request<Bytes>) -> Result<AuditActo
 }
 
 fn last_path_parameter(route: &str, path: &str) -> Option<String> {
-    if ROUTES_WITH_PERSONAL_NAMES
+    if ROUTES_WITH_PRIVATE_NAMES
         .into_iter()
         .any(|part| route.contains(part))
     {

@@ -121,7 +121,7 @@ impl HttpRouter {
         request.extensions_mut().insert(ignored_fields.clone());
 
         let mut audit_entry = None;
-        if let Some(action) = audit_action(request.method(), &route.name) {
+        if let Some(action) = audit_action(&request, &route.name) {
             match Box::pin(PendingAuditEntry::begin(
                 &self.app,
                 action,

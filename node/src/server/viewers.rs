@@ -11,6 +11,7 @@ use muster_protocol::agents::staff::{hidden_from_viewer, viewer_is_read_only};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 
 use crate::app::App;
+use crate::auth::operators::OperatorIdentity;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
 use crate::http::revealed_secret::{HoldsSecret, mask_response};
@@ -36,8 +37,8 @@ const HIDDEN_ROUTES: [&str; 7] = [
 /// Returns whether the request comes from a viewer.
 ///
 /// # Errors
-/// Fails if a viewer may not make the request. Also fails if the request has a staff token that is
-/// invalid or cannot be checked, because its role is then unknown.
+/// Fails if a viewer may not make the request, or has exceeded the rate limit. Also fails if the
+/// request has a staff token that is invalid or cannot be checked, because its role is then unknown.
 pub async fn admit(
     app: &App,
     route: &RouteEntry,
@@ -52,9 +53,14 @@ pub async fn admit(
     let origin = request.extensions().get::<RequestOrigin>();
     let client_ip = origin.ok_or(ErrorCode::Internal)?.address;
     let operator = app.auth.find_operator(secret.as_ref(), client_ip).await?;
-    if !operator.is_some_and(|operator| operator.is_viewer()) {
+    let Some(viewer) = operator.filter(OperatorIdentity::is_viewer) else {
         return Ok(false);
-    }
+    };
+
+    let principal = viewer.principal(client_ip);
+    app.core
+        .cluster_usage
+        .check_request_rate(principal.credential, principal.tenant)?;
 
     if !request.method().is_safe() {
         return Err(viewer_is_read_only());

@@ -5,33 +5,48 @@
 //! send events to the task.
 
 use super::account::BASE62_DIGITS;
+use crate::base::text::GAP;
 
-/// The prefixes of the secrets that have exactly [`BASE62_DIGITS`] digits. They are short enough to
-/// be the end of an ordinary word, so the length has to match too.
-const SHORT_PREFIXES: [&str; 6] = ["ap_", "as_", "cb_", "op_", "sf_", "st_"];
-/// The prefixes of the secrets of app keys and webhooks, which have more digits.
-const LONG_PREFIXES: [&str; 3] = ["sk_secret_", "sk_live_", "whsec_"];
+/// The prefixes of secrets. Some are also the end of ordinary words, such as `last_` or `map_`.
+const PREFIXES: [&str; 9] = [
+    "ap_",
+    "as_",
+    "cb_",
+    "op_",
+    "sf_",
+    "st_",
+    "sk_secret_",
+    "sk_live_",
+    "whsec_",
+];
+/// The parameter of a signed file URL, which works without any credential.
 const SIGNATURE_PARAMETER: &[u8] = b"signature=";
-const SIGNATURE_DIGITS_MIN: usize = 20;
+
+/// A preview may have cut a secret short, so this many digits after a prefix are already masked.
+const DIGITS_MIN: usize = 12;
+/// A prefix that does not start a word needs this many digits, so that ordinary names stay
+/// readable. If fewer digits are visible, the missing ones are too many to guess.
+const DIGITS_INSIDE_WORD_MIN: usize = 30;
 
 /// Overwrites the digits of each secret with asterisks. The text keeps its length, and valid JSON
 /// or HTML stays valid.
 pub fn mask_secrets(text: &mut [u8]) {
     mask_prefixed_secrets(text);
-    mask_url_signatures(text);
+    mask_digits_after(text, SIGNATURE_PARAMETER, DIGITS_MIN);
+    // A text that lost its middle may continue with the digits of a secret whose prefix is gone.
+    mask_digits_after(text, GAP.as_bytes(), DIGITS_INSIDE_WORD_MIN);
 }
 
-/// Masks the signatures of signed file URLs, which work without any credential.
-fn mask_url_signatures(text: &mut [u8]) {
+fn mask_digits_after(text: &mut [u8], marker: &[u8], digits_min: usize) {
     let mut position = 0;
-    while let Some(offset) = memchr::memmem::find(&text[position..], SIGNATURE_PARAMETER) {
-        position += offset + SIGNATURE_PARAMETER.len();
+    while let Some(offset) = memchr::memmem::find(&text[position..], marker) {
+        position += offset + marker.len();
         let after = &mut text[position..];
         let digit_count = after
             .iter()
             .take_while(|&&byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
             .count();
-        if digit_count >= SIGNATURE_DIGITS_MIN {
+        if digit_count >= digits_min {
             after[..digit_count].fill(b'*');
         }
     }
@@ -46,14 +61,30 @@ fn mask_prefixed_secrets(text: &mut [u8]) {
             .iter()
             .take_while(|byte| byte.is_ascii_alphanumeric())
             .count();
-
-        let has_prefix = |prefix: &&str| before.ends_with(prefix.as_bytes());
-        let is_short_secret = digit_count == BASE62_DIGITS && SHORT_PREFIXES.iter().any(has_prefix);
-        let is_long_secret = digit_count >= BASE62_DIGITS && LONG_PREFIXES.iter().any(has_prefix);
-        if is_short_secret || is_long_secret {
+        if is_secret(before, digit_count) {
             after[..digit_count].fill(b'*');
         }
     }
+}
+
+/// Returns whether the digits that follow the text `before` belong to a secret.
+fn is_secret(before: &[u8], digit_count: usize) -> bool {
+    let Some(prefix) = PREFIXES
+        .iter()
+        .find(|prefix| before.ends_with(prefix.as_bytes()))
+    else {
+        return false;
+    };
+
+    let previous_byte = before[..before.len() - prefix.len()].last();
+    let starts_word = previous_byte.is_none_or(|byte| !byte.is_ascii_alphanumeric());
+    let could_end_word = prefix.len() == "ap_".len();
+    if starts_word || !could_end_word {
+        return digit_count >= DIGITS_MIN;
+    }
+
+    // An escape, such as `%2F` or `\n`, looks like the start of a word.
+    (DIGITS_INSIDE_WORD_MIN..=BASE62_DIGITS).contains(&digit_count)
 }
 
 #[cfg(test)]
@@ -96,8 +127,20 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_that_was_cut_is_masked() {
+        assert_eq!(masked("/cb_123456789012"), "/cb_************");
+        assert_eq!(
+            masked(&format!("start{GAP}{}", "7".repeat(43))),
+            format!("start{GAP}{}", "*".repeat(43))
+        );
+    }
+
+    #[test]
     fn other_text_is_unchanged() {
-        let text = format!("_ last_name map_{} whsec_short _", "0".repeat(64));
+        let text = format!(
+            "_ last_modificationtime map_{} whsec_short _",
+            "0".repeat(64)
+        );
         assert_eq!(masked(&text), text);
     }
 }

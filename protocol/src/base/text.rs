@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-const GAP: &str = " […] ";
+pub(crate) const GAP: &str = " […] ";
 
 /// Truncates text to `chars_max` characters by removing its middle. Both ends are retained, because
 /// the text may be a traceback, whose first and last lines are the most useful.

@@ -38,6 +38,15 @@ pub async fn load_report(
     let caller = administrator
         .caller_on_behalf_of(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible_task(app, &caller, id).await?;
-    let report = Box::pin(app.admin.task_report(&task, administrator.user(), &roles)).await?;
+    let mut report = Box::pin(app.admin.task_report(&task, administrator.user(), &roles)).await?;
+
+    // Another service may have put a secret into the body of its callback.
+    if administrator.is_viewer() {
+        for event in report.events.iter_mut().filter(|event| event.callback) {
+            event.text = None;
+            event.base64 = None;
+        }
+    }
+
     Ok((report, task, roles))
 }

@@ -124,7 +124,10 @@ pub async fn show_step(
 ) -> ApiResult {
     let task = inspectable_task(&app, &caller, id).await?;
     let inspector = TaskInspector::from_principal(&caller.principal);
-    let step = app.core.tasks.steps.get(&task, number, inspector).await?;
+    let mut step = app.core.tasks.steps.get(&task, number, inspector).await?;
+    if caller.principal.is_staff_viewer() {
+        step.hide_received_event();
+    }
     ApiResponse::ok(&step)
 }
 

@@ -46,6 +46,20 @@ pub struct StepDetail {
     pub logs: Vec<LogLine>,
 }
 
+impl StepDetail {
+    /// Hides the result if it is an event, or the outcome of a race, which may be an event. A callback
+    /// has the headers, query and body with which another service may have authenticated itself.
+    pub fn hide_received_event(&mut self) {
+        if matches!(
+            self.step.kind,
+            StepKind::Event | StepKind::Race | StepKind::Branch
+        ) {
+            self.result = None;
+            self.result_hidden = true;
+        }
+    }
+}
+
 /// The outcome and end time of the child task or question that a step is waiting for. The worker
 /// may not have written this outcome to the step's record yet.
 #[derive(Clone, Copy, Debug)]
