@@ -81,12 +81,21 @@ describe("on PostgreSQL", () => {
       role,
       ownerUrl,
       nodeUrl,
+      urlFor,
       adminSql,
       owner: { MUSTER_STORE_URL: ownerUrl },
       node: { MUSTER_STORE_URL: nodeUrl, ...NO_MIGRATION },
       migrate: ["migrate", `--grant-to=${role}`],
       sql: (text) => psql(ownerUrl, "-c", text),
     };
+  }
+
+  function grantByHand(db, sequencePrivileges) {
+    return db.sql(
+      `GRANT USAGE ON SCHEMA public TO ${db.role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO ${db.role};
+      GRANT ${sequencePrivileges} ON ALL SEQUENCES IN SCHEMA public TO ${db.role};
+      GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO ${db.role}`,
+    );
   }
 
   async function serve(t, env, set = []) {
@@ -256,7 +265,6 @@ describe("on PostgreSQL", () => {
     await assertSucceeds(db.migrate, db.owner);
     await db.sql(`REVOKE UPDATE ON SEQUENCE writers FROM ${db.role}`);
     await assertStops(/UPDATE ON SEQUENCE writers.*muster migrate/);
-    await assertStops(/UPDATE ON SEQUENCE writers.*muster migrate/, { ...db.node, MUSTER_STORE_MIGRATE: "true" });
     await assertFails(db.migrate, db.node, /as the tables' owner/);
     await db.sql(`GRANT SELECT ON users TO PUBLIC; GRANT ALL ON tasks TO ${db.role}`);
     await assertStops(/PUBLIC has privileges.*muster migrate/);
@@ -275,6 +283,71 @@ describe("on PostgreSQL", () => {
     // PostgreSQL only warns when a role grants a privilege on a schema that it does not own.
     await db.adminSql(`ALTER SCHEMA public OWNER TO muster; GRANT USAGE, CREATE ON SCHEMA public TO ${db.name}`);
     await assertFails(db.migrate, db.owner, /may not grant USAGE ON SCHEMA public/);
+  });
+
+  test("the command stops before it migrates if running nodes use a role that was granted by hand", async (t) => {
+    const db = await database();
+    const newRole = `${db.role}_new`;
+    const grantToNew = ["migrate", "--grant-to", newRole];
+    await postgres.query(`CREATE ROLE ${newRole} LOGIN PASSWORD 'pw'`);
+    await assertSucceeds(["migrate"], db.owner);
+    await grantByHand(db, "ALL");
+    const previous = await serve(t, { MUSTER_STORE_URL: db.nodeUrl });
+
+    const nextRelease = { ...db.owner, ...NEXT_RELEASE };
+    const advice = new RegExp(`--grant-to "${db.role}".*store.trusted_roles`);
+    await assertFails(grantToNew, nextRelease, advice);
+    await assertFails(["migrate"], nextRelease, advice);
+    assert.equal(await db.sql("SELECT to_regclass('drill_rows')"), "");
+    await assertSucceeds(["migrate"], { ...db.owner, MUSTER_STORE_TRUSTED_ROLES: db.role });
+
+    await assertSucceeds([...grantToNew, "--grant-to", db.role], nextRelease);
+    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'drill_rows', 'INSERT')`), "t");
+    await assertStreams(previous);
+    await previous.stop();
+    await assertStreams(await serve(t, { ...NO_MIGRATION, ...NEXT_RELEASE, MUSTER_STORE_URL: db.urlFor(newRole) }));
+  });
+
+  test("a node starts if only its login role may connect, and that role switches to the owner", async (t) => {
+    const db = await database();
+    await db.adminSql(
+      `ALTER DATABASE ${db.name} OWNER TO muster; REVOKE CONNECT ON DATABASE ${db.name} FROM PUBLIC;
+      GRANT CONNECT ON DATABASE ${db.name} TO ${db.role};
+      GRANT ${db.name} TO ${db.role}; ALTER ROLE ${db.role} SET role = ${db.name}`,
+    );
+    const server = await serve(t, { MUSTER_STORE_URL: db.nodeUrl });
+    await assertStreams(server);
+    assert.doesNotMatch(server.logs, /lacks privileges/);
+    await assertSucceeds(["doctor"], db.node);
+  });
+
+  test("a node that migrates starts without a privilege that release 80a154e did not demand, and warns", async (t) => {
+    const db = await database();
+    const env = { ...db.node, MUSTER_STORE_MIGRATE: "true" };
+    await assertSucceeds(["migrate"], db.owner);
+    await grantByHand(db, "USAGE");
+
+    const warning = /lacks privileges.*UPDATE ON SEQUENCE.*muster migrate/;
+    const server = await serve(t, { MUSTER_STORE_URL: db.nodeUrl });
+    await assertStreams(server);
+    assert.match(server.logs, warning);
+    await server.stop();
+    assert.match((await assertSucceeds(["doctor"], env)).stdout, warning);
+
+    await db.sql(`REVOKE INSERT ON staff_tokens FROM ${db.role}`);
+    await assertFails(["serve"], env, /needs: INSERT ON TABLE staff_tokens\./);
+  });
+
+  test("an older release does not grant to a new role, because it does not know the newer tables", async () => {
+    const db = await database();
+    await assertSucceeds(["migrate"], db.owner);
+    await assertSucceeds(["migrate"], { ...db.owner, ...NEXT_RELEASE });
+    await assertFails(db.migrate, db.owner, /newer release's `muster migrate --grant-to`/);
+    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'tasks', 'SELECT')`), "f");
+
+    // A rollback runs the older command for a role that the newer one has granted to.
+    await assertSucceeds(db.migrate, { ...db.owner, ...NEXT_RELEASE });
+    await assertSucceeds(db.migrate, db.owner);
   });
 
   test("a node works without an index and says so, and the command waits until the index is built", async (t) => {

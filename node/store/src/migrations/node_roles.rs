@@ -6,7 +6,7 @@
 
 use muster_actors::ports::store::StoreError;
 
-use super::{migration_sql, relations};
+use super::{migration_sql, newest_version, relations};
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Dialect, Sql, SqlFailure, values};
 
@@ -70,12 +70,26 @@ pub async fn list(sql: &Sql<'_>) -> Result<Vec<String>, SqlFailure> {
 
 /// Gives the existing node roles and `new_roles` the privileges that a node needs on this version
 /// of the schema. The caller must hold the migration lock.
+///
+/// Fails for a new role if the schema is newer than this program, which does not know all its
+/// tables.
 pub async fn grant_to_all(
     sql: &Sql<'_>,
     version: usize,
     new_roles: &[String],
 ) -> Result<(), SqlFailure> {
     let mut roles = list(sql).await?;
+    if version > newest_version(Dialect::Postgres)
+        && let Some(role) = new_roles.iter().find(|role| !roles.contains(role))
+    {
+        return Err(StoreError::Unavailable(format!(
+            "a newer release has migrated the store, so this release does not know all the privileges that {} \
+             needs. Run the newer release's `muster migrate --grant-to`",
+            quote_identifier(role)
+        ))
+        .into());
+    }
+
     roles.extend_from_slice(new_roles);
     roles.sort_unstable();
     roles.dedup();
@@ -94,13 +108,13 @@ async fn grant(sql: &Sql<'_>, role: &str, objects: &SchemaObjects) -> Result<(),
 
     // Every role usually has the remaining privileges, which concern the database, the schema and
     // the functions.
-    for privilege in missing_privileges(sql, role, objects).await? {
+    for privilege in missing_grants(sql, role, objects).await? {
         sql.execute_batch(&format!("GRANT {privilege} TO {quoted_role}"))
             .await?;
     }
 
     // PostgreSQL only warns about a GRANT that the current role may not make, so check the result.
-    let mut missing = missing_privileges(sql, role, objects).await?;
+    let mut missing = missing_grants(sql, role, objects).await?;
     if !list(sql).await?.iter().any(|marked| marked == role) {
         missing.push(MARK.to_owned());
     }
@@ -144,7 +158,22 @@ async fn set_relation_privileges(
     Ok(())
 }
 
-/// Returns the privileges that a node needs and the role lacks, such as `DELETE ON TABLE tasks`.
+/// Returns the [`missing_privileges`], and CONNECT if the role lacks it.
+async fn missing_grants(
+    sql: &Sql<'_>,
+    role: &str,
+    objects: &SchemaObjects,
+) -> Result<Vec<String>, SqlFailure> {
+    let query = "SELECT 'CONNECT ON DATABASE ' || quote_ident(current_database()) FROM pg_roles
+        WHERE rolname::text = ?1::text AND NOT has_database_privilege(oid, current_database(), 'CONNECT')";
+    let mut missing: Vec<String> = sql.many(query, &values![role], |row| row.take()).await?;
+    missing.extend(missing_privileges(sql, role, objects).await?);
+    Ok(missing)
+}
+
+/// Returns the privileges that a connected node needs and the role lacks, such as `DELETE ON TABLE
+/// tasks`. CONNECT is left out, because PostgreSQL checks it against the role that logs in, which
+/// may then switch to another role.
 pub async fn missing_privileges(
     sql: &Sql<'_>,
     role: &str,
@@ -153,9 +182,7 @@ pub async fn missing_privileges(
     // A trigger's own function runs without the privilege EXECUTE.
     let query = format!(
         "{WITH_NEEDED_PRIVILEGES}
-        SELECT 'CONNECT ON DATABASE ' || quote_ident(current_database()) FROM grantee
-            WHERE NOT has_database_privilege(role_id, current_database(), 'CONNECT')
-        UNION SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace::text FROM grantee, relation
+        SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace::text FROM grantee, relation
             WHERE NOT has_schema_privilege(role_id, relnamespace, 'USAGE')
         UNION SELECT privilege || ' ON ' || object FROM grantee, relation, unnest(needed) privilege
             WHERE NOT CASE relkind WHEN 'S' THEN has_sequence_privilege(role_id, id, privilege)

@@ -14,6 +14,8 @@ pub struct UntrustedGrant {
     role: Option<String>,
     relations: String,
     pub is_revocable: bool,
+    /// Whether this connection or a running node uses the role.
+    is_in_use: bool,
 }
 
 impl UntrustedGrant {
@@ -42,13 +44,45 @@ pub async fn find_untrusted(
     sql: &Sql<'_>,
     trusted: &[String],
 ) -> Result<Vec<UntrustedGrant>, SqlFailure> {
-    let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE'))
+    let mut grants = find_unlisted(sql, trusted).await?;
+    grants.retain(|grant| !grant.is_in_use);
+    Ok(grants)
+}
+
+/// Fails if a role keeps its privileges only because it is in use. Migrations do not extend such a
+/// role's privileges, and once it is idle, the nodes of other roles refuse to start.
+pub async fn require_used_roles_listed(
+    sql: &Sql<'_>,
+    trusted: &[String],
+) -> Result<(), SqlFailure> {
+    let grants = find_unlisted(sql, trusted).await?;
+    let Some(grant) = grants
+        .iter()
+        .find(|grant| grant.is_in_use && grant.is_revocable)
+    else {
+        return Ok(());
+    };
+
+    let role = grant.role();
+    Err(StoreError::Unavailable(format!(
+        "the role {role} is in use, and has privileges on Muster's tables that `muster migrate` did not grant. If \
+         nodes use it, add `--grant-to {role}`, so that it also gets privileges on new tables. Otherwise, list it \
+         in store.trusted_roles, both here and on the nodes"
+    ))
+    .into())
+}
+
+/// Like [`find_untrusted`], but includes the roles that are in use.
+async fn find_unlisted(
+    sql: &Sql<'_>,
+    trusted: &[String],
+) -> Result<Vec<UntrustedGrant>, SqlFailure> {
+    let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE')),
+            bool_or(r.rolname IS NOT DISTINCT FROM current_user OR EXISTS (SELECT 1 FROM pg_stat_activity
+                WHERE usesysid = r.oid AND datname = current_database() AND application_name = 'muster'))
         FROM pg_class c CROSS JOIN aclexplode(c.relacl) a LEFT JOIN pg_roles r ON r.oid = a.grantee
         WHERE c.relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(c.oid) AND a.grantee <> c.relowner
-            AND (r.oid IS NULL OR r.rolname <> current_user
-                AND (pg_has_role(c.relowner, 'USAGE') OR NOT pg_has_role(r.oid, 'USAGE'))
-                AND NOT EXISTS (SELECT 1 FROM pg_stat_activity
-                    WHERE usesysid = r.oid AND datname = current_database() AND application_name = 'muster'))
+            AND (r.oid IS NULL OR pg_has_role(c.relowner, 'USAGE') OR NOT pg_has_role(r.oid, 'USAGE'))
         GROUP BY 1 ORDER BY 1";
 
     let read = |row: &mut Row<'_>| {
@@ -56,6 +90,7 @@ pub async fn find_untrusted(
             role: row.take()?,
             relations: row.take()?,
             is_revocable: row.take()?,
+            is_in_use: row.take()?,
         })
     };
     let mut grants = sql

@@ -382,10 +382,16 @@ async fn prepare_schema(
         .await?;
     }
 
-    pool.read(|connection| async move {
-        requirements::require_privileges(&Sql::Postgres(&connection)).await
-    })
-    .await
+    let skips_migration = settings.skips_migration;
+    let privilege_warning = pool
+        .read(|connection| async move {
+            requirements::check_privileges(&Sql::Postgres(&connection), skips_migration).await
+        })
+        .await?;
+    if let Some(warning) = privilege_warning {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
 }
 
 pub(crate) async fn migrate(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 
-use super::{PostgresSettings, error_advice, indexes, migrate, requirements};
+use super::{PostgresSettings, error_advice, grants, indexes, migrate, requirements};
 use crate::migrations::node_roles::{self, SchemaObjects};
 use crate::migrations::{self, filter_indexes, rollback, stored_version};
 use crate::sql::postgres::connect::ConnectionTarget;
@@ -24,8 +24,9 @@ const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// quoted names of all roles that this run or an earlier one has granted privileges to.
 ///
 /// # Errors
-/// Fails if the database is unreachable or too new, if one of `new_roles` does not exist, or if the
-/// connection's role may not make a necessary change.
+/// Fails if the database is unreachable or too new, if one of `new_roles` does not exist, if a role
+/// that is in use was granted privileges by hand, or if the connection's role may not make a
+/// necessary change.
 pub async fn run(
     settings: &PostgresSettings<'_>,
     limits: &Limits,
@@ -72,18 +73,23 @@ async fn migrate_and_grant(
     trusted_roles: &[String],
     new_roles: &[String],
 ) -> Result<MigratedStore, SqlFailure> {
+    let listed_roles = [trusted_roles, new_roles].concat();
+
     // Nodes may already be running with a new role. Grant to it first, so that each migration
     // extends its privileges.
     migrations::begin_locked(sql).await?;
     require_roles(sql, new_roles).await?;
     if requirements::has_tables(sql).await? {
+        grants::require_used_roles_listed(sql, &listed_roles).await?;
         node_roles::grant_to_all(sql, stored_version(sql).await?, new_roles).await?;
     }
     sql.execute_batch("COMMIT").await?;
 
-    Box::pin(migrate(sql, schema, &[trusted_roles, new_roles].concat())).await?;
+    Box::pin(migrate(sql, schema, &listed_roles)).await?;
 
+    // Check again, because a role may have connected or received default privileges meanwhile.
     migrations::begin_locked(sql).await?;
+    grants::require_used_roles_listed(sql, &listed_roles).await?;
     let version = stored_version(sql).await?;
     node_roles::grant_to_all(sql, version, new_roles).await?;
     rollback::admit_node(sql).await?;
