@@ -9,7 +9,7 @@ import { after, before, beforeEach, describe, test } from "node:test";
 import Provider from "oidc-provider";
 import { launchBrowser } from "../harness/browser.mjs";
 import { onCluster } from "../harness/cluster.mjs";
-import { until } from "../harness/server.mjs";
+import { cast, until } from "../harness/server.mjs";
 
 const RECHECK_MS = 300_000;
 const CLIENT = { client_id: "muster", client_secret: "a client's secret" };
@@ -127,6 +127,68 @@ describe("signing in at an identity provider", () => {
     await advanceClocks(RECHECK_MS);
     await showsProblem(page, "engineer@example.com has no role in this console");
     assert.equal((await page.goto("tasks")).status(), 401);
+  });
+
+  /** Clicks a form's button after the confirmation has expired, and goes back to the form. */
+  async function submitTooLate(page, button) {
+    await advanceClocks(RECHECK_MS);
+    await page.getByRole("button", { name: button }).click();
+    await showsProblem(page, "Nothing was changed");
+    await page.waitForLoadState();
+    await page.getByRole("link", { name: "Go back" }).click();
+    await page.getByRole("button", { name: "Sign out" }).waitFor();
+    await page.waitForLoadState();
+  }
+
+  test("a form that is sent too late keeps its text, and one that is accepted does not", async () => {
+    const page = await signIn("engineer", "users");
+    await page.getByRole("button", { name: "Pause" }).click();
+    await page.getByLabel("New user's name").fill("Latecomer");
+    await submitTooLate(page, "Create user");
+    assert.equal(await page.getByLabel("New user's name").inputValue(), "Latecomer");
+
+    await page.getByRole("button", { name: "Create user" }).click();
+    await page.locator("#live").getByText("Latecomer").waitFor();
+    await isLive(page);
+    assert.equal(await page.getByLabel("New user's name").inputValue(), "");
+
+    await page.goto("playground?capability=poems");
+    await page.getByLabel("Message").fill("Two\nlines");
+    await submitTooLate(page, "Send");
+    assert.equal(await page.getByLabel("Capability").inputValue(), "poems");
+    assert.equal(await page.getByLabel("Message").inputValue(), "Two\nlines");
+
+    await cast(world.nodes[0]);
+    await page.goto("bulk?action=cancel&status=pending");
+    await submitTooLate(page, /^Cancel \d/);
+    assert.equal(await page.getByLabel("Action").inputValue(), "cancel");
+    assert.equal(await page.getByLabel("State").inputValue(), "pending");
+  });
+
+  test("a secret field is never stored as a draft", async () => {
+    const page = await signIn("engineer", "tasks");
+    await page.goto("sign-in");
+    await page.getByLabel("Token").fill("op_not_to_be_stored");
+    // An empty response leaves the page in place, with the drafts that it has saved.
+    await page.route("**/console/sign-in", (route) => route.fulfill({ status: 204 }));
+    await page.getByLabel("Token").evaluate((field) => field.form.requestSubmit());
+    const drafts = await page.evaluate('sessionStorage.getItem("muster drafts")');
+    assert.deepEqual(JSON.parse(drafts).values, []);
+  });
+
+  test("after an outage during a renewal, the page's link renews the session", async (t) => {
+    const page = await signIn("engineer", "tasks");
+    const { handle } = provider;
+    t.after(() => (provider.handle = handle));
+    provider.handle = (request, response) =>
+      request.url === "/token" ? response.writeHead(503).end() : handle(request, response);
+    await advanceClocks(RECHECK_MS);
+    await showsProblem(page, "503");
+
+    provider.handle = handle;
+    await page.getByRole("link", { name: "try again" }).click();
+    await isLive(page);
+    assert.match(page.url(), /console\/tasks$/);
   });
 
   test("a search renews an expired session, but not after the provider's own session has ended", async () => {

@@ -174,6 +174,7 @@ test("another issuer in the response or in discovery is rejected, and the provid
 
   await changeIssuer({ metadata: { issuer: "https://other.example" } });
   await assertRejected(visitor, await visitor.get("/oidc/start"), /names the issuer/);
+  await until("the failure is logged", () => /cannot use the identity provider.*names the issuer/.test(server.logs));
 });
 
 test("an address counts only if it is verified, and UserInfo only if it is about the same person", async () => {
@@ -188,6 +189,24 @@ test("an address counts only if it is verified, and UserInfo only if it is about
     /another person/,
   );
   assert.equal(await (await signedIn({ claims, userInfo })).hasAccess(), true);
+});
+
+test("a person whom the ID token names and admits as operator needs no UserInfo, and keeps that name", async () => {
+  const claims = { sub: "6", preferred_username: "engineer", groups: ["platform"] };
+  const userInfo = { sub: "6", email: "oncall@example.com", email_verified: true };
+  for (const groups of [["platform"], ["support"]]) {
+    const visitor = await signedIn({ claims: { ...claims, groups }, userInfo });
+    assert.match((await visitor.get("/tasks")).text, /engineer \(6\)<\/bdi>, operator/);
+  }
+
+  await changeIssuer({ metadata: { userinfo_endpoint: `${issuer.url}/missing` } });
+  assert.match((await (await signedIn({ claims })).get("/tasks")).text, /engineer \(6\)<\/bdi>, operator/);
+
+  // UserInfo could still change the role of a viewer, or the name of an unnamed operator.
+  for (const undecided of [{ groups: ["support"] }, { preferred_username: undefined }]) {
+    const visitor = new Visitor();
+    await assertRejected(visitor, await visitor.signIn({ claims: { ...claims, ...undecided } }), /status 404/);
+  }
 });
 
 test("the secret goes in the form if the provider wants it there", async () => {
@@ -271,6 +290,40 @@ test("access ends if the provider is down at a renewal, and the token form stays
   await changeIssuer();
   await visitor.renew();
   assert.equal(await visitor.hasAccess(), true);
+});
+
+/** The node keeps its store, and forgets that its clock was moved. */
+async function restart(changedEnv = {}) {
+  await server.kill();
+  server.launch.env = { ...server.launch.env, ...env, ...changedEnv };
+  await server.startAgain();
+}
+
+test("a session that was confirmed in the future grants nothing", async () => {
+  await restart();
+  await server.advanceClock(30_000);
+  const slightlyAhead = await signedIn();
+  await server.advanceClock(HOUR_MS);
+  const farAhead = await signedIn();
+
+  await restart();
+  assert.equal(await slightlyAhead.hasAccess(), true);
+  assert.equal(await farAhead.hasAccess(), false);
+});
+
+test("the store alone does not make a session valid: it also takes the client's secret", async () => {
+  await restart();
+  const visitor = await signedIn();
+  const request = await visitor.start();
+  const cookie = await cookieOf(server, server.adminToken);
+
+  await restart({ MUSTER_OIDC_CLIENT_SECRET: "another secret" });
+  assert.equal(await visitor.hasAccess(), false);
+  await assertRejected(visitor, await visitor.finish(request), /`state`/);
+  assert.equal((await server.request("GET", "/console/nodes", { headers: { cookie } })).status, 200);
+
+  await assert.rejects(restart({ MUSTER_OIDC_CLIENT_SECRET: undefined }), /oidc.client_secret: must be set/);
+  await restart();
 });
 
 test("the manual's settings are valid, and the client's secret is neither printed with them nor logged", async () => {

@@ -18,7 +18,7 @@ use serde_json::Value;
 use self::person::PersonClaims;
 use self::provider::ProviderClient;
 pub use self::provider::encode_query;
-use crate::config::OidcConfig;
+use crate::config::{ClientSecret, OidcConfig};
 
 /// Why a person is not signed in. Each text is shown to that person, and contains no secret.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,8 +61,14 @@ impl OidcClient {
             return Ok(None);
         };
 
+        // This is not checked with the other settings, because `muster migrate` needs no secret.
+        let client_secret = settings.client_secret.clone().unwrap_or_default();
+        if client_secret.reveal().is_empty() {
+            return Err("oidc.client_secret: must be set together with `oidc.issuer`".into());
+        }
+
         Ok(Some(Self {
-            provider: ProviderClient::new(issuer, client_id, settings.client_secret.clone())?,
+            provider: ProviderClient::new(issuer, client_id, client_secret)?,
             settings: settings.clone(),
         }))
     }
@@ -75,6 +81,11 @@ impl OidcClient {
     #[must_use]
     pub fn client_id(&self) -> &str {
         &self.provider.client_id
+    }
+
+    #[must_use]
+    pub fn client_secret(&self) -> &ClientSecret {
+        &self.provider.client_secret
     }
 
     /// Returns the provider's URL to which the browser is sent. With `renewed_person`, the provider

@@ -20,8 +20,8 @@ pub struct OidcConfig {
     pub issuer: Option<String>,
     /// The id of the client that you registered at the provider for the console.
     pub client_id: Option<String>,
-    /// The client's secret. Set it in the environment or a file instead of a flag. A public client
-    /// has no secret.
+    /// The client's secret. It is required, because it also protects the console's sessions, and
+    /// changing it ends them. Set it in the environment or a file instead of a flag.
     pub client_secret: Option<ClientSecret>,
     /// Who may see and change everything. Each entry is `group:NAME` or `email:ADDRESS`. An address
     /// counts only if the provider has verified it.

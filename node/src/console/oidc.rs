@@ -18,8 +18,9 @@ use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::cookies::{self, CookieKey};
+use super::render_page;
 use super::session::{self, ConsoleSession, ProviderSession};
-use super::{cookies, render_page};
 use crate::app::App;
 use crate::auth::oidc::{AttemptSecrets, OidcClient, SignInError, encode_query};
 use crate::http::connection_info::RequestOrigin;
@@ -49,7 +50,8 @@ struct SignInAttempt {
 
 impl SignInAttempt {
     fn cookie(&self, app: &App, public_url: &str) -> Option<String> {
-        let value = cookies::seal(app, ATTEMPT_PURPOSE, serde_json::to_vec(self).ok()?)?;
+        let content = serde_json::to_vec(self).ok()?;
+        let value = CookieKey::for_provider(app)?.seal(app, ATTEMPT_PURPOSE, content)?;
         Some(format!(
             "{ATTEMPT_COOKIE_PREFIX}{}={value}; Path={CALLBACK_PATH}; Max-Age={ATTEMPT_LIFETIME_S}; {}",
             self.secrets.state,
@@ -65,7 +67,7 @@ impl SignInAttempt {
     /// Returns the attempt with this state, if this browser has started it recently.
     fn from_cookie(app: &App, head: &Parts, state: &str) -> Option<Self> {
         let sealed = cookies::find(&head.headers, &format!("{ATTEMPT_COOKIE_PREFIX}{state}"))?;
-        let content = cookies::unseal(app, ATTEMPT_PURPOSE, sealed)?;
+        let content = CookieKey::for_provider(app)?.unseal(ATTEMPT_PURPOSE, sealed)?;
         let attempt: Self = serde_json::from_slice(&content).ok()?;
 
         let age_ms = app.core.environment.now().ms_since(attempt.started_at);
@@ -99,6 +101,7 @@ pub fn unsent_form_page(app: &App, return_path: &str) -> Response {
     });
     let page = json!({
         "view": "problem",
+        "is_form_unsent": true,
         "title": "The request failed",
         "problem": problem,
         "back": return_path,
@@ -148,7 +151,7 @@ pub async fn start(app: State, PublicAddress(public_url): PublicAddress, head: P
     );
     let url = match Box::pin(url).await {
         Ok(url) => url,
-        Err(error) => return rejection_page(&app, &error, return_path),
+        Err(error) => return rejection_page(&app, &head, &error, return_path),
     };
 
     let cookie = attempt.cookie(&app, &public_url);
@@ -172,7 +175,7 @@ pub async fn callback(
         let error = SignInError::Unconfirmed(format!(
             "This browser did not start this sign-in (`state`), or it took too long. Start again at {public_url}/console."
         ));
-        return rejection_page(&app, &error, "/console");
+        return rejection_page(&app, &head, &error, "/console");
     };
 
     // Anybody can start an attempt, and each one that gets further sends a request to the provider.
@@ -180,7 +183,7 @@ pub async fn callback(
         let error = SignInError::Unconfirmed(
             "There were too many requests from your address. Try again shortly.".into(),
         );
-        return rejection_page(&app, &error, &attempt.return_path);
+        return rejection_page(&app, &head, &error, &attempt.return_path);
     }
 
     let session = finish_attempt(&app, client, &attempt, &head, &query, &public_url);
@@ -201,12 +204,15 @@ pub async fn callback(
             let problem = problem.as_str();
             tracing::warn!(address = %origin.address, problem, "rejected a sign-in to the console");
 
-            // After an outage, the expired session can still be renewed by reloading the page.
+            // An outage keeps the expired session, so that the page's link can renew it later.
             let is_final = !matches!(error, SignInError::ProviderFailed(_));
             if is_final && ProviderSession::from_cookie(&app, &head.headers).is_some() {
                 cookies.push(session::removal_cookie());
             }
-            with_cookies(cookies, rejection_page(&app, &error, &attempt.return_path))
+            with_cookies(
+                cookies,
+                rejection_page(&app, &head, &error, &attempt.return_path),
+            )
         }
     }
 }
@@ -284,7 +290,7 @@ fn with_cookies(cookies: Vec<String>, response: impl IntoResponse) -> Response {
 }
 
 /// Shows the reason above the sign-in form, where a token still works.
-fn rejection_page(app: &App, error: &SignInError, return_path: &str) -> Response {
+fn rejection_page(app: &App, head: &Parts, error: &SignInError, return_path: &str) -> Response {
     let (status, code, message) = match error {
         SignInError::NoRole(message) => (StatusCode::FORBIDDEN, ErrorCode::Forbidden, message),
         SignInError::ProviderFailed(message) | SignInError::Unconfirmed(message) => (
@@ -294,8 +300,13 @@ fn rejection_page(app: &App, error: &SignInError, return_path: &str) -> Response
         ),
     };
 
+    // Reloading the callback cannot work, because its attempt is used up. The page that the person
+    // came from starts a new renewal.
+    let can_renew = matches!(error, SignInError::ProviderFailed(_))
+        && ProviderSession::from_cookie(app, &head.headers).is_some();
     let page = json!({
         "view": "sign-in",
+        "can_renew": can_renew,
         "title": "Sign in",
         "problem": { "code": code.rest_code(), "message": message },
         "back": return_path,

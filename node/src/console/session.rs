@@ -16,7 +16,7 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::cookies;
+use super::cookies::{self, CookieKey};
 use crate::app::App;
 use crate::auth::oidc::ConfirmedPerson;
 use crate::auth::operators::OperatorIdentity;
@@ -26,6 +26,8 @@ use crate::rest::admin::administrator::Administrator;
 const COOKIE_NAME: &str = "muster_console";
 const LINK_QUERY: &str = "session=";
 const LIFETIME_S: i64 = 12 * 3_600;
+/// How far the clock of the node that confirmed a person may be ahead of this node's.
+const CLOCK_SKEW_MS: i64 = 60_000;
 /// It is empty, so that nodes of every release can read a token's session.
 const TOKEN_PURPOSE: &str = "";
 
@@ -146,11 +148,11 @@ impl TokenSession {
             self.token.reveal().as_bytes(),
         ]
         .concat();
-        cookies::seal(app, TOKEN_PURPOSE, content)
+        CookieKey::for_tokens(app)?.seal(app, TOKEN_PURPOSE, content)
     }
 
     fn unseal(app: &App, text: &[u8]) -> Option<Self> {
-        let content = cookies::unseal(app, TOKEN_PURPOSE, text)?;
+        let content = CookieKey::for_tokens(app)?.unseal(TOKEN_PURPOSE, text)?;
         let (expiry, token) = content.split_first_chunk()?;
         let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
         let token = Secret::parse(std::str::from_utf8(token).ok()?)?;
@@ -180,13 +182,23 @@ impl ProviderSession {
     /// Also returns a session that needs renewal.
     pub fn from_cookie(app: &App, headers: &HeaderMap) -> Option<Self> {
         let sealed = cookies::find(headers, COOKIE_NAME)?;
-        let content = cookies::unseal(app, &Self::purpose(app)?, sealed)?;
+        let content = CookieKey::for_provider(app)?.unseal(&Self::purpose(app)?, sealed)?;
         let session: Self = serde_json::from_slice(&content).ok()?;
-        (app.core.environment.now() < session.ends_at).then_some(session)
+
+        // A confirmation from the future would be valid for longer than `oidc.recheck_ms`.
+        let now = app.core.environment.now();
+        if session.confirmed_at > now.plus_ms(CLOCK_SKEW_MS) {
+            tracing::warn!(
+                "rejected a console session that was confirmed in the future; compare the nodes' clocks"
+            );
+            return None;
+        }
+        (now < session.ends_at).then_some(session)
     }
 
     fn seal(&self, app: &App) -> Option<String> {
-        cookies::seal(app, &Self::purpose(app)?, serde_json::to_vec(self).ok()?)
+        let content = serde_json::to_vec(self).ok()?;
+        CookieKey::for_provider(app)?.seal(app, &Self::purpose(app)?, content)
     }
 
     /// Names the provider, so that replacing or removing the provider ends its sessions.

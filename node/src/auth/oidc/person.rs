@@ -19,6 +19,9 @@ pub(super) struct PersonClaims {
     groups: Option<Vec<String>>,
     /// Entra ID replaces a long list of groups with a pointer to its own API.
     has_too_many_groups: bool,
+    /// The name that the ID token gave before UserInfo was added. It is kept, so that a person's
+    /// name does not depend on whether their role made that request necessary.
+    name_in_token: Option<String>,
 }
 
 impl PersonClaims {
@@ -52,17 +55,25 @@ impl PersonClaims {
             is_email_verified,
             groups,
             has_too_many_groups: !claims["_claim_names"][groups_claim].is_null(),
+            name_in_token: None,
         }
     }
 
     /// Returns whether a claim is missing that could decide the person's role or name.
     pub fn is_incomplete(&self, settings: &OidcConfig) -> bool {
-        let has_name = self.verified_email().is_some() || self.username.is_some();
+        if !self.has_name() {
+            return true;
+        }
+        // No further claim can give a higher role.
+        if self.role(settings) == Some(StaffRole::Operator) {
+            return false;
+        }
+
         let is_undecided = |selector: &StaffSelector| match selector {
             StaffSelector::Group(_) => self.groups.is_none(),
             StaffSelector::Email(_) => !self.has_email_claims(),
         };
-        !has_name || settings.selectors().any(is_undecided)
+        settings.selectors().any(is_undecided)
     }
 
     /// Takes the missing claims from a response of the provider's UserInfo endpoint.
@@ -71,6 +82,10 @@ impl PersonClaims {
             return Err(SignInError::Unconfirmed(
                 "The identity provider's UserInfo response is about another person (`sub`).".into(),
             ));
+        }
+
+        if self.has_name() {
+            self.name_in_token = Some(self.name());
         }
 
         let more = Self::parse(&self.subject, user_info, groups_claim);
@@ -85,12 +100,7 @@ impl PersonClaims {
     }
 
     pub fn admit(self, settings: &OidcConfig) -> Result<ConfirmedPerson, SignInError> {
-        let is_selected = |selector: &StaffSelector| self.matches(selector);
-        let role = if settings.operators.iter().any(is_selected) {
-            StaffRole::Operator
-        } else if settings.viewers.iter().any(is_selected) {
-            StaffRole::Viewer
-        } else {
+        let Some(role) = self.role(settings) else {
             return Err(SignInError::NoRole(self.explain_missing_role(settings)));
         };
 
@@ -104,6 +114,21 @@ impl PersonClaims {
             login_hint: self.username.or(self.email),
             member,
         })
+    }
+
+    fn role(&self, settings: &OidcConfig) -> Option<StaffRole> {
+        let is_selected = |selector: &StaffSelector| self.matches(selector);
+        if settings.operators.iter().any(is_selected) {
+            Some(StaffRole::Operator)
+        } else if settings.viewers.iter().any(is_selected) {
+            Some(StaffRole::Viewer)
+        } else {
+            None
+        }
+    }
+
+    fn has_name(&self) -> bool {
+        self.verified_email().is_some() || self.username.is_some()
     }
 
     fn has_email_claims(&self) -> bool {
@@ -129,6 +154,9 @@ impl PersonClaims {
     /// The name for the audit log. People can often choose their user name or an unverified
     /// address, so those never appear without the subject.
     fn name(&self) -> String {
+        if let Some(name) = &self.name_in_token {
+            return name.clone();
+        }
         if let Some(email) = self.verified_email() {
             return email.to_owned();
         }

@@ -95,18 +95,14 @@ struct CachedDiscovery {
 pub(super) struct ProviderClient {
     pub issuer: String,
     pub client_id: String,
-    client_secret: Option<ClientSecret>,
+    pub client_secret: ClientSecret,
     jwks: Jwks,
     /// The lock is held during a fetch, so that concurrent sign-ins share one request.
     discovery: tokio::sync::Mutex<Option<CachedDiscovery>>,
 }
 
 impl ProviderClient {
-    pub fn new(
-        issuer: &str,
-        client_id: &str,
-        client_secret: Option<ClientSecret>,
-    ) -> Result<Self, String> {
+    pub fn new(issuer: &str, client_id: &str, client_secret: ClientSecret) -> Result<Self, String> {
         // Private addresses are allowed, because the operator chose this provider, and no user.
         let http = WebhookClient::new(&WebhookSettings {
             allow_private: vec!["0.0.0.0/0".into(), "::/0".into()],
@@ -137,6 +133,11 @@ impl ProviderClient {
             _ => {
                 let body = Box::pin(self.jwks.client.get(&url, RESPONSE_BYTES_MAX)).await;
                 let result = body.and_then(|body| ProviderMetadata::parse(&body, &self.issuer));
+                // Anybody can start a sign-in, so a failure is logged once for each fetch.
+                if let Err(problem) = &result {
+                    let (url, problem) = (url.as_str(), problem.as_str());
+                    tracing::warn!(url, problem, "cannot use the identity provider");
+                }
                 *discovery = Some(CachedDiscovery {
                     result: result.clone(),
                     started_at: now,
@@ -161,17 +162,13 @@ impl ProviderClient {
             ("redirect_uri", redirect_uri),
         ];
         let mut authorization = None;
-        match &self.client_secret {
-            Some(secret) if metadata.accepts_basic_authentication() => {
-                let credentials =
-                    format!("{}:{}", encode(&self.client_id), encode(secret.reveal()));
-                authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
-            }
-            Some(secret) => {
-                form.push(("client_id", self.client_id.as_str()));
-                form.push(("client_secret", secret.reveal()));
-            }
-            None => form.push(("client_id", self.client_id.as_str())),
+        let secret = self.client_secret.reveal();
+        if metadata.accepts_basic_authentication() {
+            let credentials = format!("{}:{}", encode(&self.client_id), encode(secret));
+            authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
+        } else {
+            form.push(("client_id", self.client_id.as_str()));
+            form.push(("client_secret", secret));
         }
 
         let url = metadata.token_endpoint.as_str();

@@ -1,7 +1,7 @@
 // Keeps a console page up to date with the HTML that the server sends over a WebSocket.
 // The types are in JSDoc and checked by tsc, so that building the server does not need Node.js.
 
-import { restoreDrafts, saveDrafts } from "./drafts.js";
+import { keepDrafts, restoreDrafts, saveDrafts } from "./drafts.js";
 import { Tail } from "./tail.js";
 
 const RETRY_MS = 2_000;
@@ -145,6 +145,7 @@ function followPage(stopped, onRendered) {
     const response = await fetch("/console/try", { method: "HEAD" }).catch(() => null);
     if (response?.status === 401) {
       saveDrafts();
+      keepDrafts();
       location.reload();
     } else {
       setTimeout(followPage, RETRY_MS, stopped, onRendered);
@@ -212,6 +213,8 @@ function stayLive() {
 document.addEventListener("submit", (event) => {
   const question = event.target instanceof HTMLFormElement && event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
+  // Only the response shows whether the session has expired.
+  if (!event.defaultPrevented) saveDrafts();
 });
 
 /**
@@ -245,5 +248,12 @@ document.querySelectorAll("textarea").forEach(setUpComposer);
 const current = document.querySelector("nav [aria-current]");
 if (current instanceof HTMLElement) current.closest("nav")?.scrollTo(current.offsetLeft - innerWidth / 3, 0);
 
-if (!document.getElementById("renewal")) restoreDrafts();
+const linkToUnsentForm = document.getElementById("unsent-form");
+if (linkToUnsentForm || document.getElementById("renewal")) {
+  const address = keepDrafts();
+  if (address) linkToUnsentForm?.setAttribute("href", address);
+} else {
+  restoreDrafts();
+}
+
 if (document.getElementById("live")) stayLive();

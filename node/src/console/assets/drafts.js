@@ -1,9 +1,16 @@
-// Carries unsent input across the reload that renews a session.
+// Carries unsent input across the pages that renew a session.
 
 const STORAGE_KEY = "muster drafts";
 
 /** @typedef {HTMLInputElement | HTMLTextAreaElement | HTMLSelectElement} Field */
-/** @typedef {{ address: string, values: [string, string | boolean][], focused?: string, scrollY: number }} Drafts */
+/**
+ * @typedef {object} Drafts
+ * @property {string} address
+ * @property {[string, string | boolean][]} values
+ * @property {string} [focused]
+ * @property {number} scrollY
+ * @property {boolean} isUnsent Whether an expired session is known to have interrupted the input.
+ */
 
 const currentAddress = () => location.pathname + location.search;
 
@@ -43,9 +50,13 @@ function isEdited(field) {
   return isChoice(field) ? field.checked !== field.defaultChecked : field.value !== field.defaultValue;
 }
 
+/** @returns {Drafts | null} */
+const readDrafts = () => JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "null");
+
+/** The drafts are restored only after `keepDrafts`, so a form that the server has accepted is not filled in again. */
 export function saveDrafts() {
   /** @type {Drafts} */
-  const drafts = { address: currentAddress(), values: [], scrollY };
+  const drafts = { address: currentAddress(), values: [], scrollY, isUnsent: false };
   for (const [key, field] of fieldsByKey()) {
     if (isEdited(field)) drafts.values.push([key, isChoice(field) ? field.checked : field.value]);
     if (field === document.activeElement) drafts.focused = key;
@@ -53,12 +64,19 @@ export function saveDrafts() {
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify(drafts));
 }
 
+/** Marks the saved drafts as unsent. Returns the address of their page, if anything was typed there. */
+export function keepDrafts() {
+  const drafts = readDrafts();
+  if (!drafts) return undefined;
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ ...drafts, isUnsent: true }));
+  return drafts.values.length > 0 ? drafts.address : undefined;
+}
+
 /** Also discards the drafts, so that whoever signs in after a failed renewal does not get them. */
 export function restoreDrafts() {
-  /** @type {Drafts | null} */
-  const drafts = JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "null");
+  const drafts = readDrafts();
   sessionStorage.removeItem(STORAGE_KEY);
-  if (drafts?.address !== currentAddress()) return;
+  if (!drafts?.isUnsent || drafts.address !== currentAddress()) return;
 
   const fields = fieldsByKey();
   for (const [key, value] of drafts.values) {
