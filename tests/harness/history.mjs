@@ -74,7 +74,11 @@ export class StoredHistory {
       [2, "escrow_release", `'escrow', ${taskId}`, `'agent', ${this.#agentId(to)}`],
     ]) {
       const entry = idAt(this.server, `${at} + ${step}`, "n");
-      await this.#insert("ledger_entries (id, kind, operation, at)", count, `${entry}, '${kind}', '${kind}:' || n, ${at}`);
+      await this.#insert(
+        "ledger_entries (id, kind, operation, at)",
+        count,
+        `${entry}, '${kind}', '${kind}:' || n, ${at}`,
+      );
       await this.#insert(postings, count, `${debited}, 0, ${entry}, -(${micros})`);
       await this.#insert(postings, count, `${credited}, 0, ${entry}, ${micros}`);
     }
