@@ -40,7 +40,7 @@ const grouped = (expression) =>
   [...expression.matchAll(/\bby \(([^)]*)\)/g)].flatMap(([, labels]) => labels.split(",").map((label) => label.trim()));
 
 // What Prometheus adds to all that it fetches from somewhere.
-const OF_TARGETS = ["job", "instance", "namespace", "kubernetes_namespace"];
+const OF_TARGETS = ["job", "instance", "namespace", "kubernetes_namespace", "app_kubernetes_io_instance"];
 
 /** As Grafana fills them in. */
 const filledIn = (expression) =>
@@ -141,7 +141,7 @@ describe("alerts and dashboard", () => {
     const own = agentSocket.channel(`agent:${provider.id}`, {});
     assert.equal((await join(own)).status, "ok");
     assert.equal((await join(agentSocket.channel(`agent:${user.id}`, {}))).status, "error");
-    assert.equal((await push(discovery, "announce", { capabilities: ["draw"] })).status, "ok");
+    assert.equal((await push(discovery, "announce", { capabilities: ["code", "draw"] })).status, "ok");
     await until("the announcement", () => updates.length === 1);
     const answers = [];
     for (let n = 0; n < 5; n++) answers.push((await server.emit(task, provider, `${n}`)).status);
