@@ -138,9 +138,10 @@ describe(PAGE, () => {
     const replies = [];
     socket.on("message", (frame) => JSON.parse(frame)[1] !== null && replies.push(`← ${frame}`));
     await once(socket, "open");
+    const withPlaceholder = (reply) => reply.replace(/"connection":"\d+"/, '"connection":"<number>"');
     for (const line of lines) {
       if (line.startsWith("→")) socket.send(line.slice(2));
-      else assert.equal(await until("a reply", () => replies.shift()), line);
+      else assert.equal(withPlaceholder(await until("a reply", () => replies.shift())), line);
     }
   });
 });

@@ -56,6 +56,9 @@ describe("the OpenAPI document", () => {
       id: user.id,
       body: { expires_at: "2099-01-01T00:00:00Z" },
     });
+    await v1("POST /admin/staff-tokens", { ...operator, body: { name: "support", role: "viewer" } });
+    const [staffToken] = await v1("GET /admin/staff-tokens", operator);
+    await v1("DELETE /admin/staff-tokens/{id}", { ...operator, id: staffToken.id });
     await v1("PUT /admin/agent-classes/{class}", {
       ...operator,
       in: { class: "ChatAgent" },
