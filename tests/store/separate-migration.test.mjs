@@ -120,7 +120,7 @@ describe("on PostgreSQL", () => {
     t.after(() => terminal.close());
     await terminal.paste((await terminal.examples("docs/reference/postgresql.md", "Migrating as a separate step"))[0]);
     const traces =
-      "SELECT (SELECT count(*) FROM members), (SELECT count(*) FROM clocks), (SELECT count(*) FROM writes)";
+      "SELECT (SELECT count(*) FROM cluster_members), (SELECT count(*) FROM clocks), (SELECT count(*) FROM writes)";
     assert.equal(await db.sql(traces), "0|0|0", "the command does not count as a node");
 
     const logStart = postgresLog().length;
@@ -198,10 +198,10 @@ describe("on PostgreSQL", () => {
     );
 
     // Another application has a table with a name that a pending migration needs.
-    await db.sql("CREATE TABLE members (id int)");
-    await assertFails(db.migrate, db.owner, /already has members/);
-    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'members', 'SELECT')`), "f");
-    await db.sql("DROP TABLE members");
+    await db.sql("CREATE TABLE cluster_members (id int)");
+    await assertFails(db.migrate, db.owner, /already has cluster_members/);
+    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'cluster_members', 'SELECT')`), "f");
+    await db.sql("DROP TABLE cluster_members");
 
     await assertFails(["serve"], db.node, /schema version \d+, but this release needs.*`muster migrate`/);
     await assertFails(["serve"], { ...db.node, MUSTER_STORE_MIGRATE: "true" }, /muster migrate/);

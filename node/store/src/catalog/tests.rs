@@ -16,7 +16,7 @@ const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
 const ONLY_POSTGRES: [&str; 7] = [
     "clocks",
     "loads",
-    "members",
+    "cluster_members",
     "muster_schema",
     "stream_journal_rows",
     "stream_journals",

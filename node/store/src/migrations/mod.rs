@@ -675,7 +675,7 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 54, "CREATE TABLE cleanups");
 
         // `postgres::members` names this one.
-        released(Dialect::Postgres, 55, "CREATE TABLE members");
+        released(Dialect::Postgres, 55, "CREATE TABLE cluster_members");
 
         // `postgres::clocks` names this one.
         released(Dialect::Postgres, 62, "CREATE TABLE staff_tokens");

@@ -21,12 +21,12 @@ pub async fn renew(pool: &PostgresPool, own: &Registration) -> StoreResult<Vec<R
     // An attempt that timed out can still commit later, and must not replace a newer renewal.
     let statement = &format!(
         "WITH renewed AS (
-            INSERT INTO members (node, incarnation, renewal, is_working, unheard, at)
+            INSERT INTO cluster_members (node, incarnation, renewal, is_working, unheard, at)
             VALUES ($1, $2, $3, $4, $5, clock_timestamp())
             ON CONFLICT (node, incarnation) DO UPDATE
             SET renewal = excluded.renewal, is_working = excluded.is_working, unheard = excluded.unheard, at = excluded.at
-            WHERE members.renewal < excluded.renewal)
-        SELECT node, incarnation, renewal, is_working, unheard, {AGE_MS} FROM members WHERE {IS_ACTIVE}
+            WHERE cluster_members.renewal < excluded.renewal)
+        SELECT node, incarnation, renewal, is_working, unheard, {AGE_MS} FROM cluster_members WHERE {IS_ACTIVE}
         UNION ALL
         SELECT node, 0, (extract(epoch FROM at) * 1000)::bigint, true, '', {AGE_MS} FROM clocks
         WHERE format < {FIRST_REGISTERING_FORMAT} AND {IS_ACTIVE}"
@@ -54,7 +54,7 @@ pub async fn renew(pool: &PostgresPool, own: &Registration) -> StoreResult<Vec<R
 pub async fn remove(pool: &PostgresPool, key: &NodeKey) -> StoreResult<()> {
     let name = key.name.as_str();
     let incarnation = saturating_i64(key.incarnation);
-    let statement = "DELETE FROM members WHERE node = $1 AND incarnation = $2";
+    let statement = "DELETE FROM cluster_members WHERE node = $1 AND incarnation = $2";
     pool.run_idempotent(|connection| async move {
         connection
             .execute(statement, &[&name, &incarnation])

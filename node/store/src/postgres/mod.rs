@@ -299,7 +299,7 @@ impl PostgresDatabase {
         let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
         self.history.expect_purge_below(first_open_ticket);
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day'),
-                dead AS (DELETE FROM members WHERE at < now() - interval '1 day')
+                dead AS (DELETE FROM cluster_members WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool
             .write(|connection| async move {
