@@ -3,6 +3,9 @@
 import asyncio
 import os
 import signal
+import socket
+import subprocess
+import sys
 import unittest
 
 from muster_agents import run_process
@@ -16,6 +19,17 @@ class Processes(unittest.IsolatedAsyncioTestCase):
     async def test_endless_output_ends_the_command(self):
         with self.assertRaisesRegex(OverflowError, "more than 16 MiB"):
             await run_process("yes")
+
+    def test_a_killed_worker_takes_the_command_and_its_children_with_it(self):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.settimeout(30)
+            child = f"import socket; socket.create_connection({server.getsockname()}).recv(1)"
+            command = ["sh", "-c", '"$0" -c "$1" & wait', sys.executable, child]
+            program = f"import asyncio, muster_agents; asyncio.run(muster_agents.run_process(*{command}))"
+            with subprocess.Popen([sys.executable, "-c", program]) as worker, server.accept()[0] as connection:
+                worker.kill()
+                connection.settimeout(30)
+                self.assertEqual(connection.recv(1), b"")
 
     async def test_a_background_process_does_not_hold_the_call(self):
         done = await asyncio.wait_for(run_process("sh", "-c", "sleep 60 & echo $!"), 30)

@@ -1,18 +1,21 @@
-"""Runs a subprocess that ends when its caller is cancelled."""
+"""Runs a subprocess that ends when its caller is cancelled, or when the worker dies."""
 
 import asyncio
 import os
+import shutil
 import signal
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
-from subprocess import DEVNULL, CompletedProcess
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from subprocess import DEVNULL, PIPE, CompletedProcess
 
 # The time that a program is given to exit after SIGTERM. It must be shorter than the time that the worker
 # allows for a stopped handler to exit.
 _TERMINATE_SECONDS = 2
 _LAST_OUTPUT_SECONDS = 1
 _OUTPUT_BYTES_MAX = 16 * 1024 * 1024
+# The guard reads the id of a process group, and kills that group when its input ends.
+_GUARD_SCRIPT = 'read group && ! read more && kill -s KILL -- "-$group"'
 
 
 class _OutputCollector(asyncio.SubprocessProtocol):
@@ -53,18 +56,55 @@ async def run_process(
     Call this function inside a step or a tool. The options have the same meaning as in `subprocess.run`.
 
     If the task is stopped or the step times out, the program and its process group receive SIGTERM. SIGKILL follows
-    at most two seconds later. On Windows, only the program itself is terminated.
+    at most two seconds later. If the worker is killed, the process group is killed too, provided that `sh` is
+    installed. On Windows, only the program itself is terminated, and it survives a killed worker.
 
     If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
     arguments = [os.fspath(part) for part in command]
-    # Start the program in a new session, so that Ctrl-C in the terminal does not reach it. A worker that is
-    # shutting down can then let the program finish.
-    process, output = await asyncio.get_running_loop().subprocess_exec(
-        _OutputCollector, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
-    )
-    output.closed.add_done_callback(lambda _: process.close())
+    async with _orphan_guard() as guard_group:
+        # Start the program in a new session, so that Ctrl-C in the terminal does not reach it. A worker that is
+        # shutting down can then let the program finish.
+        process, output = await asyncio.get_running_loop().subprocess_exec(
+            _OutputCollector, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
+        )
+        guard_group(process.get_pid())
+        output.closed.add_done_callback(lambda _: process.close())
+        code = await _wait_for_exit(arguments[0], process, output)
 
+    result = CompletedProcess(command, code, output.take(1), output.take(2))
+    if check:
+        result.check_returncode()
+    return result
+
+
+@asynccontextmanager
+async def _orphan_guard() -> AsyncIterator[Callable[[int], object]]:
+    """Starts a shell that kills a process group if this process dies. Yields a function that names the group.
+
+    Otherwise a command would run on beside its repeat on another worker. The shell notices the death as the end
+    of its input. Linux's parent death signal would reach only the program, and not the processes that it starts.
+    """
+    shell = None if sys.platform == "win32" else shutil.which("sh", path=os.defpath)
+    if shell is None:
+        yield lambda _: None
+        return
+
+    guard = await asyncio.create_subprocess_exec(
+        shell, "-c", _GUARD_SCRIPT, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, start_new_session=True
+    )
+    guard_input = guard.stdin
+    assert guard_input is not None
+    try:
+        yield lambda group: guard_input.write(b"%d\n" % group)
+    finally:
+        with suppress(ProcessLookupError):
+            guard.kill()
+        await guard.wait()
+
+
+async def _wait_for_exit(program: str, process: asyncio.SubprocessTransport, output: _OutputCollector) -> int:
+    """Returns the exit code. Ends the process group if the wait is cancelled, or the output is too large."""
     try:
         await asyncio.wait([output.exited, output.overflowed], return_when=asyncio.FIRST_COMPLETED)
         # Wait only briefly for the pipes to close. A background process that the program started may keep
@@ -72,7 +112,8 @@ async def run_process(
         await asyncio.wait([output.closed], timeout=_LAST_OUTPUT_SECONDS)
         code = process.get_returncode()
         if code is None or output.overflowed.done():
-            raise OverflowError(f"{command[0]} printed more than 16 MiB. Redirect its output to a file.")
+            raise OverflowError(f"{program} printed more than 16 MiB. Redirect its output to a file.")
+        return code
     except BaseException:
         try:
             _signal_group(process, force=False)
@@ -80,11 +121,6 @@ async def run_process(
         finally:
             _signal_group(process, force=True)
         raise
-
-    result = CompletedProcess(command, code, output.take(1), output.take(2))
-    if check:
-        result.check_returncode()
-    return result
 
 
 def _signal_group(process: asyncio.SubprocessTransport, force: bool) -> None:
