@@ -27,6 +27,7 @@ pub const STRICT_STOP: &str = "strict_stop";
 pub const KNOWN_CODES: &[&str] = &[
     "agent_not_found",
     "answer_mismatch",
+    "answer_truncated",
     "background_error",
     "child_input_changed",
     "cleanup_failed",
@@ -34,7 +35,9 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_withdrawn",
     "error_not_restored",
     "memory_conflict",
+    "message_ignored",
     "message_repeated",
+    "message_unread",
     "option_ignored",
     "output_not_replayed",
     "output_not_taken_back",
