@@ -41,13 +41,73 @@ def step_after_failure(name: str) -> WorkerWarning:
 
 
 def step_not_replayed(names: Sequence[str], *, stops: bool) -> WorkerWarning:
-    listed = ", ".join(f"'{name}'" for name in names[:_NAMES_MAX])
     return WorkerWarning(
         "step_not_replayed",
-        f"The replay did not reach the recorded operations {listed}, so their work may be repeated or missing.",
+        f"The replay did not reach the recorded operations {_listed(names)}, so their work may be repeated or "
+        "missing.",
         "If you renamed a step, set `formerly` to its former name. For other changes, give the handler a new "
         "`version`, or retry the task with `from`.",
         stops,
+    )
+
+
+def step_restarted(name: str, *, stops: bool) -> WorkerWarning:
+    return WorkerWarning(
+        "step_restarted",
+        f"The task is parked inside '{name}', which will run again from its first line and repeat any work "
+        "before the wait.",
+        "Move the wait out of the step, or put the work before the wait into a step of its own.",
+        stops,
+    )
+
+
+def timeout_restarted(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored",
+        f"The timeout of the step '{name}' does not limit the wait inside it, because the task is parked.",
+        "To limit a wait, race it against a sleep.",
+    )
+
+
+def step_still_running(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_still_running",
+        f"The step '{name}' timed out but could not be stopped, so it may take effect during or after its next "
+        "try.",
+        "Give the step's requests a timeout of their own, and pass them the step's idempotency key.",
+    )
+
+
+def race_uncertain(branch: str) -> WorkerWarning:
+    return WorkerWarning(
+        "race_uncertain",
+        f"The branch '{branch}' lost its race, but may have awaited a wait that began outside the race and "
+        "ended first.",
+        "Start each wait inside the branch that needs its result.",
+    )
+
+
+def result_keys_changed(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "result_keys_changed",
+        f"The step '{name}' returned a dict whose keys are not strings, and the handler gets them as strings.",
+        "Give the step's function a return annotation, which preserves the keys.",
+    )
+
+
+def input_field_ignored(unknown: Sequence[str], absent: Sequence[str]) -> WorkerWarning:
+    return WorkerWarning(
+        "input_field_ignored",
+        f"The input has the unknown fields {_listed(unknown)}, and lacks the optional fields {_listed(absent)}.",
+        "Check the spelling of the fields that the client sends.",
+    )
+
+
+def input_varies() -> WorkerWarning:
+    return WorkerWarning(
+        "input_varies",
+        "The input's type gives a different value each time, so this replay has another input than the first run.",
+        "Do not use the time or a random value as a default. Compute such a value in a step.",
     )
 
 
@@ -145,6 +205,10 @@ def run_state_changed(subject: str, what: str, advice: str) -> WorkerWarning:
         f"{_capitalized(subject)} changed {what}, and a replay would not repeat that change.",
         f"{_capitalized(advice)}.",
     )
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(f"'{name}'" for name in names[:_NAMES_MAX])
 
 
 def _capitalized(text: str) -> str:

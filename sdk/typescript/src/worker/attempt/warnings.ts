@@ -17,6 +17,11 @@ export interface Warning {
 
 const NAMES_MAX = 10;
 
+function listed(names: string[]): string {
+  const quotedNames = names.slice(0, NAMES_MAX).map((name) => `'${name}'`);
+  return quotedNames.join(", ");
+}
+
 export const childInputChanged = (target: string): Warning => ({
   code: "child_input_changed",
   message:
@@ -40,11 +45,10 @@ export const stepAfterFailure = (name: string): Warning => ({
 });
 
 export function stepNotReplayed(names: string[], stops: boolean): Warning {
-  const quotedNames = names.slice(0, NAMES_MAX).map((name) => `'${name}'`);
   return {
     code: "step_not_replayed",
     message:
-      `The replay did not reach the recorded operations ${quotedNames.join(", ")}, so their work may be repeated ` +
+      `The replay did not reach the recorded operations ${listed(names)}, so their work may be repeated ` +
       "or missing.",
     remedy:
       "If you renamed a step, set `formerly` to its former name. For other changes, give the handler a new " +
@@ -52,6 +56,51 @@ export function stepNotReplayed(names: string[], stops: boolean): Warning {
     stops,
   };
 }
+
+export const stepRestarted = (name: string, stops: boolean): Warning => ({
+  code: "step_restarted",
+  message:
+    `The task is parked inside '${name}', which will run again from its first line and repeat any work before the ` +
+    "wait.",
+  remedy: "Move the wait out of the step, or put the work before the wait into a step of its own.",
+  stops,
+});
+
+export const timeoutRestarted = (name: string): Warning => ({
+  code: "option_ignored",
+  message: `The timeout of the step '${name}' does not limit the wait inside it, because the task is parked.`,
+  remedy: "To limit a wait, race it against a sleep.",
+});
+
+export const stepStillRunning = (name: string): Warning => ({
+  code: "step_still_running",
+  message: `The step '${name}' timed out but could not be stopped, so it may take effect during or after its next try.`,
+  remedy: "Pass `task.stepSignal()` and the step's idempotency key to the step's requests.",
+});
+
+export const raceUncertain = (branch: string): Warning => ({
+  code: "race_uncertain",
+  message: `The branch '${branch}' lost its race, but may have awaited a wait that began outside the race and ended first.`,
+  remedy: "Start each wait inside the branch that needs its result.",
+});
+
+export const listenerUnbound = (name: string): Warning => ({
+  code: "listener_unbound",
+  message: `A callback from outside the handler wrote output, which was assigned to the running step '${name}'.`,
+  remedy: "Inside the step that the output belongs to, wrap the callback with Node's AsyncResource.bind().",
+});
+
+export const inputFieldIgnored = (unknown: string[], absent: string[]): Warning => ({
+  code: "input_field_ignored",
+  message: `The input has the unknown fields ${listed(unknown)}, and lacks the optional fields ${listed(absent)}.`,
+  remedy: "Check the spelling of the fields that the client sends.",
+});
+
+export const INPUT_VARIES: Warning = {
+  code: "input_varies",
+  message: "The input's type gives a different value each time, so this replay has another input than the first run.",
+  remedy: "Do not use the time or a random value as a default. Compute such a value in a step.",
+};
 
 export const cleanupWithdrawn = (capability: string): Warning => ({
   code: "cleanup_withdrawn",
