@@ -219,6 +219,7 @@ pub const TABLES: &[CatalogTable] = &[
         WithAccount("id", "event = 'message.dead_letter' AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")],
         NotCounted),
     table("delivery_attempts", &[WithAccount("webhook, number", OF_WEBHOOK)], NotCounted),
+    table("lost_deliveries", &[Never], NotCounted),
 
     table("teams", &[ByOwnCode, WithAccount("id", OF_OWNER)], ByOwnQuery),
     table("team_members", &[WithAccount("agent, team", OF_TEAM)], NotCounted),

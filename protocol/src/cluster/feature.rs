@@ -66,4 +66,7 @@ pub enum Feature {
     PeerMessages,
     /// Staff tokens. An older node would reject them, and count each use as a wrong guess.
     StaffTokens,
+    /// Keeping the webhook events of a suspended account until it is active again. An older node
+    /// would send them during the suspension.
+    PausedWebhooks,
 }

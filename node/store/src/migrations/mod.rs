@@ -138,6 +138,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("64_capability_prices"),
     step!("65_price_changes"),
     step!("66_staff_tokens"),
+    step!("67_lost_deliveries"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -85,6 +85,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::HardDeadlines | Feature::PeerMessages => 57,
         Feature::ProviderQuestions | Feature::Refunds | Feature::ReturnedMessages => 57,
         Feature::StaffTokens => 62,
+        Feature::PausedWebhooks => 63,
     }
 }
 
