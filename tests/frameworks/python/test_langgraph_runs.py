@@ -10,11 +10,12 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk, HumanMessage
 from langchain_core.outputs import ChatGenerationChunk
+from langchain_core.runnables import RunnableLambda
 from langgraph.errors import GraphRecursionError
 from langgraph.func import entrypoint
 from langgraph.func import task as graph_task
 from langgraph.graph import END, START, MessagesState, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, RetryPolicy, interrupt
 from langgraph_support import answering, parts, sequence
 
 from muster_agents import Fatal, Retry, TaskFailed, Worker
@@ -164,6 +165,35 @@ def test_each_retry_continues_the_child_of_a_finished_node(bench, is_in_step):
         with pytest.raises(TaskFailed, match="no way"):
             task.result()
     assert (len(children), runs) == (3, {"node": 1, "work": 1})
+
+
+def test_equal_calls_in_a_node_start_two_children_and_a_retry_inside_the_node_starts_no_more(bench):
+    children = []
+
+    async def handler(task):
+        if task.text == "child":
+            return
+
+        async def flaky(_):
+            children.append(await task.start("bench", "child"))
+            if len(children) == 2:
+                raise ValueError("once")
+
+        async def starting(state, config):
+            children.append(await task.start("bench", "child"))
+            await RunnableLambda(flaky).with_retry(wait_exponential_jitter=False).ainvoke(None, config)
+            if len(children) == 3:
+                raise ConnectionError("once")
+
+        graph = StateGraph(MessagesState).add_edge(START, "starting")
+        graph.add_node(starting, retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+        await run(task, graph.compile(), {"messages": []})
+
+    bench.use(handler)
+    bench.server.client.submit("bench", "go").result()
+    first, second = children[:2]
+    assert first != second
+    assert children == [first, second, second, first, second]
 
 
 def test_later_tries_get_no_new_recursion_limit(bench):

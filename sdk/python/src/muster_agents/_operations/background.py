@@ -10,6 +10,7 @@ if the task's spending limit is used up.
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any
 
@@ -33,6 +34,9 @@ from .started_children import START_ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
 
 _TITLE_CHARS_MAX = 200
+
+# Counts a request of the current LangGraph node, and returns how many equal requests the node made before it.
+node_count_request: ContextVar[Callable[[str], int] | None] = ContextVar("muster_node_requests", default=None)
 
 
 async def run_once(
@@ -69,10 +73,17 @@ async def request_key(attempt: Attempt, *arguments: Any) -> str:
     """Returns an idempotency key for a request.
 
     A LangGraph node has only one key, but may make several requests. Inside a node, the key is therefore
-    hashed together with the request's arguments.
+    hashed together with the request's arguments, and with the number of equal requests before it.
     """
     key = await idempotency_key(attempt)
-    return digest([key, arguments]) if node_output.get() else key
+    count_request = node_count_request.get()
+    if not count_request or not node_output.get():
+        return key
+
+    # The first request has no number, so that it keeps the key that earlier releases gave it.
+    first_key = digest([key, arguments])
+    repeats = count_request(first_key)
+    return digest([first_key, repeats]) if repeats else first_key
 
 
 def _task_path(attempt: Attempt) -> str:

@@ -182,6 +182,7 @@ class Turn(TypedDict):
     parts: list[Part]
     questions: list[Question]
     is_instruction: NotRequired[bool]
+    is_waiting_for_budget: NotRequired[bool]
 
 
 class StreamEvent(TypedDict, total=False):

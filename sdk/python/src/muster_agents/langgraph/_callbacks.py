@@ -54,6 +54,13 @@ class _TrackedRun:
     node: Node | None = None
     is_node: bool = False
     is_private: bool = False
+    # How many requests the node had made when this run began.
+    earlier_request_count: int = 0
+
+    def forget_requests(self) -> None:
+        """Call this when the run has failed. If it is retried, its requests then get the same keys again."""
+        if self.node:
+            del self.node.requests[self.earlier_request_count :]
 
 
 def node_id_in(metadata: Mapping[str, Any] | None) -> str:
@@ -123,6 +130,7 @@ class Callbacks(BaseCallbackHandler):
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         run = self._runs.pop(run_id, _TrackedRun())
+        run.forget_requests()
         if run.node and run.is_node:
             if isinstance(error, GraphInterrupt) and not any(error.args):
                 self._journal.stop_subgraph(run.node)
@@ -142,7 +150,12 @@ class Callbacks(BaseCallbackHandler):
         if node := self._runs.pop(run_id, _TrackedRun()).node:
             node.has_effects = True
 
-    on_tool_error = on_retriever_end = on_retriever_error = on_tool_end
+    def on_tool_error(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._runs.get(run_id, _TrackedRun()).forget_requests()
+        self.on_tool_end(run_id=run_id)
+
+    on_retriever_end = on_tool_end
+    on_retriever_error = on_tool_error
 
     def on_chat_model_start(
         self,
@@ -192,7 +205,8 @@ class Callbacks(BaseCallbackHandler):
     def _start(self, id: UUID, parent_id: UUID | None, tags: list[str] | None, is_private: bool) -> None:
         parent = self._runs.get(parent_id, _TrackedRun())
         is_private |= _hides_children(parent) or TAG_NOSTREAM in (tags or ())
-        self._runs[id] = _TrackedRun(parent.node, is_private=is_private)
+        request_count = len(parent.node.requests) if parent.node else 0
+        self._runs[id] = _TrackedRun(parent.node, is_private=is_private, earlier_request_count=request_count)
 
     def _start_node(self, run_id: UUID, parent: _TrackedRun, metadata: Mapping[str, Any], state: Any) -> None:
         id = node_id_in(metadata)

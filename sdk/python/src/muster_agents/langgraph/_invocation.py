@@ -24,6 +24,7 @@ from langgraph.config import get_config
 from langgraph.types import Command, Send
 
 from .._attempt.attempt import node_key, node_output, node_started
+from .._operations.background import node_count_request
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
@@ -287,6 +288,7 @@ class Invocation:
         node_output.set(lambda part: journal.write(_calling_node(), part))
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
+        node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
         node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:

@@ -72,6 +72,8 @@ class Node:
     # finishes a tool call, or begins a second tool call.
     has_effects: bool = False
     has_called_tool: bool = False
+    # Identifies the requests that this run has made, such as posts and messages, oldest first.
+    requests: list[str] = field(default_factory=list)
     # Whether the node belongs to `create_agent`. Such a node may discard a model's reply, so a reply is part
     # of the answer only if the node returns it.
     is_agent_node: bool = False
@@ -194,6 +196,13 @@ class Journal:
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
+
+    def count_request(self, node_id: str, request: str) -> int:
+        """Notes a node's request, and returns how many equal requests the node has made before."""
+        with self._lock:
+            requests = self._nodes[node_id].requests
+            requests.append(request)
+            return requests.count(request) - 1
 
     def add_started_child(self, node_id: str, request: TaskRequest) -> None:
         """Remembers a child task that a node has started, so that the child can be recorded with the node's
