@@ -139,6 +139,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("65_price_changes"),
     step!("66_staff_tokens"),
     step!("67_lost_deliveries"),
+    step!("68_class_projects"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
