@@ -50,6 +50,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "race_uncertain",
     "result_keys_changed",
     "retry_overlaps",
+    "rule_not_enforced",
     "run_state_changed",
     "step_after_failure",
     "step_not_replayed",
