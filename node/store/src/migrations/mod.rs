@@ -140,6 +140,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("66_staff_tokens"),
     step!("67_lost_deliveries"),
     step!("68_class_projects"),
+    step!("69_failing_schedules"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
