@@ -153,6 +153,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("cleanups", &[of_task(Delete),
         WithAccount("task, id", "agent = ANY(?1) AND undoes IS NULL AND submitted IS NULL")],
         PerTask(&["input"])),
+    table("orphaned_cleanups", &[of_task(Delete)], NotCounted),
     table("stopping_attempts", &[of_task(Keep), WithAccount("task, attempt, agent", OF_AGENT)], NotCounted),
     table("task_logs", &[of_task(Delete), WithAccount("task, id", OF_AGENT)],
         PerTask(&["message"])),
@@ -191,6 +192,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("files", &[ByOwnCode], ByOwnQuery),
     table("file_pieces", &[ByOwnCode], ByOwnQuery),
     table("task_files", &[ByOwnCode], NotCounted),
+    table("file_holds", &[ByOwnCode], NotCounted),
 
     table("messages", &[WithAccount("seq", "from_agent = ANY(?1)"), WithAccount("seq", "to_agent = ANY(?1)")],
         ByOwnQuery),

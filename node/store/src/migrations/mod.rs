@@ -141,6 +141,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("67_lost_deliveries"),
     step!("68_class_projects"),
     step!("69_failing_schedules"),
+    step!("70_file_holds"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
