@@ -123,6 +123,7 @@ error_codes! {
     IdempotencyPending = "idempotency_pending", "IDEMPOTENCY_PENDING", 409, true, "A request with this idempotency key is still running. Retry to get its response.";
     IdempotencyMismatch = "idempotency_mismatch", "IDEMPOTENCY_MISMATCH", 422, false, "This idempotency key was used for a different request. Use a new key for each new request.";
     AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "A request with this idempotency key already ran, but its response is not stored. Do not repeat the request. To see the outcome, fetch the resource that the request created or changed. The `answer_status` field contains the original HTTP status.";
+    OutcomeUnknown = "outcome_unknown", "IDEMPOTENCY_OUTCOME_UNKNOWN", 409, false, "A request with this idempotency key was interrupted and may have taken effect, so it was not run again. Fetch the resource to find out. If the request had no effect, send it again with a new key.";
     MessageNotActive = "message_not_active", "MESSAGE_NOT_ACTIVE", 409, false, "The message's current status does not allow this action. Check the `status` field.";
     CapabilityMismatch = "capability_mismatch", "CAPABILITY_MISMATCH", 422, false, "The recipient lacks some required capabilities, which this error lists in its `missing` field. Choose another recipient.";
     WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then delete the webhook and create it again.";
@@ -155,7 +156,7 @@ pub struct Refusal {
     pub field: Option<Cow<'static, str>>,
     /// A human-readable explanation. Never contains a secret or another party's data.
     pub message: Option<String>,
-    /// The retry delay, for `rate_limited`.
+    /// The retry delay, for `rate_limited` and for a limit that frees itself.
     pub retry_after_ms: Option<u64>,
     /// The resource's current status, for `…_not_active`.
     pub status: Option<&'static str>,
