@@ -20,6 +20,8 @@ test("the variables name the same proxy as in the other libraries", () => {
   }
 });
 
-test("a SOCKS proxy is not used", () => {
+test("a SOCKS proxy is not used, and the library says so", (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
   assert.equal(findProxy(new URL("http://muster.test"), { ALL_PROXY: "socks5://proxy.test:1080" }), undefined);
+  assert.match(warn.mock.calls[0].arguments[0], /ALL_PROXY names a SOCKS proxy/);
 });

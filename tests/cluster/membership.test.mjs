@@ -77,6 +77,9 @@ describe("membership", () => {
     assert.equal((await world.three.view()).isolated, true);
     assert.equal((await world.one.view()).isolated, false);
     assert.deepEqual([await probe(world.one), await probe(world.two)], [200, 200]);
+
+    const { body } = await world.three.request("GET", "/api/v1/admin/connections", { token: world.three.adminToken });
+    assert.equal(body.meta.pagination.omits_nodes, true);
   });
 
   test("a node on another database is refused, although its name and certificate are right", async () => {

@@ -201,6 +201,7 @@ describe("on a node that runs", () => {
         .task("ask", async (task) => [await task.approve("Pay?"), await task.ask("Zip?"), await task.ask("Count?", { schema: { type: "integer" } })])
         .task("wait", async (task) => task.ask("Elsewhere?"))
         .task("echo", async (task) => (await task.history()).map(({ text }) => text).join("|"))
+        .task("draw", async (task) => void (await task.file("x", { name: task.input.name })))
         .task("fail", () => { throw new Fatal("no way"); })
         .run();`,
     );
@@ -217,6 +218,8 @@ describe("on a node that runs", () => {
     const piped = command(project, "run", "echo", "-", "-c", "c");
     piped.process.stdin.end("ü");
     assert.equal((await piped.succeeds()).out, '{"a":1} -5|{"a":1} -5|ü');
+    const drawn = await command(project, "run", "draw", "--json", '{"name": "map.txt"}').succeeds();
+    assert.match(drawn.out, /^File map\.txt: http/);
     assert.equal(await (await command(project, "run", "fail", "x").says(/no way/)).ended, 1);
   });
 

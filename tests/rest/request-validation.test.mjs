@@ -35,6 +35,8 @@ onNode("requests", [], (world) => {
         path,
       );
     }
+    const { body: firstPage } = await world.ask("GET", "/agents?name=Second&limit=1", user);
+    assert.equal(firstPage.meta.pagination.total_is_upper_bound, true);
     const listed = await modern(world.server, provider, "tools/call", {
       name: "list_my_tasks",
       arguments: { external_client: "bob" },

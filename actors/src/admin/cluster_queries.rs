@@ -1,5 +1,5 @@
 //! Sends an admin query to every node, and merges the replies. The result leaves out any node that
-//! does not reply in time.
+//! does not reply in time, which [`detect_omitted_nodes`] reports.
 //!
 //! Requests and replies are ordinary pubsub messages. A node that runs an older release might not
 //! be subscribed to the request's topic, so the sender waits only for the nodes that are.
@@ -7,6 +7,7 @@
 //! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
 //! workers. A node is `suspect` if it has missed heartbeats.
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -34,6 +35,17 @@ const AGENT_POOLS_TOPIC: &str = "admin-nodes-3";
 const REQUEST: &str = "request";
 const REPLY: &str = "reply";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    static OMITS_NODES: Cell<bool>;
+}
+
+/// Runs `queries`, and also returns whether the live data that they read lacks a node's part. A
+/// console page combines many queries, so this is simpler than a flag in the result of each.
+pub async fn detect_omitted_nodes<T>(queries: impl Future<Output = T>) -> (T, bool) {
+    let observed = async { (queries.await, OMITS_NODES.with(Cell::get)) };
+    OMITS_NODES.scope(Cell::new(false), observed).await
+}
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum ClusterQuery {
@@ -218,9 +230,15 @@ impl Admin {
 
         // After the timeout, continue with the replies that have arrived.
         let _ = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
+
+        let is_complete = silent_nodes.is_empty() && !members.isolated;
+        if !is_complete {
+            // The flag does not exist outside `detect_omitted_nodes`.
+            let _ = OMITS_NODES.try_with(|flag| flag.set(true));
+        }
         Ok(ClusterQueryResult {
             page: NodePage::merge(parts),
-            is_complete: silent_nodes.is_empty() && !members.isolated,
+            is_complete,
         })
     }
 }

@@ -33,6 +33,7 @@ use muster_protocol::base::time::Timestamp;
 use tokio::sync::{Mutex, MutexGuard};
 
 use self::backlog::BacklogWatch;
+pub use self::cluster_queries::detect_omitted_nodes;
 use self::cluster_queries::{ClusterQueries, ClusterQuery};
 use self::traffic_counts::TrafficCounts;
 use self::unclaimable::OnlineAgentsCache;

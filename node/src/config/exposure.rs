@@ -1,4 +1,4 @@
-//! Detects a configuration in which anyone on the network can register an agent.
+//! Detects a configuration in which anyone on the network can register an agent or read the metrics.
 
 use std::net::SocketAddr;
 
@@ -10,16 +10,49 @@ pub const OPEN_REGISTRATION_WARNING: [&str; 2] = [
     "Set accounts.open_registration = false to prevent this.",
 ];
 
+/// The warning about public metrics, followed by advice on how to restrict them.
+pub const PUBLIC_METRICS_WARNING: [&str; 2] = [
+    "Anybody who can reach this node can read /metrics, which names your capabilities.",
+    "Set http.metrics_listen to an address that only your monitoring can reach.",
+];
+
 impl Config {
-    /// Whether registration is open, and other machines can reach the node directly or through a
-    /// proxy.
+    /// Whether registration is open, and other machines can reach the node.
     #[must_use]
     pub fn allows_remote_registration(&self) -> bool {
+        self.accounts.open_registration && self.is_reachable_remotely()
+    }
+
+    /// Whether the main address serves the metrics, and other machines can reach that address.
+    #[must_use]
+    pub fn exposes_metrics(&self) -> bool {
+        self.http.metrics_listen.is_none() && self.is_reachable_remotely()
+    }
+
+    /// Whether other machines can reach the node directly or through a proxy.
+    fn is_reachable_remotely(&self) -> bool {
         let is_on_loopback = self
             .http
             .listen
             .parse::<SocketAddr>()
             .is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        self.accounts.open_registration && !(is_on_loopback && self.http.trusted_proxies.is_empty())
+        !is_on_loopback || !self.http.trusted_proxies.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_are_exposed_only_on_a_reachable_main_address() {
+        let mut config = Config::default();
+        assert!(!config.exposes_metrics());
+
+        config.http.listen = "0.0.0.0:4000".into();
+        assert!(config.exposes_metrics());
+
+        config.http.metrics_listen = Some("127.0.0.1:9090".into());
+        assert!(!config.exposes_metrics());
     }
 }

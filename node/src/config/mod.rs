@@ -7,6 +7,7 @@ mod exposure;
 mod file;
 mod files;
 mod layers;
+mod libpq_variables;
 pub mod log_filter;
 mod oidc;
 mod retention;
@@ -33,12 +34,13 @@ use muster_protocol::webhooks::WebhookSettings;
 use serde::{Deserialize, Serialize};
 
 pub use self::agents::{AgentsConfig, WhoHosts};
-pub use self::exposure::OPEN_REGISTRATION_WARNING;
+pub use self::exposure::{OPEN_REGISTRATION_WARNING, PUBLIC_METRICS_WARNING};
 pub use self::files::FilesConfig;
 pub(crate) use self::layers::load_unchecked;
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
 pub use self::layers::{ConfigSources, combine, load, unknown_variables};
+pub use self::libpq_variables::{LIBPQ_ADVICE, ignored_libpq_variables};
 pub use self::oidc::{ClientSecret, OidcConfig, StaffSelector, is_secure_url};
 pub use self::retention::{RETENTION_ADVICE, short_period_warning};
 pub use self::store_url::StoreUrl;
@@ -415,7 +417,14 @@ pub fn clean_value(text: &str) -> Option<String> {
 /// Returns the warnings that a node logs at startup: ignored environment variables, and retention
 /// settings that are suspiciously low.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
-    let mut warnings = unknown_variables(&environment()?)?;
+    let environment = environment()?;
+    let mut warnings = unknown_variables(&environment)?;
+    if let Some(postgres) = config.store.postgres() {
+        for warning in ignored_libpq_variables(postgres.url, &environment) {
+            warnings.push(format!("{warning} {LIBPQ_ADVICE}"));
+        }
+    }
+
     warnings.extend(
         config
             .retention_warnings()

@@ -33,7 +33,7 @@ pub fn charts(minutes: &[Figures]) -> [Value; 4] {
     };
     [
         chart("Tasks", "tasks", |totals| totals.tasks_created, count),
-        chart("Tokens (chunks)", "tasks", |totals| totals.chunks, count),
+        chart("Output chunks", "tasks", |totals| totals.chunks, count),
         chart("Time to first token", "queues", first_token_ms, |ms| {
             format_duration(ms.cast_signed())
         }),

@@ -44,6 +44,15 @@ const QUEUES_MAX: usize = 10_000;
 type PageResult = Result<Value, ApiRejection>;
 
 pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageResult {
+    let loading = Box::pin(load_by_path(app, administrator, uri));
+    let (page, omits_nodes) = muster_actors::admin::detect_omitted_nodes(loading).await;
+
+    let mut page = page?;
+    page["omits_nodes"] = omits_nodes.into();
+    Ok(page)
+}
+
+async fn load_by_path(app: &App, administrator: &Administrator, uri: &Uri) -> PageResult {
     let pages = PageLoader { app, administrator };
     let query = ListQuery {
         combines_workers: true,

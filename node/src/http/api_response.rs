@@ -67,6 +67,14 @@ pub struct Pagination {
     pub cursor: Option<String>,
     /// Whether there is another page.
     pub has_more: bool,
+    /// Present if `total_count` includes records of other pages that the filters would remove.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub total_is_upper_bound: bool,
+    /// Present if a node of the cluster did not respond, so that the list lacks that node's live data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub omits_nodes: bool,
 }
 
 pub type ApiResult = Result<ApiResponse, ApiRejection>;
@@ -116,6 +124,8 @@ impl ApiResponse {
             total_count: page.total,
             cursor: page.next.map(crate::http::api_response::encode_cursor),
             has_more: page.next.is_some(),
+            total_is_upper_bound: false,
+            omits_nodes: false,
         };
 
         Ok(Self {
@@ -220,6 +230,17 @@ impl ApiResponse {
         }
     }
 
+    /// Records on a list whether it lacks the live data of a node.
+    #[must_use]
+    pub fn with_omitted_nodes(mut self, omits_nodes: bool) -> Self {
+        if let Ok(content) = &mut self.content
+            && let Some(pagination) = &mut content.pagination
+        {
+            pagination.omits_nodes = omits_nodes;
+        }
+        self
+    }
+
     /// Uses the query parameters that the handler ignored as filters on a list response. For
     /// example, `?status=open` keeps only the records whose `status` is `open`. A parameter is used
     /// only if `is_field` confirms that the records have a field of that name.
@@ -247,10 +268,12 @@ impl ApiResponse {
         // Adjust `total_count` to the filtered records only if the whole list was on this page. If
         // there are other pages, the correct total is unknown, because their records have not been
         // filtered.
-        if let Some(pagination) = &mut content.pagination
-            && pagination.total_count == unfiltered_count
-        {
-            pagination.total_count = records.len() as u64;
+        if let Some(pagination) = &mut content.pagination {
+            if pagination.total_count == unfiltered_count {
+                pagination.total_count = records.len() as u64;
+            } else {
+                pagination.total_is_upper_bound = true;
+            }
         }
 
         content.data = Json::from_value(&records);

@@ -8,14 +8,13 @@ use serde::{Deserialize, Serialize};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::CredentialId;
 use crate::base::text_forms::text_forms;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 
 /// The length of the longest email address.
 const NAME_CHARS_MAX: usize = 254;
 /// The name under which the audit log shows the operator token.
 const RESERVED_NAME: &str = "operator";
 
-const DAY_MS: i64 = 24 * 60 * 60 * 1_000;
 const DEFAULT_LIFETIME_DAYS: i64 = 30;
 const LIFETIME_DAYS_MAX: i64 = 366;
 

@@ -77,6 +77,7 @@ mod json;
 mod key;
 mod legacy_lists;
 mod limits;
+mod logging;
 mod parts;
 mod proxy;
 mod signals;

@@ -9,6 +9,7 @@
 mod tests;
 
 use std::io;
+use std::sync::Once;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,6 +17,8 @@ use http::Uri;
 use http::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};
 use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
+
+use crate::logging::log_warning;
 
 /// These local addresses never use a proxy, because the proxy would connect to its own machine
 /// instead of this one.
@@ -78,8 +81,19 @@ fn find(target: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> io::Result<O
         return Ok(None);
     };
 
-    let is_socks = value.contains("://") && value.trim().to_lowercase().starts_with("socks");
-    if is_socks || is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
+    if is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
+        return Ok(None);
+    }
+
+    // Failing here would break a program that inherits the variable but needs no proxy.
+    if value.contains("://") && value.trim().to_lowercase().starts_with("socks") {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            log_warning(&format!(
+                "{name} names a SOCKS proxy, which is not supported, so Muster connects directly. \
+                 Use an HTTP proxy, or add the host to NO_PROXY."
+            ));
+        });
         return Ok(None);
     }
 

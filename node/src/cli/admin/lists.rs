@@ -371,6 +371,12 @@ pub(crate) async fn fetch_list(
             rows.extend(page);
         }
 
+        if response["meta"]["pagination"]["omits_nodes"] == true {
+            output::print_to_stderr(
+                "Warning: a node has not responded, so this list lacks its live data.",
+            );
+        }
+
         cursor = query_parameter("cursor", response["meta"]["pagination"]["cursor"].as_str());
         if cursor.is_empty() || rows.len() >= limit {
             let has_more = !cursor.is_empty() || rows.len() > limit;

@@ -34,6 +34,10 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
         tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
     }
 
+    if config.exposes_metrics() {
+        tracing::warn!("{}", config::PUBLIC_METRICS_WARNING.join(" "));
+    }
+
     let connections_max = config.limits.connections_max;
     let low_file_limit = raise_open_file_limit().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;

@@ -38,6 +38,9 @@ pub(crate) struct RunArguments {
     /// The task's input text. Use `-` for standard input.
     #[arg(required = true, allow_negative_numbers = true)]
     text: Vec<String>,
+    /// Read the input as JSON instead of text.
+    #[arg(long)]
+    json: bool,
     /// Submit the task as a turn of this conversation.
     #[arg(long, short, value_name = "NAME")]
     conversation: Option<String>,
@@ -59,6 +62,7 @@ pub(crate) async fn run(
     RunArguments {
         target,
         text,
+        json,
         conversation,
         files,
         save_to,
@@ -71,7 +75,15 @@ pub(crate) async fn run(
         &settings::key("MUSTER_CLIENT_KEY")?,
     )?;
     let text = input::text_or_stdin(&text.join(" "))?;
-    let mut submission = client.submit(&target, text).field("external_client", user);
+    let task_input = if json {
+        input::parse_json(&text).map_err(|error| format!("the input is not valid JSON: {error}"))?
+    } else {
+        Value::from(text)
+    };
+
+    let mut submission = client
+        .submit(&target, task_input)
+        .field("external_client", user);
     for path in files {
         submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
     }
@@ -99,8 +111,16 @@ pub(crate) async fn run(
     if let Some(result) = result {
         Box::pin(print_warnings(&reader.task)).await;
         result?;
-        for (_, file) in &reader.files {
-            run_files::save_or_print_url(&client, file, save_to.as_deref()).await?;
+
+        // Standard output holds only the task's response. Without any text, that is the files.
+        let has_text = !reader.texts.is_empty();
+        for (_, file) in std::mem::take(&mut reader.files) {
+            let line = run_files::save_or_link(&client, &file, save_to.as_deref()).await?;
+            if has_text {
+                output::print_to_stderr(&line);
+            } else {
+                reader.print(0, format!("{line}\n"))?;
+            }
         }
         return Ok(());
     }

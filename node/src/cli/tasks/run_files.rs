@@ -1,4 +1,4 @@
-//! Saves the files that a task produced in `muster run`, or prints their URLs.
+//! Saves the files that a task produced in `muster run`, or finds their URLs.
 
 use std::path::{Path, PathBuf};
 
@@ -41,11 +41,12 @@ fn unused_path(folder: &Path, name: &str) -> PathBuf {
     path
 }
 
-pub(crate) async fn save_or_print_url(
+/// Returns a line that says where the file is.
+pub(crate) async fn save_or_link(
     client: &Client,
     file: &File,
     folder: Option<&Path>,
-) -> Result<(), RunError> {
+) -> Result<String, RunError> {
     let is_stored = file.url.starts_with("muster:file:");
     let is_inline = file.url.starts_with("data:");
     let name = safe_name(&file.name);
@@ -63,8 +64,7 @@ pub(crate) async fn save_or_print_url(
         }
         _ => format!("File {name}: {}", file.url),
     };
-    output::print_to_stderr(&output::escape_for_terminal(&message));
-    Ok(())
+    Ok(output::escape_for_terminal(&message).to_string())
 }
 
 #[cfg(test)]

@@ -148,6 +148,12 @@ impl ListQuery {
         .to_page_request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }
+
+    async fn respond(&self, app: &App, who: &Administrator, listing: &ListDefinition) -> ApiResult {
+        let listing = Box::pin(self.run(app, who, listing));
+        let (page, omits_nodes) = muster_actors::admin::detect_omitted_nodes(listing).await;
+        Ok(ApiResponse::page(&page?, Json::clone)?.with_omitted_nodes(omits_nodes))
+    }
 }
 
 /// Checks that a list supports the filters that are set in `selection`.
@@ -255,7 +261,7 @@ macro_rules! lists {
             #[utoipa::path(get, path = $path, params(Filters), security(("operator" = []), ("bearer" = [])),
                 responses((status = 200, body = Envelope<Vec<$row>>), ErrorResponses))]
             pub async fn $name(app: State, who: Administrator, Params(query): Params<ListQuery>) -> ApiResult {
-                ApiResponse::page(&query.run(&app, &who, &admin::$listing).await?, Json::clone)
+                query.respond(&app, &who, &admin::$listing).await
             }
         })+
 

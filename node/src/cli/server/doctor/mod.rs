@@ -140,12 +140,17 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 Err(error) => report.fail("configuration", error, advice),
             }
 
-            check_variables(&mut report);
+            check_variables(&config, &mut report);
             for warning in config.retention_warnings() {
                 report.warn("retention", warning, config::RETENTION_ADVICE);
             }
 
             check_registration(&config, &mut report);
+            if config.exposes_metrics() {
+                let [detail, advice] = config::PUBLIC_METRICS_WARNING;
+                report.warn("metrics", detail, advice);
+            }
+
             check_file_descriptors(&config, &mut report);
             check_io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
@@ -202,10 +207,15 @@ async fn check_bucket(config: &Config, report: &mut DoctorReport) {
     }
 }
 
-fn check_variables(report: &mut DoctorReport) {
-    let unknown =
-        config::environment().and_then(|environment| config::unknown_variables(&environment));
-    for warning in unknown.unwrap_or_default() {
+fn check_variables(config: &Config, report: &mut DoctorReport) {
+    let environment = config::environment().unwrap_or_default();
+    if let Some(postgres) = config.store.postgres() {
+        for warning in config::ignored_libpq_variables(postgres.url, &environment) {
+            report.warn("config", warning, config::LIBPQ_ADVICE);
+        }
+    }
+
+    for warning in config::unknown_variables(&environment).unwrap_or_default() {
         report.warn(
             "config",
             warning,

@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::future::pending;
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::client::transport::api::{Api, task_path};
 use crate::json::{objects_or_default, or_default, view};
+use crate::logging::log_warning;
 
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(3);
 const SECOND_CHECK_AFTER: Duration = Duration::from_secs(12);
@@ -140,15 +140,6 @@ impl QueueWatch {
             }
         }
         lines
-    }
-}
-
-/// A small program usually has no logger, and would otherwise wait without any explanation.
-fn log_warning(line: &str) {
-    if log::max_level() == log::LevelFilter::Off {
-        let _ = writeln!(std::io::stderr(), "{line}");
-    } else {
-        log::warn!("{line}");
     }
 }
 

@@ -34,7 +34,10 @@ export function findProxy(target: URL, env: Variables): Proxy | undefined {
 
   // The credentials end at the last "@", because people leave "@" and "#" in a password unescaped.
   const [, scheme = "http", credentials, address] = /^(?:(\w+):\/\/)?(?:(.*)@)?(.*)$/s.exec(setting(env, name)) ?? [];
-  if (/^socks/i.test(scheme)) return undefined;
+  if (/^socks/i.test(scheme)) {
+    warnAboutSocks(name);
+    return undefined;
+  }
   if (!/^https?$/i.test(scheme) || !URL.canParse(`${scheme}://${address}`)) {
     throw new InvalidRequest(`The proxy in ${name} must look like http://HOST:PORT.`, "invalid_url");
   }
@@ -43,6 +46,18 @@ export function findProxy(target: URL, env: Variables): Proxy | undefined {
   if (!credentials) return { origin, headers: {} };
   const login = Buffer.from(unescape(credentials.includes(":") ? credentials : `${credentials}:`));
   return { origin, headers: { "proxy-authorization": `Basic ${login.toString("base64")}` } };
+}
+
+let hasWarnedAboutSocks = false;
+
+/** An error would break a program that inherits the variable but needs no proxy. */
+function warnAboutSocks(variable: string): void {
+  if (hasWarnedAboutSocks) return;
+  hasWarnedAboutSocks = true;
+  console.warn(
+    `${variable} names a SOCKS proxy, which is not supported, so Muster connects directly. ` +
+      "Use an HTTP proxy, or add the host to NO_PROXY.",
+  );
 }
 
 /** Whether an entry of NO_PROXY matches this host and port. */
