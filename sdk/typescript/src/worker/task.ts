@@ -39,7 +39,7 @@ import { ask } from "./operations/questions.js";
 import { acquire, use, type UsedAmounts } from "./operations/usage.js";
 import { race } from "./operations/races.js";
 import { keepState, readState } from "./operations/turn-states.js";
-import { currentStep, idempotencyKey, step, type StepOptions } from "./operations/steps.js";
+import { currentStep, handlerStep, idempotencyKey, type StepOptions } from "./operations/steps.js";
 import type { StopReason } from "./attempt/stop-reason.js";
 import { type Undoing, undoingOf } from "./operations/undos.js";
 import { transfersOf, upload } from "./operations/uploads.js";
@@ -669,7 +669,9 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
         // task. When the waiting task is replayed, it must build the same input again.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
-      return awaitedLater<never>(step(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args));
+      return awaitedLater<never>(
+        handlerStep(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args),
+      );
     },
     idempotencyKey: () => idempotencyKey(attempt),
     use: (amounts) => use(attempt, amounts),

@@ -304,6 +304,8 @@ class Attempt:
         # The caller belongs to a try that was abandoned, for example after a timeout.
         if own_context and own_context.generation != own_context.scope.generation:
             raise asyncio.CancelledError
+        if own_context and own_context.scope.step_try:
+            own_context.scope.step_try.has_used_task = True
         if node_output.get():
             raise Fatal(
                 "a graph node can only write output, and cannot call other task operations. Replace task.step() "

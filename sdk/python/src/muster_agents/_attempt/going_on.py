@@ -104,7 +104,12 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
         return scope.operation.target is not None and path.has_unmatched_child_like(key)
 
     def skips_effects() -> bool:
-        return attempt.is_strict and not path.has_name(kind, name) and bool(path.skipped_effects())
+        if not attempt.is_strict:
+            return False
+        # A recorded operation of the same name may belong to a reordered loop. But a charge or a message that stays
+        # unmatched fails the task later anyway, so stop before the duplicate.
+        may_duplicate = bool(scope.matcher and scope.matcher.unmatched_effects())
+        return (may_duplicate or not path.has_name(kind, name)) and bool(path.skipped_effects())
 
     if await _persists(attempt, scope, path, has_changed_input, stops=attempt.is_strict):
         path.excuse_children_like(key)

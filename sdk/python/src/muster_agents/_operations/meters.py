@@ -4,7 +4,7 @@ Usage is added to *meters*, which are named counters such as `tokens`. A handler
 or *acquire* it in advance and wait until the limits allow it.
 
 A long wait *parks* the task: the task leaves the worker, and its handler is replayed later. A task is not
-parked if the replay would repeat work that has already been paid for.
+parked if the replay would repeat work that has already been done or paid for.
 
 A replay must not count the same usage twice. A report is therefore identified by its position in the handler:
 the enclosing step (`scope`), and the last operation that ended in that step (`last_order`).
@@ -175,8 +175,12 @@ def _would_pay_again(scope: Scope) -> bool:
     return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
 
 
+def _would_repeat_work(scope: Scope) -> bool:
+    return _would_pay_again(scope) or bool(scope.step_try and scope.step_try.has_awaited_other_work)
+
+
 def _if_parkable(scope: Scope | None) -> Scope | None:
-    return None if not scope or any(map(_would_pay_again, scope.path)) else scope
+    return None if not scope or any(map(_would_repeat_work, scope.path)) else scope
 
 
 def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:

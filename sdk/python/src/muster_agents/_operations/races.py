@@ -14,6 +14,7 @@ from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import is_finished
 from .._replay.results import DeclaredType
 from .._replay.scope import Operation, Scope
+from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import ReplayDiverged, describe_error
 from .steps import Step, StepRun, Work
@@ -40,6 +41,9 @@ async def _run_branches(attempt: Attempt, race: Scope, branches: Mapping[str, Wo
     def declare_winner(name: str, winner: Scope) -> None:
         winners.append(name)
         losers = race.open_children - {winner}
+        for loser in losers:
+            if loser.race_operation and loser.race_operation.clock.outside_end is not None:
+                attempt.warn(warnings.race_uncertain(loser.operation.label))
         attempt.end_aborted([aborted for loser in losers for aborted in replay.abort(loser)])
         for other in running.keys() - {name}:
             running[other].cancel()

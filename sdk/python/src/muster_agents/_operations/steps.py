@@ -204,7 +204,7 @@ class StepRun:
                     value = await self._try_once(scope)
                     await going_on.before_step_returns(self.attempt, scope)
                     self.attempt.replay.check_output(scope)
-                    return encode_result(f"the result of step {self.step.name!r}", value, self.declared)
+                    return self._encode(scope, value)
                 except Exception as error:
                     if divergence := going_on.divergence_behind(scope, error):
                         self.attempt.fail_with(divergence)
@@ -215,6 +215,13 @@ class StepRun:
             state = {"cancelled_after": time.monotonic() - started_at}
             self.attempt.replay.record_failure(scope, error, {"status": "withdrawn", "state": state})
             raise
+
+    def _encode(self, scope: Scope, value: Any) -> RecordChanges:
+        def warn_of_keys() -> None:
+            if scope.step_try:
+                self.attempt.warn(warnings.result_keys_changed(self.step.name))
+
+        return encode_result(f"the result of step {self.step.name!r}", value, self.declared, warn_of_keys)
 
     async def _try_once(self, scope: Scope) -> Any:
         attempt = self.attempt
@@ -232,12 +239,21 @@ class StepRun:
         if running.done():
             return running.result()
 
+        if self._may_overlap_next_try(scope):
+            attempt.warn(warnings.step_still_running(self.step.name))
         if self.step.undo is None:
             running.cancel()
         else:
             _let_finish(running)
         attempt.end_aborted(attempt.replay.abandon_try(scope))
         raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
+
+    def _may_overlap_next_try(self, scope: Scope) -> bool:
+        """Returns whether a function that has timed out runs on, with nothing that waits for it."""
+        if self.step.undo is not None:
+            return bool(self.step.retries)
+        # A thread that waits for an operation is interrupted together with that operation.
+        return bool(scope.step_try and not scope.step_try.is_awaited and not scope.open_children)
 
     async def _cancel_try(self, scope: Scope, running: asyncio.Task[Any]) -> None:
         """Interrupts the step's function, unless a request of the function could then land after the undo."""

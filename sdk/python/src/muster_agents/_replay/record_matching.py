@@ -227,10 +227,14 @@ class RecordMatcher:
 
         The new charge or message may be a duplicate of the recorded one, with different arguments.
         """
-        if self._new_effect_name and any(
-            record["status"] == "completed" for record in self._unused_records()
-        ):
+        if self.unmatched_effects():
             raise _repeated_effect_error(self._new_effect_name, "may have repeated")
+
+    def unmatched_effects(self) -> list[Record]:
+        """Returns the completed records that a new charge or message of this attempt may duplicate."""
+        if not self._new_effect_name:
+            return []
+        return [record for record in self._unused_records() if record["status"] == "completed"]
 
     def _unused_records(self) -> Iterator[Record]:
         return (record for key, record in self._recorded.items() if key not in self._used_keys)

@@ -57,6 +57,7 @@ UNDECLARED = DeclaredType()
 class _ResultEncoder:
     def __init__(self, declared: DeclaredType) -> None:
         self.state: RecordState = {}
+        self.has_changed_keys = False
         self._declared = declared
 
     def encode(self, value: Any, is_exact: bool, depth: int) -> Any:
@@ -100,6 +101,7 @@ class _ResultEncoder:
 
         if len(names) < len(value) or _TAG in value:
             return self._tag("dict", [[key, item] for key, item in value.items()], depth)
+        self.has_changed_keys |= not all(isinstance(key, str) for key in value)
         items = zip(names, value.values(), strict=True)
         return {
             self.encode(name, False, depth): self.encode(item, is_exact, depth + 1) for name, item in items
@@ -248,7 +250,12 @@ def _decode_instance(tag: str, cls: Any, payload: Any) -> Any:
     )
 
 
-def encode_result(what: str, value: Any, declared: DeclaredType = UNDECLARED) -> RecordChanges:
+def encode_result(
+    what: str,
+    value: Any,
+    declared: DeclaredType = UNDECLARED,
+    on_changed_keys: Callable[[], None] = lambda: None,
+) -> RecordChanges:
     """Returns the record fields that store a value. `what` names the value in an error message."""
     encoder = _ResultEncoder(declared)
     try:
@@ -257,6 +264,8 @@ def encode_result(what: str, value: Any, declared: DeclaredType = UNDECLARED) ->
         raise
     except Exception as error:
         raise Fatal(f"{what} must be JSON: {error}") from None
+    if encoder.has_changed_keys:
+        on_changed_keys()
     return {"result": json.dumps(result) if "as_text" in encoder.state else result, "state": encoder.state}
 
 

@@ -70,6 +70,17 @@ class UsageReports:
     counts: Counter[str] = field(default_factory=Counter)
 
 
+@dataclass
+class StepTry:
+    """What is known of the application's code in the current try of a step. See _attempt/step_restarts.py."""
+
+    has_timeout: bool
+    # False while a synchronous function runs in its thread.
+    is_awaited: bool = False
+    has_used_task: bool = False
+    has_awaited_other_work: bool = False
+
+
 class Scope:
     def __init__(self, parent: "Scope | None", operation: Operation) -> None:
         self.parent = parent
@@ -122,6 +133,7 @@ class Scope:
         self.generation = 0
 
         self.usage_reports: UsageReports | None = None
+        self.step_try: StepTry | None = None
 
         # The records that this try of the scope should reach. It is set when the first operation begins.
         self.recorded_path: RecordedPath | None = None

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from .._shared.errors import TypeMismatch
 from .._shared.values import Object
+from .._shared.warnings import WorkerWarning, input_field_ignored, input_varies
 from .codecs import check_classes, codec_of
 from .inputs import find_input
 from .shapes import ShapeMismatch
@@ -133,6 +134,29 @@ def decode_input(task_type: TaskType, task_input: Any) -> Any:
         return find_input(task_input, task_type._input.read)
     except ShapeMismatch as mismatch:
         raise _type_mismatch_error("input", mismatch) from None
+
+
+def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> list[WorkerWarning]:
+    """Looks for signs that a valid input is not decoded as the client meant it."""
+    codec = task_type._input
+    found: list[WorkerWarning] = []
+    declared = codec.schema.get("properties", {})
+    if not is_replay and declared.keys() <= {*codec.schema.get("required", ())}:
+        return found
+
+    sent, decoded = find_input(task_input, lambda value: (value, codec.read(value)))
+    if isinstance(sent, dict) and not codec.schema.get("additionalProperties"):
+        # The client's options travel beside a text input.
+        unknown = [name for name in sent if name not in declared and name != "options"]
+        absent = [name for name in declared if name not in sent]
+        if unknown and absent:
+            found.append(input_field_ignored(unknown, absent))
+
+    # The values are compared as JSON, because their classes need not define equality.
+    with suppress(TypeError, ValueError):
+        if is_replay and codec.write(decoded) != codec.write(codec.read(sent)):
+            found.append(input_varies())
+    return found
 
 
 def encode_output(task_type: TaskType, output: Any) -> Any:

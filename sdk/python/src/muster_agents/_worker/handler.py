@@ -9,7 +9,7 @@ from typing import Any
 from .._attempt.attempt import Attempt
 from .._shared.tracing import handler_span
 from .._shared.values import Object
-from .._typed.task_type import TaskType, decode_input, encode_output
+from .._typed.task_type import TaskType, decode_input, encode_output, input_warnings
 from .middleware import Call, Middleware, through_middleware
 from .sync_task import SyncTask
 from .task import Task
@@ -64,7 +64,14 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
     def input_of(task: Task | SyncTask) -> Any:
         # An undo has no input.
-        return None if task.undoing else decode_input(task_type, task.input)
+        if task.undoing:
+            return None
+
+        input = decode_input(task_type, task.input)
+        attempt = task._attempt
+        for warning in input_warnings(task_type, task.input, is_replay=len(attempt.replay.records) > 0):
+            attempt.warn(warning)
+        return input
 
     async def run(task: Task) -> Any:
         result = handler(task, input_of(task))

@@ -1,13 +1,12 @@
-"""Copies what a handler logs into its task's log. The application's own log handlers still receive every record."""
+"""Copies what a handler logs into its task's log, after the application's filters and formatters have run."""
 
 import functools
 import logging
-import traceback
 from contextlib import suppress
-from typing import Any
 
 from .._attempt.attempt import ExecutionContext, current_context
 from .._shared.values import now_ms
+from .log_views import WatchedRecord
 
 # The library itself uses these loggers, even while it runs in a handler's context.
 _IGNORED_LOGGERS = ("muster_agents", "asyncio", "httpx", "httpcore", "websockets")
@@ -21,30 +20,35 @@ _LEVELS = (
 
 @functools.cache
 def capture_logging() -> None:
-    """Installs a log record factory that sees every record.
+    """Wraps the method through which every logger passes a record to its handlers.
 
-    Adding a handler to the root logger would be simpler, but would disable `basicConfig` and the default
-    handler.
+    Adding a handler to the root logger would be simpler, but would bypass the filters of the other handlers. It
+    would also disable `basicConfig` and the default handler.
     """
-    make_record = logging.getLogRecordFactory()
+    call_handlers = logging.Logger.callHandlers
 
-    def make_and_capture(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make_record(*args, **kwargs)
-        if (context := current_context.get()) and str(record.name).partition(".")[0] not in _IGNORED_LOGGERS:
-            # Ignore errors here. The logging module reports a bad format string itself. If the event loop is
-            # closed, there is no task log to write to.
+    def call_and_capture(logger: logging.Logger, record: logging.LogRecord) -> None:
+        context = current_context.get()
+        watched = None
+        # Ignore the errors of capturing. The logging module reports a bad format string itself. If the event
+        # loop is closed, there is no task log to write to.
+        if context and str(record.name).partition(".")[0] not in _IGNORED_LOGGERS:
             with suppress(Exception):
-                _add_to_task_log(context, record)
-        return record
+                watched = WatchedRecord(logger, record)
+        if not context or not watched:
+            return call_handlers(logger, record)
 
-    logging.setLogRecordFactory(make_and_capture)
+        watched.observe(lambda: call_handlers(logger, record))
+        with suppress(Exception):
+            if (text := watched.text_to_store()) is not None:
+                _add_to_task_log(context, record.levelno, text)
+
+    logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign, assignment]
 
 
-def _add_to_task_log(context: ExecutionContext, record: logging.LogRecord) -> None:
+def _add_to_task_log(context: ExecutionContext, level_number: int, text: str) -> None:
     attempt = context.attempt
-    level = next(name for lowest, name in _LEVELS if record.levelno >= lowest)
-    trace = "".join(traceback.format_exception(*record.exc_info)) if record.exc_info else ""
-    text = f"{record.getMessage()}\n{trace}".rstrip()
+    level = next(name for lowest, name in _LEVELS if level_number >= lowest)
 
     # The line is attributed to the step that logged it, or to the nearest enclosing step that is still
     # running.

@@ -15,6 +15,7 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, log
+from .._attempt.step_restarts import warn_of_restarts
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
@@ -74,6 +75,8 @@ async def supervise(
         waits = await _await_outcome(attempt, running)
         if any(wait.needs_new_worker for wait in waits):
             attempt.end("shutdown")
+        elif waits:
+            warn_of_restarts(attempt)
         was_stopped = attempt.has_ended
         # These values are read first, because ending the attempt ends its listeners and its waits.
         is_listening = bool(attempt.replay.listening)

@@ -15,6 +15,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
 from .._attempt.attempt import Attempt, current_context
+from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._messages.history import History
 from .._operations import (
     background,
@@ -216,8 +217,8 @@ class Task(TaskFields):
         For example, `acquire(tokens=1000)` waits until 1,000 tokens are available, and then counts them as used. You
         define rate limits with `Client.rule`.
 
-        Call this method at the start of a step. If the wait is long, the task is parked. When the task wakes up, any
-        code before this call in the step runs again.
+        Call this method at the start of a step. If the wait is long, the task is parked, and the step later starts
+        again. A step that has already awaited other work stays on the worker instead.
         """
         await meters.acquire(self._attempt, amounts)
 
@@ -655,7 +656,10 @@ class Task(TaskFields):
 
 async def _call_sync_or_async(attempt: Attempt, call: Callable[[], Any]) -> Any:
     result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call, is_step=True)
-    return await result if inspect.isawaitable(result) else result
+    if not inspect.isawaitable(result):
+        return result
+    watch_for_other_work(attempt)
+    return await result
 
 
 async def _run_branch(attempt: Attempt, work: Coroutine[Any, Any, Any] | Callable[[], Any]) -> Any:
@@ -691,6 +695,8 @@ async def run_step(
         operation = dataclasses.replace(operation, captured=digests_of_captured(call.func))
     nearby = (call.func, *call.args, *call.keywords.values())
     declared = declared_result_type(step.name, function)
+    # A framework adapter itself decides which of its steps run the application's code.
+    is_watched = not str(getattr(call.func, "__module__", "")).startswith("muster_agents.")
 
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
@@ -701,6 +707,8 @@ async def run_step(
     is_from_application = not meters.is_budget_exempt.get()
 
     def work() -> Awaitable[Any]:
+        if is_watched:
+            watch_current_step(has_timeout=step.timeout is not None)
         if attempt.middleware and is_from_application:
             return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
         return run(call)

@@ -97,11 +97,17 @@ function valueOf(side: "input" | "output", checked: ValidationResult): unknown {
   throw new TypeMismatch({ type: `invalid_${side}`, message, details: { field } });
 }
 
-export async function decodeInput({ input }: TaskType, taskInput: unknown): Promise<unknown> {
-  return valueOf(
-    "input",
-    await findInput(taskInput, (value) => (input ? validateJson(input, value) : Promise.resolve({ value }))),
-  );
+/** `onValue` receives each JSON value that is tried, so its last argument is the one that was decoded. */
+export async function decodeInput(
+  { input }: TaskType,
+  taskInput: unknown,
+  onValue?: (value: unknown) => void,
+): Promise<unknown> {
+  function validate(value: unknown): Promise<ValidationResult> {
+    onValue?.(value);
+    return input ? validateJson(input, value) : Promise.resolve({ value });
+  }
+  return valueOf("input", await findInput(taskInput, validate));
 }
 
 /**

@@ -33,7 +33,14 @@ import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
 import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
-import { outputNotReplayed, outputNotTakenBack, stepNotReplayed, unknownOption, type Warning } from "./warnings.js";
+import {
+  listenerUnbound,
+  outputNotReplayed,
+  outputNotTakenBack,
+  stepNotReplayed,
+  unknownOption,
+  type Warning,
+} from "./warnings.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
 /** A handler that writes without pausing yields to the event loop at this interval. */
@@ -278,6 +285,7 @@ export class Attempt {
     const ownContext = context?.attempt === this ? context : undefined;
     this.throwIfEnded(ownContext?.scope);
     if (ownContext && ownContext.generation !== ownContext.scope.generation) throw new Interrupted();
+    if (ownContext?.scope.stepTry) ownContext.scope.stepTry.hasUsedTask = true;
     return this.replay.nearestOpen(ownContext?.scope);
   }
 
@@ -633,7 +641,10 @@ export class Attempt {
     if (root.open.size === 0) return root;
     const [only, other] = this.replay.working;
     // A scope gets its `order` when it ends, so a step without an `order` is still running.
-    if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
+    if (only?.operation.kind === "step" && only.order === undefined && !other) {
+      this.warn(listenerUnbound(only.label));
+      return only;
+    }
 
     // Fail the task explicitly. Throwing `Fatal` from an event listener would end the process.
     this.failWith(

@@ -5,6 +5,7 @@
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { awaitedLater } from "../errors.js";
 import { pathNameOf, targetPrefixOf } from "../replay/recorded-path.js";
+import type { StepRecord } from "../replay/records.js";
 import { nameOnPath, type Scope } from "../replay/scope.js";
 import type { Attempt } from "./attempt.js";
 import { childInputChanged, outputNotTakenBack, stepNotReplayed } from "./warnings.js";
@@ -86,7 +87,11 @@ export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.ke
   const prefix = childTarget !== undefined && (isStrict || !attempt.isCheck) ? targetPrefixOf(key) : undefined;
   const hasChangedInput = (): boolean => prefix !== undefined && path.hasUnmatchedChild(prefix);
   const owesOtherPath = (): boolean => path.divergenceBefore(name) !== undefined;
-  const skipsWork = (): boolean => isStrict && path.skippedBy(name).length > 0;
+  // A charge or a message that stays unmatched fails the task later anyway, so stop before the duplicate.
+  const skipped = (): StepRecord[] => [
+    ...new Set([...path.skippedBy(name), ...(scope.matchGroup?.matcher.unmatchedEffects() ?? [])]),
+  ];
+  const skipsWork = (): boolean => isStrict && skipped().length > 0;
 
   async function check(): Promise<void> {
     if (hasChangedInput() && (await holdWhile(attempt, scope, isStrict, hasChangedInput))) {
@@ -99,7 +104,7 @@ export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.ke
     if (divergence) throw divergence;
 
     if (skipsWork() && (await holdWhile(attempt, scope, true, skipsWork))) {
-      const names = path.skippedBy(name).map((record) => record.name || pathNameOf(record));
+      const names = skipped().map((record) => record.name || pathNameOf(record));
       await attempt.warnBeforeEffect(stepNotReplayed(names, true), scope);
     }
   }

@@ -15,6 +15,7 @@ import type { Wait } from "../replay/scope.js";
 import { sendStates } from "../operations/turn-states.js";
 import type { StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, goOn } from "./path-checks.js";
+import { warnOfRestarts } from "./step-restarts.js";
 import { stepAfterFailure } from "./warnings.js";
 import { extendDeadline } from "../operations/waits.js";
 
@@ -159,6 +160,7 @@ async function runHandler(
       } else if (!(await holdSlotUntilChange(attempt))) {
         if (awaitsHandover(attempt)) break;
         replay.checkWaits();
+        warnOfRestarts(attempt);
         parking = {
           waits: replay.waits,
           listensForMessages: replay.listening.length > 0,

@@ -4,6 +4,7 @@
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { raceUncertain } from "../attempt/warnings.js";
 import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
 import { PARTIAL } from "../replay/record-matching.js";
@@ -26,8 +27,13 @@ function runBranches(attempt: Attempt, race: Scope, branches: Branches): Promise
   }
 
   // As soon as one branch has a result or an error, abort all other branches.
-  const onSettled = (winner: Scope): void =>
-    attempt.signalAborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
+  function onSettled(winner: Scope): void {
+    const losers = [...race.open].filter((branch) => branch !== winner);
+    for (const { participant, label } of losers) {
+      if (participant?.clock.outsideEnd !== undefined) attempt.warn(raceUncertain(label));
+    }
+    attempt.signalAborted(losers.flatMap((loser) => replay.abort(loser)));
+  }
 
   return new Promise((resolve, reject) => {
     for (const [name, work] of finishedBranches.length > 0 ? finishedBranches.slice(0, 1) : all) {

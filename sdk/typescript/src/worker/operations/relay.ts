@@ -60,7 +60,9 @@ export class Relay {
   async follow(): Promise<void> {
     const attempt = this.#attempt;
     const hasEnded = (): unknown => attempt.outcomes.child(this.#childId);
-    const keepsSlot = (): boolean => this.#isChildActive && this.#maySend && !this.#stream.hasEnded;
+    // The child's outcome arrives a moment after the end of its stream. Parking in between would take back the
+    // copied output, and the next attempt would copy it again.
+    const keepsSlot = (): boolean => this.#isChildActive && this.#maySend;
     if (this.#maySend) this.#startReading();
     while (!hasEnded()) {
       await attempt.wait(this.#scope, { children: [this.#childId], keepsSlot }, () => hasEnded() || this.#hasWork);
@@ -169,7 +171,11 @@ export class Relay {
 
   async #onSilence(): Promise<void> {
     const attempt = this.#attempt;
-    if (!this.#maySend || this.#stream.hasEnded) return;
+    if (!this.#maySend) return;
+    if (this.#stream.hasEnded) {
+      if (performance.now() - this.#lastChunkAt >= SILENCE_MS) this.#setChildActive(false);
+      return;
+    }
 
     // The handler's parallel branches may have ended meanwhile, which allows copying to start.
     this.#startReading();

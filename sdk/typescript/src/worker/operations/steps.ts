@@ -14,7 +14,8 @@ import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
 import { asRecorded } from "../replay/earlier-ids.js";
-import { stepAfterFailure } from "../attempt/warnings.js";
+import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
+import { stepAfterFailure, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
@@ -106,6 +107,20 @@ export const recordsNamed = (attempt: Attempt, name: string): StepRecord[] =>
 function withEarlierName(attempt: Attempt, operation: Operation): Operation {
   const recordedName = asRecorded(attempt.task, operation.name, (name) => recordsNamed(attempt, name).length > 0);
   return recordedName === operation.name ? operation : { ...operation, formerName: recordedName };
+}
+
+/** Runs a step whose function the handler has passed to `task.step`. */
+export function handlerStep(
+  attempt: Attempt,
+  options: StepOptions & { schema?: Schema },
+  work: (...args: unknown[]) => unknown,
+  args: unknown[],
+): Promise<unknown> {
+  function watchedWork(): unknown {
+    watchForOtherWork(watchCurrentStep(options.timeoutMs !== undefined));
+    return work(...args);
+  }
+  return step(attempt, options, watchedWork, args);
 }
 
 export async function step(
@@ -231,7 +246,7 @@ export function runOnce(
       scope.isExecuting = true;
       let encoded: EncodedResult;
       try {
-        const result = await tryOnce(attempt, scope, tracked(attempt, scope, work, options), options.timeoutMs);
+        const result = await tryOnce(attempt, scope, tracked(attempt, scope, work, options), options);
         attempt.throwIfEnded(scope);
         if (goOn(attempt, scope, "return")) await awaitNewAttempt(attempt, scope);
         encoded = encodeResult(`the result of step "${scope.label}"`, result);
@@ -301,18 +316,33 @@ function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: R
   return () => stopReports.track(watchWork);
 }
 
-function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs: number | undefined): unknown {
+function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, options: RunOptions): unknown {
+  const { timeoutMs } = options;
   if (timeoutMs === undefined) return attempt.runIn(scope, work);
+
   let timer: NodeJS.Timeout;
+  let isRunning = true;
+  let hasTimedOut = false;
+  // An undo waits for the function, so only another try could overlap with it.
+  const mayOverlap = options.capabilityOfUndo === undefined || Boolean(options.retries);
+
   return new Promise((resolve, reject) => {
     timer = setTimeout(() => {
       const error = new TimedOut(`step '${scope.label}' took longer than ${timeoutMs} ms`);
-      reject(error);
+      hasTimedOut = true;
       attempt.signalAborted([...attempt.replay.abandonTry(scope), scope], error);
+      // A function that obeys its signal has ended by the next turn of the event loop.
+      setImmediate(() => {
+        if (isRunning && mayOverlap && !attempt.hasEnded) attempt.warn(stepStillRunning(scope.label));
+        reject(error);
+      });
     }, timeoutMs);
-    // Do not use `resolve(promise)`. It would tie the outer promise to the step's function, and the timer's `reject`
-    // would then have no effect.
-    Promise.resolve(attempt.runIn(scope, work)).then(resolve, reject);
+
+    const settling = (settle: (outcome: unknown) => void) => (outcome: unknown) => {
+      isRunning = false;
+      if (!hasTimedOut) settle(outcome);
+    };
+    Promise.resolve(attempt.runIn(scope, work)).then(settling(resolve), settling(reject));
   }).finally(() => clearTimeout(timer));
 }
 

@@ -1,6 +1,6 @@
 // Implements `task.use` and `task.acquire`. Both report a task's usage, such as tokens. `task.acquire` also waits until
 // the rate limits and budgets have capacity for that usage. During a long wait, the task is parked (released from the
-// worker). The exception is a task whose replay would repeat paid work.
+// worker). The exception is a task whose replay would repeat earlier work.
 //
 // A replay runs the handler's code again, and must not report the same usage twice. A report is therefore identified by
 // its place in the code. That place is given by `scope.lastOrder`, the number of the last operation that ended before
@@ -76,7 +76,10 @@ function wouldRepeatUsage(scope: Scope): boolean {
   return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
 }
 
-const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatUsage) ? undefined : scope);
+const wouldRepeatWork = (scope: Scope): boolean =>
+  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true;
+
+const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatWork) ? undefined : scope);
 
 /**
  * Whether an earlier attempt is known to have run past this point of the handler. If this task is a retry, the attempts

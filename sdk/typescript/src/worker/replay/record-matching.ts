@@ -216,9 +216,14 @@ export class RecordMatcher {
    * the recorded effect with different arguments.
    */
   checkEffects(): void {
-    if (this.#newEffect && this.#unmatchedRecords().some(({ status }) => status === "completed")) {
+    if (this.#newEffect && this.unmatchedEffects().length > 0) {
       throw repeatedEffectError(this.#newEffect, "may have repeated");
     }
+  }
+
+  /** Returns the completed records that a new charge or message of this attempt may duplicate. */
+  unmatchedEffects(): StepRecord[] {
+    return this.#newEffect ? this.#unmatchedRecords().filter(({ status }) => status === "completed") : [];
   }
 
   #unmatchedRecords(): StepRecord[] {

@@ -86,6 +86,13 @@ export interface UsageReports {
   counts: Map<string, number>;
 }
 
+/** What is known of the application's code in the current try of a step. See `step-restarts.ts`. */
+export interface StepTry {
+  hasTimeout: boolean;
+  hasUsedTask: boolean;
+  hasAwaitedOtherWork: boolean;
+}
+
 export class Scope {
   /** The key of the operation's record. It is empty until a step has been matched to a record. */
   key = "";
@@ -161,6 +168,7 @@ export class Scope {
   generation = 0;
 
   reports: UsageReports | undefined;
+  stepTry: StepTry | undefined;
 
   tries = 1;
   startedMs = 0;

@@ -11,7 +11,7 @@ import type { Api } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import type { WorkerPart } from "../../client/tasks/parts.js";
 import type { Accepted, Parsed, Schema } from "../../client/typed/schema.js";
-import { checkOutput, decodeInput, type TaskType } from "../../client/typed/task-type.js";
+import { checkOutput, type TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../../client/values.js";
 import { Attempt } from "../attempt/attempt.js";
 import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
@@ -22,6 +22,7 @@ import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
 import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
+import { declaredFields, typedInput } from "../attempt/typed-input.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
 import type { InterruptedHandlers } from "./interrupted-handlers.js";
@@ -146,9 +147,10 @@ async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown
 
 /** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
+  const declared = declaredFields(type);
   return async (task) => {
     // An undo has no input. It reads `task.undoing` instead.
-    const input = task.undoing ? undefined : await decodeInput(type, task.input);
+    const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, declared, task.input);
     const output = await collectOutput(await handler(task, input), task);
     await checkOutput(type, output);
     return output;

@@ -1,0 +1,95 @@
+"""Work that may be repeated, and values that change, are reported on the task."""
+
+import asyncio
+import dataclasses
+import logging
+import threading
+import uuid
+from unittest import mock
+
+from test_error_handling import HandlerTest
+
+from muster_agents import Step, TaskType, TimedOut
+from muster_agents._attempt import going_on
+from muster_agents._worker.handler import with_type
+
+
+@dataclasses.dataclass
+class Order:
+    number: int
+    euros: int = 40
+    reference: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
+
+
+class SilentRepeats(HandlerTest):
+    async def test_a_timed_out_thread_is_reported_but_a_cancelled_coroutine_is_not(self):
+        released = threading.Event()
+        self.addCleanup(released.set)
+
+        async def order(task):
+            for name, function in (("coroutine", asyncio.Event().wait), ("thread", released.wait)):
+                with self.assertRaises(TimedOut):
+                    await task.step(Step(name, timeout=0.01), function)
+
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual(self.task.warnings, ["step_still_running"])
+
+    async def test_keys_that_become_strings_are_reported(self):
+        def annotated() -> dict[int, int]:
+            return {1: 2}
+
+        async def order(task):
+            return [1 in await task.step("kept", annotated), 1 in await task.step("changed", lambda: {1: 2})]
+
+        await self.task.attempt(order)
+        self.assertEqual(
+            (self.task.ending["output"], self.task.warnings), ([True, False], ["result_keys_changed"])
+        )
+
+    async def test_a_misspelt_field_and_a_random_default_are_reported(self):
+        async def order(task, _order):
+            await self.step(task, "charge")
+            await self.pause(task)
+
+        self.task.view["input"] = {"number": 7, "euro": 5}
+        typed = with_type(order, TaskType("order", Order))
+        await self.task.attempt(typed)
+        self.assertEqual(self.task.warnings, ["input_field_ignored"])
+        self.task.view["input"] = {"number": 7}
+        await self.task.attempt(typed)
+        self.assertEqual(self.task.warnings[1:], ["input_varies"])
+
+    async def test_a_strict_worker_stops_before_an_unordered_message_is_sent_again(self):
+        async def order(task):
+            async def send(number):
+                for _ in range(number * 8):
+                    await asyncio.sleep(0)
+                await task.publish("room", {"number": number, "attempt": task.attempt})
+
+            await asyncio.gather(send(0), send(1))
+            await self.pause(task)
+
+        async def slow_request(_method, _path, body=None, **_options):
+            self.effects.append(body)
+            await asyncio.sleep(0.02)
+            return {"id": "message"}
+
+        self.task.request = slow_request
+        with mock.patch.object(going_on, "_QUIET_SECONDS_BEFORE_STOPPING", 0.01):
+            endings = await self.endings(order, 2, is_strict=True)
+        self.assertEqual((endings, len(self.effects)), (["release", "strict_stop"], 2))
+
+    async def test_a_handler_s_log_line_is_stored_after_the_filters(self):
+        logging.disable(logging.NOTSET)
+        logger = logging.Logger("shop")
+        logger.addHandler(logging.NullHandler())
+        logger.addFilter(lambda record: record.msg != "secret")
+        lines = []
+
+        async def order(task):
+            logger.warning("secret")
+            logger.warning("public")
+            lines.extend(line["message"] for line in task._attempt.replay.logs.take())
+
+        await self.task.attempt(order)
+        self.assertEqual(lines, ["public"])
