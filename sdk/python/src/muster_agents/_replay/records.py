@@ -72,6 +72,7 @@ class RecordState(TypedDict, total=False):
     variant: str  # The digest of a call's capability and agreement, if its key lacks them.
     pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
+    context_changes: str  # What an agent's step changed in its context, as JSON text.
     corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 

@@ -42,6 +42,9 @@ class DeclaredType:
     is_exact: bool = False
     # The declared classes by name. Other classes are looked up in the loaded modules.
     classes: dict[str, type] = dataclasses.field(default_factory=dict)
+    # If this is set, instances of other classes can be stored too. It returns an instance's attributes, or None
+    # if the instance must not be stored.
+    stored_attributes: Callable[[Any], Object | None] | None = None
 
     def find(self, module: str, name: str) -> Any:
         """Returns the class with this path, or None. Nothing is imported, because the path comes from the server."""
@@ -125,6 +128,10 @@ class _ResultEncoder:
                 return self._tag("timedelta", [value.days, value.seconds, value.microseconds], depth)
             case tuple() | set() | frozenset():
                 return self._tag(_tag_of(value), list(value), depth)
+
+        read_attributes = self._declared.stored_attributes
+        if read_attributes and not _tag_of(value) and (attributes := read_attributes(value)) is not None:
+            return self._encode_instance("object", value, attributes, depth)
         return self._tag(_tag_of(value), to_plain_value(value), depth)
 
     def _encode_model(self, value: Any, depth: int) -> Any:
@@ -232,6 +239,13 @@ def _decode_model(cls: Any, fields: Object, fields_set: list[str], private: Obje
     return instance
 
 
+def _decode_object(cls: Any, attributes: Object) -> Any:
+    instance = cls.__new__(cls)
+    for name, item in attributes.items():
+        object.__setattr__(instance, name, item)
+    return instance
+
+
 def _decode_instance(tag: str, cls: Any, payload: Any) -> Any:
     if tag == "model" and is_model(cls):
         return _decode_model(cls, *payload)
@@ -286,6 +300,8 @@ def decode_result(encoded: Record | RecordChanges, declared: DeclaredType = UNDE
                 f"the class {'.'.join(item['class'])} is not imported: import it, or add it to the "
                 "function's return annotation"
             )
+        if item[_TAG] == "object" and declared.stored_attributes:
+            return _decode_object(cls, item["value"])
         return _decode_instance(item[_TAG], cls, item["value"])
 
     text = str(result) if state.get("as_text") else json.dumps(result)

@@ -193,9 +193,44 @@ def agent_not_found(name: str, replacement: str) -> WorkerWarning:
 def memory_conflict(name: str) -> WorkerWarning:
     return WorkerWarning(
         "memory_conflict",
-        f"run() was called twice in one turn with memory='{name}'. The calls would overwrite each other's "
-        "messages, so Muster cleared that memory.",
+        f"run() was called twice in one turn with memory='{name}', so the memory lacks the messages of at least "
+        "one call.",
         "Pass a different `memory` name to each call to run().",
+    )
+
+
+def memory_of_other_graph(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "memory_conflict",
+        f"The graph starts from the state in memory='{name}', which a graph with entirely different nodes saved.",
+        "Pass a `memory` name to run(). Use the same name only for graphs that should share their state.",
+    )
+
+
+def graph_state_not_saved(reason: str) -> WorkerWarning:
+    return WorkerWarning(
+        "memory_conflict",
+        f"The graph's state is not saved for the next turn, because {reason}.",
+        "To save the state, pass a unique `memory` name to run(). Otherwise, pass `memory=None`.",
+    )
+
+
+def thread_ignored() -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored",
+        "The `thread_id` does not select the graph's state, because Muster saves it by conversation and `memory` "
+        "name.",
+        "Remove `thread_id`. Submit the task in a conversation, and give each separate state a `memory` name.",
+    )
+
+
+def context_not_restored(subject: str, label: str, reason: str) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"{_capitalized(subject)} changed `{label}`, and the replay cannot repeat that change, because {reason}.",
+        "Create the context with the same values in every attempt, and put only storable values into it. If the "
+        "attribute is a cache, leave it out in its class's `__getstate__`.",
+        stops=True,
     )
 
 

@@ -165,6 +165,21 @@ export const BACKGROUND_ERROR: Warning = {
   remedy: "Await the work, or catch its errors. The worker's log has the error.",
 };
 
+export const contextNotRestored = (step: string, label: string, reason: string): Warning => ({
+  code: "run_state_changed",
+  message: `The step '${step}' changed \`${label}\`, and the replay cannot repeat that change, because ${reason}.`,
+  remedy:
+    "Create the context with the same values in every attempt, and put only plain data into it. If the property is a " +
+    "cache, make it a #private field.",
+  stops: true,
+});
+
+export const memoryConflict = (name: string): Warning => ({
+  code: "memory_conflict",
+  message: `run() was called twice in one turn with the memory '${name}', so it lacks the messages of one call.`,
+  remedy: "Pass a different `memory` name to each call to run().",
+});
+
 export const SUMMARY_UNUSABLE: Warning = {
   code: "summary_unusable",
   message: "The conversation's summary is empty or truncated, so this turn uses the full conversation.",

@@ -54,6 +54,8 @@ export interface RecordState {
   exhausted?: boolean;
   /** The copy of a step's error, as JSON text. */
   thrown?: string;
+  /** What an agent's step changed in its contexts, as JSON text. */
+  context_changes?: string;
   /**
    * What the enclosing scope did first after it had caught this failure. It is "write", "return", or an operation's
    * kind, name and count. For example, `step:invoice#2` is the second step of that name in the scope.
