@@ -14,12 +14,19 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::schedules::request::ScheduleRequest;
+use muster_protocol::schedules::schedule::schedule_id;
+use muster_protocol::schedules::view::ScheduleView;
+use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
+use muster_protocol::tasks::record::TaskRequest;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::worker_check::check_worker;
 
 use super::{Declarer, Schedules};
+use crate::ports::store::if_found;
 
 /// The identity on whose behalf a worker may act. The client, end user, conversation and tags all
 /// come from the root task, which is the top-level ancestor of the worker's task.
@@ -29,11 +36,11 @@ pub struct Delegation {
     pub conversation: Option<String>,
     task_id: TaskId,
     tags: Tags,
+    has_budget: bool,
 }
 
 impl Delegation {
-    #[must_use]
-    pub fn declarer(&self) -> Declarer<'_> {
+    fn declarer(&self) -> Declarer<'_> {
         Declarer {
             client: &self.client,
             owner: self.owner.clone(),
@@ -74,6 +81,73 @@ impl Delegation {
 }
 
 impl Schedules {
+    /// Declares a schedule for the end user of a worker's task. Its runs take place in the task's
+    /// conversation, unless the request says otherwise.
+    pub async fn declare_for(
+        &self,
+        delegation: &Delegation,
+        name: String,
+        mut request: ScheduleRequest,
+    ) -> Result<ScheduleView, Refusal> {
+        request
+            .conversation
+            .get_or_insert_with(|| delegation.conversation.clone());
+        let id = schedule_id(&delegation.owner, &name)?;
+        let replaced = if_found(self.get(id).await)?;
+        let declared = Box::pin(self.declare(delegation.declarer(), name, request)).await?;
+
+        // An end user's conversations share the names of schedules. A handler that uses a fixed
+        // name may not expect to remove the reminder of another conversation.
+        if let Some(replaced) = replaced
+            && replaced.next_time.is_some()
+            && replaced.definition.conversation != declared.conversation
+        {
+            let message = format!(
+                "The schedule '{}' has replaced a schedule of another conversation, whose remaining runs \
+                 will not happen.",
+                declared.name
+            );
+            let remedy = "To keep both, put the conversation's name into the schedule's name. To move a \
+                 schedule, delete it first.";
+            self.warn(delegation, "schedule_replaced", message, remedy)
+                .await?;
+        }
+
+        let task = declared.task.parse::<TaskRequest>();
+        if task.is_ok_and(|task| task.budget.is_none()) {
+            self.warn_of_missing_budget(delegation).await?;
+        }
+        Ok(declared)
+    }
+
+    /// Call this when a worker posts or schedules work that has no budget. If the root task has
+    /// one, its client probably expects the work to be limited too.
+    pub async fn warn_of_missing_budget(&self, delegation: &Delegation) -> Result<(), Refusal> {
+        if !delegation.has_budget {
+            return Ok(());
+        }
+
+        let message = "The task has posted or scheduled work without a budget. The budget of the top-level \
+             task does not cover that work.";
+        let remedy = "Pass `budget` to task.post and task.schedule.";
+        self.warn(delegation, "budget_not_inherited", message.into(), remedy)
+            .await
+    }
+
+    async fn warn(
+        &self,
+        delegation: &Delegation,
+        code: &'static str,
+        message: String,
+        remedy: &str,
+    ) -> Result<(), Refusal> {
+        let now = self.context.environment.now();
+        let warning = TaskWarning::from_server(code, message, remedy, now);
+        let event = JobEvent::Signal(Signal::Warn(Box::new(warning)));
+        let applied = self.queues.calls.apply(delegation.task_id, event).await;
+        applied.map(drop)
+    }
+
     /// A posted turn can itself post a turn, and so on. Such a series is called a post chain. Its
     /// turns share the budget of the task that posted the first one.
     ///
@@ -135,6 +209,7 @@ impl Schedules {
             None => None,
         };
 
+        let has_budget = root.budget().is_some();
         let owner = ConversationOwner {
             client: client.id,
             external_client: root.external_client,
@@ -145,6 +220,7 @@ impl Schedules {
             conversation,
             task_id,
             tags: root.tags,
+            has_budget,
         })
     }
 }

@@ -21,5 +21,6 @@ pub mod listing;
 pub mod request;
 pub mod state;
 pub mod steering;
+pub(crate) mod unseen_questions;
 pub mod view;
 pub mod window;

@@ -96,6 +96,10 @@ pub struct TurnView {
     pub parts: Option<Json>,
     /// The open questions.
     pub questions: Vec<TaskQuestion>,
+    /// True while the turn or one of its descendants waits for the turn's budget to be raised.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_waiting_for_budget: bool,
     /// The sequence number of the last output chunk that this view includes. To get the rest of the
     /// answer, read the task's stream after this number.
     pub last_seq: u64,
@@ -130,6 +134,9 @@ impl TurnView {
             context,
             parts: None,
             questions: task.open_questions().cloned().collect(),
+            is_waiting_for_budget: task
+                .budget()
+                .is_some_and(|(_, state)| !state.stopped_tasks.is_empty()),
             last_seq: 0,
             created_at: task.created_at,
             existed: false,
@@ -202,6 +209,8 @@ impl TurnChange {
                     | JobEffect::Parked(_)
                     | JobEffect::Asked(..)
                     | JobEffect::Answered { .. }
+                    | JobEffect::BudgetWaitBegan
+                    | JobEffect::Resumed(_)
                     | JobEffect::Ended(..)
             )
         };

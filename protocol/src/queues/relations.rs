@@ -31,6 +31,7 @@ use crate::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnEntry, TurnPlacement, TurnPosition, no_such_turn,
 };
 use crate::conversations::steering::SteeredTurn;
+use crate::conversations::unseen_questions;
 use crate::conversations::view::TurnChange;
 use crate::limit;
 use crate::limits::{Limit, Limits};
@@ -238,7 +239,15 @@ impl TaskRelations {
         batch: &Batch,
     ) -> Result<(), Refusal> {
         let earlier_effect_count = job.effects.len();
+        let asking_descendants = unseen_questions::asking_descendants(job, event);
         let result = job.apply(event, batch.now, batch.jitter);
+
+        if job.state.status() == TaskStatus::Completed {
+            for descendant in asking_descendants {
+                let warning = unseen_questions::warning_signal(batch.now);
+                self.signals.push_back((descendant, warning));
+            }
+        }
 
         for effect in &job.effects[earlier_effect_count..] {
             self.signals.extend(signals::caused_by(job, effect));

@@ -12,11 +12,17 @@ use super::timing::ScheduleTiming;
 use crate::base::error_code::Refusal;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{ConversationId, ScheduleId, TaskId};
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::conversations::conversation::ConversationOwner;
 use crate::rules::rule::check_name;
 
 const RUNS_MAX: usize = 10;
+/// A skipped run raises an alert only if the previous task has been open for this long. A frequent
+/// schedule is expected to skip runs while its task is busy.
+const QUIET_SKIPS_MS: i64 = 30 * 60_000;
+/// A run raises an alert if it is still due after this long, for example because the owner's queues
+/// are nearly full.
+pub const QUIET_DELAY_MS: i64 = 15 * 60_000;
 
 /// The outcome of a scheduled run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -301,6 +307,39 @@ impl Schedule {
         }
 
         Some(due_at)
+    }
+
+    /// Returns the time until which the schedule counts as failing, which is a day after it last
+    /// lost a run. A paused schedule does not count.
+    #[must_use]
+    pub fn failing_until(&self) -> Option<Timestamp> {
+        if self.is_paused {
+            return None;
+        }
+
+        // A run is found to be missed only later, when the next run is recorded.
+        let mut next_run_at = None;
+        for run in &self.runs {
+            let lost_at = match (run.outcome, next_run_at) {
+                (RunOutcome::Missed | RunOutcome::Refused, None) => Some(self.updated_at),
+                (RunOutcome::Skipped, None) if self.is_blocked_for_long(run) => Some(run.due_at),
+                (RunOutcome::Missed, Some(_)) => next_run_at,
+                (RunOutcome::Refused, Some(_)) => Some(run.due_at),
+                (RunOutcome::Started | RunOutcome::Skipped, _) => None,
+            };
+            if let Some(lost_at) = lost_at {
+                return Some(lost_at.plus_ms(DAY_MS));
+            }
+            next_run_at = Some(run.due_at);
+        }
+
+        None
+    }
+
+    /// Returns whether the task that caused this skip is old. A task's id begins with its creation time.
+    fn is_blocked_for_long(&self, skipped_run: &ScheduleRun) -> bool {
+        let oldest_quiet_id = TaskId::new(skipped_run.due_at.plus_ms(-QUIET_SKIPS_MS), [0; 10]);
+        self.last_task.is_some_and(|task| task < oldest_quiet_id)
     }
 
     pub fn record_run(&mut self, run: ScheduleRun, now: Timestamp) {

@@ -21,7 +21,7 @@ use crate::rules::limit_counter::{LimitBound, LimitCounterState, UsageCap};
 use crate::rules::rulebook::AppliedLimit;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::MeterAmounts;
-use crate::tasks::record::budget::RuleIncreaseRequest;
+use crate::tasks::record::budget::{IfSpent, RuleIncreaseRequest};
 
 const STEP_CHARS_MAX: usize = 200;
 /// How long a worker is told to wait when a rule's limit is exhausted. The wait must be long enough
@@ -137,7 +137,13 @@ impl TreeBudget {
             return Some(UsageVerdict::WaitForTreeBudget(Box::new(self.root.clone())));
         }
 
-        let message = format!("the budget ({}) is spent", budget.total(waits));
+        let mut message = format!("the budget ({}) is spent", budget.total(waits));
+        if budget.if_spent != IfSpent::Fail {
+            message.push_str(
+                ", and cannot be raised, because the task that has the budget has ended. To let a \
+                 background child wait or ask for more, give the child its own budget",
+            );
+        }
         Some(UsageVerdict::Refused(Refusal::with_message(
             ErrorCode::BudgetSpent,
             message,

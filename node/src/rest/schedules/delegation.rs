@@ -53,19 +53,10 @@ pub async fn set_task_schedule(
     app: State,
     caller: Caller,
     IdPair(id, name): IdPair<TaskId, String>,
-    Body(mut request): Body<ScheduleRequest>,
+    Body(request): Body<ScheduleRequest>,
 ) -> ApiResult {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
-    request
-        .conversation
-        .get_or_insert_with(|| delegation.conversation.clone());
-
-    let schedule = Box::pin(
-        app.core
-            .schedules
-            .declare(delegation.declarer(), name, request),
-    )
-    .await?;
+    let schedule = Box::pin(app.core.schedules.declare_for(&delegation, name, request)).await?;
     ApiResponse::ok(&schedule)
 }
 
@@ -118,6 +109,10 @@ pub async fn post_turn(
         .ok_or_else(no_conversation)?;
 
     let request = delegation.turn_request(request)?;
+    if request.task().budget.is_none() {
+        Box::pin(app.core.schedules.warn_of_missing_budget(&delegation)).await?;
+    }
+
     // The task for the new turn could add another turn, which could add another, without end. To
     // bound such a chain, all of its turns share one budget: the budget of the task that added the
     // first turn.

@@ -57,6 +57,35 @@ fn outcomes(schedule: &Schedule) -> Vec<(Timestamp, RunOutcome)> {
 }
 
 #[test]
+fn a_schedule_is_failing_for_a_day_after_a_lost_run_but_not_after_a_short_skip() {
+    let mut schedule = declare(json!({ "every_ms": 60_000 }), at(0));
+    let mut failing_after = |outcome, ms| {
+        let mut run = ScheduleRun::without_task(at(ms), outcome, "");
+        if outcome == RunOutcome::Started {
+            run.task_id = Some(TaskId::new(at(ms), [1; 10]));
+        }
+        schedule.record_run(run, at(ms));
+        schedule.failing_until()
+    };
+
+    assert_eq!(failing_after(RunOutcome::Started, 0), None);
+    assert_eq!(failing_after(RunOutcome::Skipped, 60_000), None);
+    assert_eq!(
+        failing_after(RunOutcome::Skipped, HOUR_MS),
+        Some(at(HOUR_MS + DAY_MS))
+    );
+    assert_eq!(failing_after(RunOutcome::Started, 2 * HOUR_MS), None);
+
+    failing_after(RunOutcome::Refused, 3 * HOUR_MS);
+    assert_eq!(
+        failing_after(RunOutcome::Started, 4 * HOUR_MS),
+        Some(at(3 * HOUR_MS + DAY_MS))
+    );
+    schedule.set_paused(true, at(5 * HOUR_MS));
+    assert_eq!(schedule.failing_until(), None);
+}
+
+#[test]
 fn the_same_timing_keeps_its_next_time_and_after_ms_moves_it() {
     let mut schedule = declare(json!({ "every_ms": HOUR_MS }), at(0));
     assert!(!schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS }), at(5_000))));

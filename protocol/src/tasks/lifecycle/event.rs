@@ -228,6 +228,8 @@ pub enum Signal {
     RelayedChildActive,
     /// An external event with this name has been stored for the task.
     ExternalEventStored(String),
+    /// The server has noticed something about this task while it was changing another record.
+    Warn(Box<TaskWarning>),
 }
 
 impl WorkerAction {
@@ -568,6 +570,8 @@ pub enum JobEffect {
     BlockedByRule(String),
     /// A task that has waited for a rule is back in its queue.
     AllowedByRules,
+    /// The task's budget is spent, and has stopped the first task.
+    BudgetWaitBegan,
     /// These tasks had stopped because this task's budget was spent. They may now continue.
     Resumed(Vec<TaskId>),
     /// The task gets this warning. The job drops the effect if the warning is a repeat.

@@ -45,6 +45,9 @@ pub(super) fn on_task_stopped(
         return;
     }
 
+    if budget.stopped_tasks.is_empty() {
+        effects.push(JobEffect::BudgetWaitBegan);
+    }
     if budget.stopped_tasks.len() < STOPPED_TASKS_MAX && !budget.stopped_tasks.contains(&task_id) {
         budget.stopped_tasks.push(task_id);
     }

@@ -43,6 +43,7 @@ pub(super) fn apply(
             }
         }
 
+        Signal::Warn(warning) => effects.push(JobEffect::Warned(warning.clone())),
         Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
         Signal::BlockedByRule { lane, rule } => {
             parking::enter_wait_lane(state, effects, *lane, rule)
