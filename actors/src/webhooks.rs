@@ -114,8 +114,7 @@ impl Webhooks {
         })
     }
 
-    /// Creates a webhook. The webhook lasts only as long as the credential that was used to create
-    /// it.
+    /// Creates a webhook. Revoking the credential that was used to create it deletes the webhook.
     ///
     /// # Errors
     /// Fails if a field is invalid, the URL is forbidden, the owner has too many webhooks, or the
@@ -162,13 +161,13 @@ impl Webhooks {
             id: WebhookId::new(now, self.context.environment.id_entropy()),
             owner,
             creator_credential: Some(credential_id),
-            expires_at: None,
             url: new.url,
             secret,
             events,
             created_at: now,
             failing_since: None,
             disabled_at: None,
+            lost_events: None,
         };
 
         self.context
@@ -195,7 +194,7 @@ impl Webhooks {
 
         let now = self.context.environment.now();
         let delivery = WebhookDelivery {
-            // Use a fully random id, as real events do. The id's first byte selects a partition of
+            // Use a fully random id, as real events do. The id's first bits select a partition of
             // the webhook's queue, so it must be evenly distributed.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: WebhookEventKind::Test.as_str().to_owned(),

@@ -29,6 +29,7 @@ mod input_schemas;
 mod interventions;
 pub mod invitations;
 mod ledger;
+pub mod losses;
 mod messages;
 mod negotiations;
 mod payments;
@@ -376,7 +377,7 @@ pub trait AccountStore: Send + Sync + 'static {
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks.
+    /// Deletes up to `rows_max` credentials that ended before `ended_before`, unless a webhook needs them.
     /// Returns the number of credentials deleted.
     async fn purge_credentials(
         &self,
@@ -455,7 +456,7 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
     /// Sets an agent's status. Banning an agent deletes its webhooks, and expires the open messages
     /// that it has sent. While an agent is suspended, its webhooks receive only the event about the
-    /// suspension.
+    /// suspension, and their other events wait.
     async fn set_agent_status(
         &self,
         id: AgentId,
@@ -598,6 +599,7 @@ pub trait Store:
     + InterventionStore
     + HostedStore
     + WebhookStore
+    + losses::LossStore
     + WorkStore
     + RuleStore
     + restores::RestoreStore

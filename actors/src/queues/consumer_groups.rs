@@ -8,6 +8,7 @@
 //! An *app* is a customer's product, and has its own channels and quota. `hints` holds this node's
 //! list of groups, and announces changes to the other nodes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -50,6 +51,9 @@ pub(crate) struct ConsumerGroups {
     quota: Arc<OpenJobQuota>,
     byte_permits: FairSemaphore<AppId>,
     last_refresh_at: Mutex<Option<Timestamp>>,
+    /// For each app, the copies that abandoned groups did not get, and that the store has yet to
+    /// record as lost.
+    skipped_copies: Mutex<HashMap<AppId, u64>>,
 }
 
 impl ConsumerGroups {
@@ -65,10 +69,12 @@ impl ConsumerGroups {
             quota: quota.clone(),
             byte_permits,
             last_refresh_at: Mutex::default(),
+            skipped_copies: Mutex::default(),
         }
     }
 
-    /// Reads the groups that other nodes have used.
+    /// Reads the groups that other nodes have used, and records the messages that this node has
+    /// skipped.
     pub(super) async fn refresh(&self) -> StoreResult<()> {
         let now = self.state.now();
         let oldest = now.plus_ms(-MESSAGE_RETENTION_MS);
@@ -86,6 +92,22 @@ impl ConsumerGroups {
             groups.retain(|_, used_at| *used_at >= oldest);
             !groups.is_empty()
         });
+        self.record_skipped_copies(now).await
+    }
+
+    async fn record_skipped_copies(&self, now: Timestamp) -> StoreResult<()> {
+        let store = &self.state.context.store;
+        let skipped = self.skipped_copies.lock().clone();
+        for (app, count) in skipped {
+            store.record_lost_group_messages(app, count, now).await?;
+
+            // More copies may have been skipped during the write.
+            let mut skipped_copies = self.skipped_copies.lock();
+            let total = skipped_copies.remove(&app).unwrap_or_default();
+            if total > count {
+                skipped_copies.insert(app, total - count);
+            }
+        }
         Ok(())
     }
 
@@ -160,6 +182,11 @@ impl ConsumerGroups {
         let lanes: Vec<Lane> = receiving_groups.map(|(lane, _)| *lane).collect();
         if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
             return Err(Problem::QueueFull);
+        }
+
+        let skipped_count = groups.len() - lanes.len();
+        if skipped_count > 0 {
+            *self.skipped_copies.lock().entry(app).or_default() += skipped_count as u64;
         }
 
         let payload = build_payload();

@@ -24,6 +24,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId, TaskId};
@@ -138,6 +139,8 @@ const STORE_ALERT_DURATION_MS: u64 = 60_000;
 const STRANDED_SEARCH_PAUSE_FACTOR: u64 = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
+/// A webhook is behind once its events have waited for this long.
+const WEBHOOK_BEHIND_MS: i64 = 10 * MINUTE_MS;
 /// Alerts derived from the stores, which are the same on all nodes.
 const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::FailureRate,
@@ -145,6 +148,9 @@ const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::DeadLetters,
     AlertKind::PaymentDispute,
     AlertKind::StrandedMoney,
+    AlertKind::WebhookBehind,
+    AlertKind::WebhookEventsLost,
+    AlertKind::GroupMessagesLost,
 ];
 
 impl Alerts {
@@ -351,13 +357,85 @@ impl Alerts {
         }
 
         self.check_offline_agents().await?;
+        // Every node does this, because the node with the singleton jobs may run an older release.
+        let now = self.context.environment.now();
+        self.context.store.total_lost_deliveries(now).await?;
+
         if self.presence.runs_singleton_jobs() {
+            self.check_deliveries().await?;
             self.check_disputes().await?;
             self.check_stranded_money().await?;
             self.check_recent_activity().await
         } else {
             self.forget(CLUSTER_WIDE_KINDS);
             Ok(())
+        }
+    }
+
+    /// Raises and clears the alerts about webhooks and durable groups. An alert about a loss lasts
+    /// for a day.
+    async fn check_deliveries(&self) -> StoreResult<()> {
+        let now = self.context.environment.now();
+        let late_before = now.plus_ms(-WEBHOOK_BEHIND_MS);
+        let lost_since = now.plus_ms(-DAY_MS);
+        let troubled = self
+            .context
+            .store
+            .troubled_accounts(late_before, lost_since, AGENTS_MAX)
+            .await?;
+
+        let app_owners = troubled
+            .with_lost_group_messages
+            .into_iter()
+            .map(CredentialOwner::User)
+            .collect();
+        for (kind, severity, accounts) in [
+            (
+                AlertKind::WebhookBehind,
+                AlertSeverity::Warning,
+                troubled.with_late_webhooks,
+            ),
+            (
+                AlertKind::WebhookEventsLost,
+                AlertSeverity::Error,
+                troubled.with_lost_events,
+            ),
+            (
+                AlertKind::GroupMessagesLost,
+                AlertSeverity::Error,
+                app_owners,
+            ),
+        ] {
+            self.replace_for_accounts(kind, severity, accounts).await;
+        }
+        Ok(())
+    }
+
+    /// Gives these accounts an alert, and clears the alerts of this kind for all other accounts.
+    async fn replace_for_accounts(
+        &self,
+        kind: AlertKind,
+        severity: AlertSeverity,
+        accounts: Vec<CredentialOwner>,
+    ) {
+        let mut severities = HashMap::new();
+        let active = self.state.lock().active.subjects(kind);
+        for subject in active {
+            severities.insert(subject, None);
+        }
+        for account in accounts {
+            let subject = match account {
+                CredentialOwner::Agent(agent) => AlertSubject::Agent(agent),
+                CredentialOwner::User(user) => AlertSubject::Owner(Some(user)),
+            };
+            severities.insert(subject, Some(severity));
+        }
+
+        for (subject, severity) in severities {
+            match subject.agent() {
+                Some(agent) => self.update_agent_alert(agent, kind, severity).await,
+                None => self.update_system_alert(&subject, kind, severity),
+            }
         }
     }
 

@@ -73,6 +73,10 @@ struct MissedNotifications {
     is_stored: bool,
     /// The missed task changes, oldest first.
     changes: Vec<RecentTaskChange>,
+    /// Whether the reader has missed further changes, which are too old or too many to replay.
+    is_incomplete: bool,
+    /// Changes up to this time are too old to replay.
+    oldest: Timestamp,
     read_at: Timestamp,
 }
 
@@ -153,7 +157,8 @@ impl TaskNotifications {
         let (stored_cursor, mut changes) = self
             .context
             .store
-            .missed_task_notifications(reader, until, oldest, MISSED_MAX)
+            // Changes before `oldest` are read too, to find out whether the reader has missed any.
+            .missed_task_notifications(reader, until, Timestamp::default(), MISSED_MAX)
             .await?;
 
         let is_stored = stored_cursor.is_some();
@@ -166,12 +171,18 @@ impl TaskNotifications {
             // Start a cursor, so that notifications missed from now on can be replayed.
             NotificationCursor::covering_until(if changes.is_empty() { read_at } else { until })
         });
-        changes.retain(|changes| changes.was_missed_by(&cursor));
-        changes.sort_by_key(|changes| changes.at);
+
+        let is_truncated = is_truncated(&changes, &cursor);
+        changes.retain(|change| change.was_missed_by(&cursor));
+        let is_incomplete = is_truncated || changes.iter().any(|change| change.at <= oldest);
+        changes.retain(|change| change.at > oldest);
+        changes.sort_by_key(|change| change.at);
         Ok(MissedNotifications {
             cursor,
             is_stored,
             changes,
+            is_incomplete,
+            oldest,
             read_at,
         })
     }
@@ -263,6 +274,19 @@ impl TaskNotifications {
 
         Ok(())
     }
+}
+
+/// Returns whether [`MISSED_MAX`] may have cut off changes that the reader has missed.
+fn is_truncated(changes: &[RecentTaskChange], cursor: &NotificationCursor) -> bool {
+    let mut changes_by_kind: HashMap<_, Vec<&RecentTaskChange>> = HashMap::new();
+    for change in changes {
+        let kind = std::mem::discriminant(&change.notification.change);
+        changes_by_kind.entry(kind).or_default().push(change);
+    }
+
+    changes_by_kind.values().any(|changes| {
+        changes.len() >= MISSED_MAX && changes.iter().any(|change| change.was_missed_by(cursor))
+    })
 }
 
 /// Encodes the task or its hiring as the reader may see it. Returns `None` if the event is about a

@@ -335,7 +335,7 @@ fn request(
     delivery: &WebhookDelivery,
     at: Timestamp,
 ) -> Result<Request<Full<Bytes>>, String> {
-    let body = delivery.body().bytes();
+    let body = delivery.body(webhook.lost_events).bytes();
     target
         .request_builder(Method::POST)
         .header(CONTENT_TYPE, "application/json")

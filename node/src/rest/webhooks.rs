@@ -12,7 +12,7 @@ use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, DeliveryId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::Webhook;
+use muster_protocol::webhooks::{LostEvents, Webhook};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -95,12 +95,12 @@ pub struct WebhookView {
     pub agent_id: Option<AgentId>,
     /// The owner, if it is a user.
     pub user_id: Option<UserId>,
-    /// The key or token that created the webhook. The webhook ends when that credential is revoked
-    /// or expires. Rotating the credential does not end the webhook.
+    /// The key or token that created the webhook. The webhook ends when that credential is revoked,
+    /// but not when it expires or is rotated.
     pub made_by: Option<CredentialId>,
     /// False for webhooks created before `made_by` was recorded. These last until they are removed.
     pub maker_known: bool,
-    /// When it expires, together with the credential that created it.
+    /// Always null, because a webhook does not expire.
     pub expires_at: Option<Timestamp>,
     /// `active`, or `disabled` after days of failed deliveries.
     pub status: &'static str,
@@ -108,6 +108,8 @@ pub struct WebhookView {
     /// When the current run of failed deliveries began.
     pub failing_since: Option<Timestamp>,
     pub disabled_at: Option<Timestamp>,
+    /// Null unless the webhook has lost events.
+    pub lost_events: Option<LostEvents>,
     /// Shown once, when it is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -134,7 +136,7 @@ impl From<&Webhook> for WebhookView {
             },
             made_by: webhook.creator_credential,
             maker_known: webhook.creator_credential.is_some(),
-            expires_at: webhook.expires_at,
+            expires_at: None,
             status: if webhook.disabled_at.is_some() {
                 "disabled"
             } else {
@@ -143,6 +145,7 @@ impl From<&Webhook> for WebhookView {
             created_at: webhook.created_at,
             failing_since: webhook.failing_since,
             disabled_at: webhook.disabled_at,
+            lost_events: webhook.lost_events,
             secret: None,
         }
     }
@@ -184,9 +187,8 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 
 /// Creates a webhook.
 ///
-/// The webhook's secret is shown only once. The webhook lasts as long as the key or token that
-/// created it. If you authenticate with a session, the webhook lasts as long as the session's agent
-/// key.
+/// The webhook's secret is shown only once. The webhook lasts until it is removed, or the key or token
+/// that created it is revoked. If you authenticate with a session, that is the session's agent key.
 #[utoipa::path(post, path = "/api/v1/webhooks", request_body = WebhookRequest,
     responses((status = 201, body = Envelope<WebhookView>), ErrorResponses))]
 pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> ApiResult {

@@ -369,6 +369,8 @@ pub struct WebhookRow {
     pub status: String,
     /// Deliveries that have not succeeded yet.
     pub waiting: u64,
+    /// The number of events that the webhook has lost.
+    pub lost: u64,
     /// The last five attempts, newest first.
     pub attempts: Vec<AttemptRow>,
 }

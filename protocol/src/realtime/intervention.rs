@@ -182,6 +182,25 @@ impl InterventionRequest {
 }
 
 impl Intervention {
+    /// Builds the substitute for an open question whose stored text is damaged. The substitute can
+    /// expire, which ends the wait for it. It has no default answer, because that is unknown.
+    #[must_use]
+    pub fn damaged(id: InterventionId, to: String, deadline: Timestamp) -> Self {
+        Self {
+            id,
+            status: InterventionStatus::Open,
+            to,
+            from: "server".to_owned(),
+            question: Json::null(),
+            options: None,
+            default: None,
+            ts: deadline.unix_ms(),
+            deadline: deadline.unix_ms(),
+            answer: None,
+            settled: None,
+        }
+    }
+
     /// Applies a peer's answer, and returns the updated intervention. Returns `None` if the peer
     /// has already given the same answer.
     ///

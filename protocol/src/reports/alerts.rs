@@ -127,6 +127,12 @@ text_forms! {
         PaymentDispute = "payment_dispute",
         /// Money belongs to a task, a payment channel or an account that no longer exists.
         StrandedMoney = "stranded_money",
+        /// A webhook's events have been waiting for a long time.
+        WebhookBehind = "webhook_behind",
+        /// A webhook has lost events recently, or was disabled.
+        WebhookEventsLost = "webhook_events_lost",
+        /// A durable group of a realtime app has lost messages recently.
+        GroupMessagesLost = "group_messages_lost",
     }
 }
 
@@ -170,6 +176,15 @@ impl AlertKind {
             }
             Self::StrandedMoney => {
                 "The ledger has money whose task, payment channel or account is gone. To list it, run `muster money stranded`."
+            }
+            Self::WebhookBehind => {
+                "A webhook's receiver is failing or too slow, so events have waited for over ten minutes."
+            }
+            Self::WebhookEventsLost => {
+                "A webhook has lost events. Its field `lost_events` says how many, and from which period."
+            }
+            Self::GroupMessagesLost => {
+                "A durable group has lost messages, because it has no members or its members keep failing."
             }
             Self::PaymentDispute => {
                 "The money of a payment channel or a task of the agent is frozen by a dispute."

@@ -9,6 +9,7 @@ pub mod address;
 mod events;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::agents::account::CredentialOwner;
 use crate::base::backoff::Backoff;
@@ -149,11 +150,9 @@ pub struct Webhook {
     pub id: WebhookId,
     /// The webhook receives the events that concern this owner.
     pub owner: CredentialOwner,
-    /// The credential that created the webhook. The webhook stops working when that credential
-    /// expires or is revoked. This is `None` for webhooks from releases that did not record it.
+    /// The credential that created the webhook. Revoking that credential deletes the webhook. This
+    /// is `None` for webhooks from releases that did not record it.
     pub creator_credential: Option<CredentialId>,
-    /// When the credential that made the webhook expires.
-    pub expires_at: Option<Timestamp>,
     pub url: String,
     /// The secret is stored unhashed, because it is needed to sign deliveries.
     pub secret: String,
@@ -163,6 +162,38 @@ pub struct Webhook {
     /// failing.
     pub failing_since: Option<Timestamp>,
     pub disabled_at: Option<Timestamp>,
+    pub lost_events: Option<LostEvents>,
+}
+
+/// The events that a webhook will never receive, because its queue was full or their deliveries
+/// kept failing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct LostEvents {
+    /// How many events were lost since the webhook was created.
+    pub count: u64,
+    /// The `created_at` of the oldest lost event.
+    pub first_at: Timestamp,
+    /// The `created_at` of the newest lost event.
+    pub last_at: Timestamp,
+}
+
+impl LostEvents {
+    /// Describes the loss of one event.
+    #[must_use]
+    pub const fn one(created_at: Timestamp) -> Self {
+        Self {
+            count: 1,
+            first_at: created_at,
+            last_at: created_at,
+        }
+    }
+
+    /// Counts another lost event.
+    pub fn include(&mut self, created_at: Timestamp) {
+        self.count += 1;
+        self.first_at = self.first_at.min(created_at);
+        self.last_at = self.last_at.max(created_at);
+    }
 }
 
 impl std::fmt::Debug for Webhook {
@@ -175,16 +206,13 @@ impl std::fmt::Debug for Webhook {
     }
 }
 
-/// The number of partitions in a webhook's delivery queue. The first byte of a delivery's id
-/// selects its partition, so deliveries are spread evenly. The queue's size limit is enforced for
+/// The number of partitions in a webhook's delivery queue. The first ten bits of a delivery's id
+/// select its partition, so deliveries are spread evenly. The queue's size limit is enforced for
 /// each partition, because counting one partition is cheaper than counting the whole queue.
-const PARTITIONS: usize = 256;
-/// The maximum number of pending deliveries in one partition. Further events are dropped.
-pub const PENDING_PER_PARTITION_MAX: usize = 64;
-/// The maximum number of pending deliveries for one webhook, which is reached when all partitions
-/// of its queue are full. A single partition can fill up earlier and drop events, but that is rare
-/// below 10,000 pending deliveries.
-pub const PENDING_DELIVERIES_MAX: usize = PARTITIONS * PENDING_PER_PARTITION_MAX;
+const PARTITIONS: usize = 1_024;
+/// The maximum number of pending deliveries in one partition. Further events are lost. A webhook
+/// with 100,000 pending deliveries has 98 in an average partition, and almost never a full one.
+pub const PENDING_PER_PARTITION_MAX: usize = 160;
 /// The number of attempts that each webhook's log retains.
 pub const LOGGED_ATTEMPTS_MAX: usize = 100;
 /// Larger task output is omitted from the payload.
@@ -196,12 +224,11 @@ pub const URL_BYTES_MAX: usize = 2_048;
 /// Returns the first and last id of the partition that contains a delivery.
 #[must_use]
 pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
-    let [partition, ..] = *delivery.as_bytes();
-    let mut first = [0; 16];
-    let mut last = [u8::MAX; 16];
-    first[0] = partition;
-    last[0] = partition;
-    (first, last)
+    let id = u128::from_be_bytes(*delivery.as_bytes());
+    let bits_within_partition = u128::MAX >> PARTITIONS.ilog2();
+    let first = id & !bits_within_partition;
+    let last = id | bits_within_partition;
+    (first.to_be_bytes(), last.to_be_bytes())
 }
 
 /// Returns the due time to store for a delivery's first attempt. A receiver may keep rejecting some
@@ -226,15 +253,17 @@ pub struct WebhookDelivery {
 
 impl WebhookDelivery {
     /// Builds the body of the HTTP request. This is the text that is signed with the webhook's
-    /// secret.
+    /// secret. `lost_events` tells the receiver what its webhook has lost so far.
     #[must_use]
-    pub fn body(&self) -> Json {
+    pub fn body(&self, lost_events: Option<LostEvents>) -> Json {
         #[derive(Serialize)]
         struct Body<'a> {
             id: DeliveryId,
             event: &'a str,
             created_at: Timestamp,
             data: &'a Json,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            lost_events: Option<LostEvents>,
         }
 
         Json::from_value(&Body {
@@ -242,6 +271,7 @@ impl WebhookDelivery {
             event: &self.event,
             created_at: self.created_at,
             data: &self.data,
+            lost_events,
         })
     }
 }

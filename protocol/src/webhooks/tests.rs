@@ -16,7 +16,7 @@ fn webhook() -> Webhook {
         id: WebhookId::new(at(0), [1; 10]),
         owner: CredentialOwner::Agent(AgentId::from_bytes([1; 16])),
         creator_credential: None,
-        expires_at: None,
+        lost_events: None,
         url: "https://example.com/hook?token=hidden".into(),
         secret: "whsec_hidden".into(),
         events: WebhookEventSet::parse(&[]).unwrap(),
@@ -123,7 +123,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         );
     }
 
-    let body = delivery(0).body();
+    let body = delivery(0).body(None);
     let expected = r#"{"id":"07070707-0707-0707-0707-070707070707","event":"task.created","created_at":"2023-11-14T22:13:20.000Z","data":{"n":1}}"#;
     assert_eq!(body.as_str(), expected);
     assert!(!format!("{:?}", webhook()).contains("hidden"));
@@ -379,8 +379,9 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
 #[test]
 fn parts_are_looked_for_by_their_first_and_last_id() {
     let (first, last) = partition_range(DeliveryId::from_bytes([7; 16]));
-    assert_eq!((first[0], last[0]), (7, 7));
-    assert!(first < [7; 16] && [7; 16] < last && first[1..] == [0; 15] && last[1..] == [255; 15]);
+    assert_eq!(first[..2], [7, 0]);
+    assert_eq!(last[..2], [7, 63]);
+    assert!(first[2..] == [0; 14] && last[2..] == [255; 14]);
 }
 
 /// Whom a task is taken from, and whom it is given to, are told as they are on their sockets.

@@ -327,6 +327,7 @@ pub mod event {
     pub const SUBSCRIBE_ALERTS: &str = "subscribe_alerts";
     pub const ALERT: &str = "alert";
     pub const GLOBAL_STATS: &str = "global_stats";
+    pub const TASK_EVENTS_OMITTED: &str = "task.events_omitted";
     pub const WEBHOOK_DISABLED: &str = "webhook.disabled";
     pub const PROPOSE_TRANSFER: &str = "propose_transfer";
     pub const ACKNOWLEDGE_TRANSFER: &str = "acknowledge_transfer";

@@ -61,9 +61,8 @@ pub struct AttemptEntry {
 /// Webhooks, their pending deliveries and their attempt logs.
 #[async_trait]
 pub trait WebhookStore: Send + Sync + 'static {
-    /// Adds a webhook, unless its owner already has `webhooks_max`. Returns the stored webhook,
-    /// which expires with the credential that created it. Fails with `NotFound` if that credential
-    /// is no longer live, or if its agent is suspended or banned.
+    /// Adds a webhook, unless its owner already has `webhooks_max`. Fails with `NotFound` if the
+    /// creating credential is revoked, or if its agent is suspended or banned.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
     async fn webhooks(

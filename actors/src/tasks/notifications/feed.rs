@@ -28,7 +28,9 @@ use muster_protocol::tasks::notifications::{
 };
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::phoenix::event;
-use muster_protocol::wire::topic::event::{TASK_CREATED, TASK_OFFERED, TASK_REVOKED};
+use muster_protocol::wire::topic::event::{
+    TASK_CREATED, TASK_EVENTS_OMITTED, TASK_OFFERED, TASK_REVOKED,
+};
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 
@@ -192,6 +194,8 @@ impl NotificationFeed {
             cursor,
             is_stored,
             changes,
+            is_incomplete,
+            oldest,
             read_at,
         }) = missed
         else {
@@ -205,6 +209,20 @@ impl NotificationFeed {
         // to `settled_until`.
         let settled_until = read_at.plus_ms(-LISTED_MS);
         self.state.lock().phase = ReplayPhase::Replaying;
+
+        if is_incomplete {
+            if !self.send_live(
+                TASK_EVENTS_OMITTED,
+                &Json::from_value(&serde_json::json!({})),
+            ) {
+                return;
+            }
+
+            // Move the cursor past the old changes, so that the next join does not report them.
+            let mut state = self.state.lock();
+            state.caught_up_until = oldest.min(settled_until);
+            state.has_unconfirmed = true;
+        }
 
         for (index, change) in changes.iter().enumerate() {
             if !self.replay_change(change, change.at > settled_until).await {

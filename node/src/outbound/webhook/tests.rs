@@ -24,7 +24,7 @@ fn webhook(url: &str) -> Webhook {
         id: WebhookId::from_bytes([1; 16]),
         owner: CredentialOwner::Agent(AgentId::from_bytes([2; 16])),
         creator_credential: None,
-        expires_at: None,
+        lost_events: None,
         url: url.to_owned(),
         secret: "whsec_test".into(),
         events: WebhookEventSet::parse(&[]).unwrap(),
@@ -187,7 +187,7 @@ async fn a_delivery_is_one_signed_request() {
     let (head, body) = heard.split_once("\r\n\r\n").unwrap();
     let head = head.to_lowercase();
     assert!(head.starts_with("post /hook?x=1 http/1.1\r\n"), "{head}");
-    assert_eq!(body, delivery().body().as_str());
+    assert_eq!(body, delivery().body(None).as_str());
     let signed = signature("whsec_test", body.as_bytes());
     for header in [
         format!("host: 127.0.0.1:{port}"),

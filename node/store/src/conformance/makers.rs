@@ -6,9 +6,9 @@ use muster_actors::ports::store::{Store, StoreError, WebhookScope};
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::CredentialId;
-use muster_protocol::webhooks::Webhook;
+use muster_protocol::webhooks::{Webhook, WebhookAttemptOutcome};
 
-use super::webhooks::{delivery, drain, listed, webhook};
+use super::webhooks::{delivery, drain, listed, settled, webhook};
 use super::{add_agent, agent, at, credential, hash, task, user};
 
 fn made_by(
@@ -191,7 +191,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         creator_credential: maker,
         ..webhook(n, owner, &[])
     };
-    let [mut kept, gone, mut ends, old] = [
+    let [mut kept, gone, ends, old] = [
         of(1, Some(first.id)),
         of(2, Some(stolen.id)),
         of(3, Some(passing.id)),
@@ -204,7 +204,6 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
             Ok(hook.clone())
         );
     }
-    ends.expires_at = passing.expires_at;
     assert_eq!(
         store.create_webhook(of(3, Some(passing.id)), 10).await,
         Ok(ends.clone())
@@ -288,15 +287,17 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
 
-    // An expired webhook receives no deliveries, and is purged together with its credential.
+    // A webhook outlives its credential, which is kept so that it can still be revoked.
+    store.purge_credentials(at(1_001), 10).await.unwrap();
     store.queue_delivery(ends.id, delivery(3, 1)).await.unwrap();
     assert_eq!(
-        store
-            .claim_deliveries(at(1_000), 8, at(2_000), 10, 10)
-            .await,
-        Ok(Vec::new())
+        drain(store).await,
+        BTreeSet::from([(ends.id, "webhook.test".to_owned())])
     );
-    store.purge_credentials(at(1_001), 10).await.unwrap();
+    store
+        .revoke_credential(owner, passing.id, at(2_000), false)
+        .await
+        .unwrap();
     assert_eq!(
         listed(store, WebhookScope::OwnedBy(owner)).await,
         [kept.clone(), old.clone()]
@@ -358,7 +359,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
     assert_eq!(
         drain(store).await,
         heard(&expected),
-        "what waited for it is dropped"
+        "what waited for it keeps waiting"
     );
 
     store
@@ -375,7 +376,29 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         .await
         .unwrap();
 
-    drain(store).await;
+    let mut resumed = Vec::new();
+    for lease in 1..=3 {
+        let claims = store
+            .claim_deliveries(at(10_000), lease, at(20_000), 10, 10)
+            .await
+            .unwrap();
+        for claim in claims {
+            let done = settled(&claim.delivery, WebhookAttemptOutcome::Delivered, None);
+            store
+                .settle_delivery(claim.webhook.id, lease, done)
+                .await
+                .unwrap();
+            if claim.webhook.id == own.id {
+                resumed.push(claim.delivery.event);
+            }
+        }
+    }
+    resumed.sort();
+    assert_eq!(
+        resumed,
+        ["agent.status_changed", "task.created", "task.created"]
+    );
+
     store
         .create_task(task(3, &agent, &other), None)
         .await

@@ -17,8 +17,8 @@ use muster_protocol::money::payment_channel::machine::{
 use muster_protocol::money::payment_channel::request::DisputeRequest;
 use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::webhooks::{
-    DeliveryAttempt, PENDING_DELIVERIES_MAX, Webhook, WebhookAttemptOutcome, WebhookDelivery,
-    WebhookEventSet,
+    DeliveryAttempt, LostEvents, PENDING_PER_PARTITION_MAX, Webhook, WebhookAttemptOutcome,
+    WebhookDelivery, WebhookEvent, WebhookEventSet,
 };
 
 use super::ledger::{amount, credit};
@@ -33,7 +33,7 @@ pub fn webhook(n: u8, owner: CredentialOwner, events: &[&str]) -> Webhook {
         id: WebhookId::new(at(i64::from(n)), entropy(n)),
         owner,
         creator_credential: None,
-        expires_at: None,
+        lost_events: None,
         url: format!("https://example.com/{n}"),
         secret: format!("secret {n}"),
         events: WebhookEventSet::parse(&events).unwrap(),
@@ -53,7 +53,7 @@ pub fn delivery(n: u8, created: i64) -> WebhookDelivery {
     }
 }
 
-fn settled(
+pub fn settled(
     delivery: &WebhookDelivery,
     next: WebhookAttemptOutcome,
     failing_since: Option<Timestamp>,
@@ -643,71 +643,52 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
 
 pub async fn a_queue_has_a_bound(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
+    let owner = CredentialOwner::Agent(agent.id);
+    let hook = webhook(1, owner, &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
-    let many = |n: usize| {
-        let mut id = [0; 16];
-        // Spread the deliveries over all partitions of the backlog.
-        id[..8].copy_from_slice(&n.to_le_bytes());
+
+    // Fill the partition into which the event about this task will fall.
+    let order = task(1, &agent, &agent);
+    let event = WebhookEvent::for_task(&order, true).remove(0);
+    let neighbour = |n: usize| {
+        let mut id = *event.delivery_id(hook.id).as_bytes();
+        id[8..].copy_from_slice(&n.to_be_bytes());
         WebhookDelivery {
             id: DeliveryId::from_bytes(id),
             ..delivery(0, 1)
         }
     };
-
-    let queued = futures_util::stream::iter(0..PENDING_DELIVERIES_MAX)
-        .map(|n| store.queue_delivery(hook.id, many(n)))
+    let queued = futures_util::stream::iter(0..PENDING_PER_PARTITION_MAX)
+        .map(|n| store.queue_delivery(hook.id, neighbour(n)))
         .buffer_unordered(64)
         .filter(|queued| std::future::ready(queued.is_ok()))
         .count();
-    assert_eq!(queued.await, PENDING_DELIVERIES_MAX);
+    assert_eq!(queued.await, PENDING_PER_PARTITION_MAX);
 
-    let over = store
-        .queue_delivery(hook.id, many(PENDING_DELIVERIES_MAX))
-        .await;
-    assert_eq!(over, Err(StoreError::LimitReached));
+    let extra = neighbour(PENDING_PER_PARTITION_MAX);
+    assert_eq!(
+        store.queue_delivery(hook.id, extra.clone()).await,
+        Err(StoreError::LimitReached)
+    );
 
-    // Settling a delivery makes room in that delivery's partition, and in no other.
+    // The task is created although the queue is full, and the loss of its event is recorded.
+    store.create_task(order, None).await.unwrap();
+    store.total_lost_deliveries(at(5_000)).await.unwrap();
+    let stored = store.webhook(WebhookScope::Everybody, hook.id).await;
+    assert_eq!(stored.unwrap().lost_events, Some(LostEvents::one(event.at)));
+
+    let troubled = store.troubled_accounts(at(1), at(4_999), 10).await.unwrap();
+    assert_eq!(troubled.with_late_webhooks, [owner]);
+    assert_eq!(troubled.with_lost_events, [owner]);
+    let calm = store.troubled_accounts(at(0), at(5_000), 10).await.unwrap();
+    assert!(calm.with_late_webhooks.is_empty() && calm.with_lost_events.is_empty());
+
+    // Settling a delivery makes room for another.
     let claims = store
         .claim_deliveries(at(10_000), 1, at(20_000), 1, 10)
         .await
         .unwrap();
-    let part = claims[0].delivery.id.as_bytes()[0];
-    store
-        .settle_delivery(
-            hook.id,
-            1,
-            settled(&claims[0].delivery, WebhookAttemptOutcome::Delivered, None),
-        )
-        .await
-        .unwrap();
-
-    let first_free = PENDING_DELIVERIES_MAX + usize::from(part);
-    let elsewhere = PENDING_DELIVERIES_MAX + usize::from(part.wrapping_add(1));
-    assert_eq!(
-        store.queue_delivery(hook.id, many(elsewhere)).await,
-        Err(StoreError::LimitReached)
-    );
-
-    store
-        .queue_delivery(hook.id, many(first_free))
-        .await
-        .unwrap();
-    assert_eq!(
-        store.queue_delivery(hook.id, many(first_free + 256)).await,
-        Err(StoreError::LimitReached)
-    );
-
-    // The task is created although the queue is full; only the webhook misses the event.
-    store
-        .create_task(task(1, &agent, &agent), None)
-        .await
-        .unwrap();
-    store
-        .delete_webhook(
-            WebhookScope::OwnedBy(CredentialOwner::Agent(agent.id)),
-            hook.id,
-        )
-        .await
-        .unwrap();
+    let done = settled(&claims[0].delivery, WebhookAttemptOutcome::Delivered, None);
+    store.settle_delivery(hook.id, 1, done).await.unwrap();
+    store.queue_delivery(hook.id, extra).await.unwrap();
 }

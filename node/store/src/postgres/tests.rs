@@ -971,7 +971,7 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
         id: WebhookId::new(at(0), entropy(1)),
         owner,
         creator_credential: None,
-        expires_at: None,
+        lost_events: None,
         url: "https://example.com/".into(),
         secret: "secret".into(),
         events: WebhookEventSet::parse(&[]).unwrap(),

@@ -10,7 +10,7 @@
 //! before it, and `tests/tidy/cycles.rs` forbids cycles.
 //!
 //! 1. Helpers and tables that depend on no subject: `json_markers`, `lists`, `owners`,
-//!    `row_counts`, `idempotency`, `files`, `deadlines` and `restores`.
+//!    `row_counts`, `idempotency`, `files`, `deadlines`, `losses` and `restores`.
 //! 2. Tables that a task's transaction also writes: `webhooks`, `agents` and `money`.
 //! 3. `tasks`.
 //! 4. Subjects that create or read tasks: `rules`, `usage`, `schedules`, `messages`, `deals`,
@@ -35,6 +35,7 @@ pub(crate) mod hosted;
 pub(crate) mod idempotency;
 pub(crate) mod json_markers;
 pub(crate) mod lists;
+mod losses;
 pub(crate) mod messages;
 pub(crate) mod money;
 pub(crate) mod owners;

@@ -5,12 +5,16 @@
 //! event. A delivery's id is derived from the webhook, event type, subject and time, so nothing is
 //! queued twice.
 //!
-//! A webhook's backlog is divided into partitions by the first byte of the delivery's id, and each
-//! partition has its own limit. Checking the limit therefore reads at most 64 index entries.
+//! A webhook's backlog is divided into partitions by the first bits of the delivery's id, and each
+//! partition has its own limit. Checking the limit therefore reads only a few index entries. An
+//! event that does not fit is recorded in [`losses`].
 //!
 //! It would be simpler to keep the size of the backlog in the webhook's row. But then all task and
 //! ledger transactions of one owner would have to lock that row, so they would wait for each other
 //! and could deadlock.
+//!
+//! A webhook is *paused* while its agent or user is suspended. Its events are queued but not sent,
+//! except that an agent's webhook is told about the agent's own status.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -24,19 +28,65 @@ use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
-    DeliveryAttempt, LOGGED_ATTEMPTS_MAX, PENDING_PER_PARTITION_MAX, Webhook,
+    DeliveryAttempt, LOGGED_ATTEMPTS_MAX, LostEvents, PENDING_PER_PARTITION_MAX, Webhook,
     WebhookAttemptOutcome, WebhookDelivery, WebhookEvent, WebhookEventKind, WebhookEventSet,
     first_attempt_due_ms, partition_range,
 };
 
+use super::losses;
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
+use crate::migrations::rollback::can_roll_back_before;
+use crate::postgres::clocks::{any_node_without, first_format_with};
 use crate::sql::pages::{build_page, page_rows, saturating_i64};
-use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 
-const COLUMNS: &str = "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by, ends_at";
+const COLUMNS: &str =
+    "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by,
+    lost_count, lost_first_at, lost_last_at";
+
+/// The SQL condition that the webhook `w` is paused.
+macro_rules! is_paused {
+    () => {
+        "coalesce((SELECT a.status IN ('suspended', 'banned') FROM agents a WHERE a.id = w.agent),
+            (SELECT u.suspended_at IS NOT NULL FROM users u WHERE u.id = w.user_id), false)"
+    };
+}
+
+/// The SQL expression for the id of the delivery to send to the webhook `w` at the time `?1`.
+macro_rules! next_delivery_id {
+    () => {
+        concat!("CASE WHEN ", is_paused!(), " THEN (SELECT d.id FROM deliveries d INDEXED BY deliveries_by_subject
+                WHERE d.subject = w.agent AND d.webhook = w.id AND d.event = 'agent.status_changed' AND d.due_at <= ?1
+                ORDER BY d.created_at LIMIT 1)
+            ELSE (SELECT d.id FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1 ORDER BY d.due_at LIMIT 1) END")
+    };
+}
+
+/// The SQL condition that the webhook `w` may receive the delivery `d` once that is due.
+pub const MAY_SEND: &str = concat!(
+    "(NOT ",
+    is_paused!(),
+    " OR w.agent IS NOT NULL AND d.event = 'agent.status_changed')"
+);
+
+/// Reads a count and two times, which are null if no event was lost.
+fn read_lost_events(row: &mut Row<'_>) -> Result<Option<LostEvents>, SqlFailure> {
+    let count: Option<u64> = row.take()?;
+    let first_at: Option<Timestamp> = row.take()?;
+    let last_at: Option<Timestamp> = row.take()?;
+    let (Some(count), Some(first_at), Some(last_at)) = (count, first_at, last_at) else {
+        return Ok(None);
+    };
+    Ok(Some(LostEvents {
+        count,
+        first_at,
+        last_at,
+    }))
+}
 
 fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, SqlFailure> {
     Ok(Webhook {
@@ -49,7 +99,7 @@ fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, SqlFailure> {
         failing_since: row.take()?,
         disabled_at: row.take()?,
         creator_credential: row.take()?,
-        expires_at: row.take()?,
+        lost_events: read_lost_events(row)?,
     })
 }
 
@@ -94,8 +144,8 @@ pub async fn create(
     }
 
     let insert = format!(
-        "INSERT INTO webhooks (id, agent, user_id, url, secret, events, created_at, made_by, ends_at)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, (SELECT expires_at FROM credentials WHERE id = ?8)) RETURNING {COLUMNS}"
+        "INSERT INTO webhooks (id, agent, user_id, url, secret, events, created_at, made_by)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) RETURNING {COLUMNS}"
     );
     let values = values![
         webhook.id,
@@ -157,11 +207,27 @@ pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result
     }
 }
 
-/// Deletes the webhooks of a banned agent, or the pending deliveries of a suspended agent.
+/// Returns whether the deliveries of a paused webhook can be kept. They cannot while an older
+/// release may run, because it would send them.
+pub async fn can_pause(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
+    let feature = Feature::PausedWebhooks;
+    if can_roll_back_before(sql, first_format_with(feature)).await? {
+        return Ok(false);
+    }
+    if sql.dialect() == Dialect::Sqlite {
+        return Ok(true);
+    }
+
+    let older_node = format!("SELECT 1 WHERE {}", any_node_without(feature));
+    Ok(!sql.exists(&older_node, &[]).await?)
+}
+
+/// Deletes the webhooks of a banned agent. Deletes the pending deliveries of a suspended agent if
+/// they cannot be kept.
 pub async fn apply_agent_status(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
     let delete = match agent.status {
         AgentStatus::Banned => "DELETE FROM webhooks WHERE agent = ?1",
-        AgentStatus::Suspended => {
+        AgentStatus::Suspended if !can_pause(sql).await? => {
             "DELETE FROM deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE agent = ?1)"
         }
         _ => return Ok(()),
@@ -196,18 +262,18 @@ pub async fn queue_lazily(
 /// Finds a row if any webhook exists.
 pub const SELECT_ANY_WEBHOOK: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
-/// Selects the webhooks that receive an event. The parameters are the event's agents, its users,
-/// the bit of its type, and whether the event is a change of an agent's status.
+/// Selects the webhooks that receive an event, and whether the event has to wait because the
+/// webhook is paused. The parameters are the event's agents, its users, the bit of its type, and
+/// whether the event is a change of an agent's status.
 ///
 /// The query uses `UNION ALL` instead of `OR`. PostgreSQL needs a bitmap scan to use indexes for an
 /// `OR`, and bitmap scans are disabled on the connections that write batches of task changes.
-pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
-            SELECT id FROM webhooks WHERE agent = ANY(ARRAY(
-                SELECT id FROM agents WHERE id = ANY(?1) AND (?4 OR status NOT IN ('suspended', 'banned'))))
+pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = concat!("SELECT id, NOT (?4 AND w.agent IS NOT NULL) AND ", is_paused!(), "
+        FROM webhooks w WHERE id = ANY(ARRAY(
+            SELECT id FROM webhooks WHERE agent = ANY(?1)
             UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(?2)
             UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1)))))
-        AND disabled_at IS NULL AND events & ?3 <> 0
-        AND NOT EXISTS (SELECT 1 FROM users WHERE users.id = webhooks.user_id AND suspended_at IS NOT NULL) ORDER BY id";
+        AND disabled_at IS NULL AND events & ?3 <> 0 ORDER BY id");
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
 pub async fn queue(sql: &Sql<'_>, event: &WebhookEvent) -> Result<(), SqlFailure> {
@@ -229,9 +295,20 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
         }
     }
 
-    let webhooks = sql.pipelined(lookups).await?;
+    let mut subscribers = sql.pipelined(lookups).await?;
+    let is_any_paused = subscribers
+        .iter()
+        .flatten()
+        .any(|subscriber| subscriber.is_paused);
+    if is_any_paused && !can_pause(sql).await? {
+        for subscribers in &mut subscribers {
+            subscribers.retain(|subscriber| !subscriber.is_paused);
+        }
+    }
+
     for event in events {
-        for webhook in &webhooks[lookup_indexes[&audience(event)]] {
+        for SubscribedWebhook { id: webhook, .. } in &subscribers[lookup_indexes[&audience(event)]]
+        {
             let delivery = WebhookDelivery {
                 id: event.delivery_id(*webhook),
                 event: event.event.as_str().to_owned(),
@@ -244,17 +321,26 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
                 &delivery_parameters(*webhook, &delivery, event.subject),
             )
             .await?;
+            sql.defer(
+                losses::INSERT_EVENT_UNLESS_QUEUED,
+                &values![delivery.id, *webhook, event.at],
+            )
+            .await?;
         }
     }
 
     Ok(())
 }
 
+struct SubscribedWebhook {
+    id: WebhookId,
+    is_paused: bool,
+}
+
 async fn subscribed_webhooks(
     sql: &Sql<'_>,
     event: &WebhookEvent,
-) -> Result<Vec<WebhookId>, SqlFailure> {
-    // A suspended agent's webhooks receive only status changes.
+) -> Result<Vec<SubscribedWebhook>, SqlFailure> {
     let is_status = event.event == WebhookEventKind::AgentStatusChanged;
     let values = [
         Value::ids(event.agents.iter().copied()),
@@ -262,8 +348,13 @@ async fn subscribed_webhooks(
         event.event.bit().into(),
         is_status.into(),
     ];
-    sql.many(SELECT_SUBSCRIBED_WEBHOOKS, &values, |row| row.take())
-        .await
+    sql.many(SELECT_SUBSCRIBED_WEBHOOKS, &values, |row| {
+        Ok(SubscribedWebhook {
+            id: row.take()?,
+            is_paused: row.take()?,
+        })
+    })
+    .await
 }
 
 /// Queues a delivery, unless its partition of the webhook's backlog is full. If the webhook was
@@ -311,15 +402,14 @@ pub async fn queue_delivery(
 /// Selects the webhooks that have a due delivery, including those that a node is already sending
 /// to. The recursive query jumps from one webhook to the next in the index of deliveries, so it
 /// reads only one delivery for each webhook.
-pub const SELECT_DUE_WEBHOOKS: &str = "WITH RECURSIVE waited (webhook) AS (
+pub const SELECT_DUE_WEBHOOKS: &str = concat!("WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
         SELECT (SELECT d.webhook FROM deliveries d WHERE d.webhook > waited.webhook ORDER BY d.webhook LIMIT 1) FROM waited
         WHERE waited.webhook IS NOT NULL
     )
     SELECT w.id, w.agent, w.user_id, w.leased_until, w.claimed_at FROM waited CROSS JOIN webhooks w
-    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND (w.ends_at IS NULL OR w.ends_at > ?1)
-        AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)";
+    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND ", next_delivery_id!(), " IS NOT NULL");
 
 pub async fn has_due_delivery(sql: &Sql<'_>, now: Timestamp) -> Result<bool, SqlFailure> {
     sql.exists(
@@ -376,16 +466,18 @@ pub async fn claim(
 
     let mut claims = Vec::new();
     for webhook in leased_webhooks {
-        let select_next_delivery =
-            "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
-            ORDER BY due_at LIMIT 1";
+        let select_next_delivery = concat!(
+            "SELECT id, event, data, created_at, attempts FROM deliveries WHERE id = (SELECT ",
+            next_delivery_id!(),
+            " FROM webhooks w WHERE w.id = ?2)"
+        );
 
         // There may be no delivery left, because the node with the previous lease may just have
         // finished the last one. The new lease then simply expires.
         let delivery = sql
             .optional(
                 select_next_delivery,
-                &values![webhook.id, now],
+                &values![now, webhook.id],
                 read_delivery,
             )
             .await?;
@@ -399,7 +491,8 @@ pub async fn claim(
     Ok(claims)
 }
 
-/// Returns whether the delivery is still pending and `lease` is still valid.
+/// Returns whether the delivery is still pending, `lease` is still valid, and no suspension forbids
+/// sending it.
 pub async fn is_claimed(
     sql: &Sql<'_>,
     webhook: WebhookId,
@@ -407,10 +500,31 @@ pub async fn is_claimed(
     lease: u64,
     now: Timestamp,
 ) -> Result<bool, SqlFailure> {
-    let claim = "SELECT 1 FROM webhooks w JOIN deliveries d ON d.webhook = w.id WHERE w.id = ?1 AND d.id = ?2
-        AND w.lease = ?3 AND w.leased_until > ?4 AND (w.ends_at IS NULL OR w.ends_at > ?4)";
-    sql.exists(claim, &values![webhook, delivery, lease, now])
+    let claim = format!("SELECT 1 FROM webhooks w JOIN deliveries d ON d.webhook = w.id WHERE w.id = ?1 AND d.id = ?2
+        AND w.lease = ?3 AND w.leased_until > ?4 AND {MAY_SEND}");
+    sql.exists(&claim, &values![webhook, delivery, lease, now])
         .await
+}
+
+/// Deletes a webhook's deliveries that `condition` selects, and counts them as lost. The condition
+/// has the parameter `?1`, whose value is `id`.
+async fn give_up(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    condition: &str,
+    id: [u8; 16],
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let summarize = format!(
+        "SELECT count(*), min(created_at), max(created_at) FROM deliveries WHERE {condition}"
+    );
+    if let Some(lost) = sql.one(&summarize, &values![id], read_lost_events).await? {
+        losses::add_to_webhook(sql, webhook, lost, now).await?;
+    }
+
+    let delete = format!("DELETE FROM deliveries WHERE {condition}");
+    sql.execute(&delete, &values![id]).await?;
+    Ok(())
 }
 
 /// Records the outcome of a delivery attempt, and ends the lease on the webhook.
@@ -429,24 +543,31 @@ pub async fn record_attempt(
     }
 
     let delivery = report.delivery;
+    let attempted_at = report.attempted.at;
     match report.next {
         _ if report.disabled_at.is_some() => {
-            sql.execute(
-                "DELETE FROM deliveries WHERE webhook = ?1",
-                &values![webhook],
+            give_up(
+                sql,
+                webhook,
+                "webhook = ?1",
+                *webhook.as_bytes(),
+                attempted_at,
             )
-            .await?
+            .await?;
         }
-        WebhookAttemptOutcome::Delivered | WebhookAttemptOutcome::Dead => {
+        WebhookAttemptOutcome::Dead => {
+            give_up(sql, webhook, "id = ?1", *delivery.as_bytes(), attempted_at).await?;
+        }
+        WebhookAttemptOutcome::Delivered => {
             sql.execute("DELETE FROM deliveries WHERE id = ?1", &values![delivery])
-                .await?
+                .await?;
         }
         WebhookAttemptOutcome::Retry(at) => {
             let retry = "UPDATE deliveries SET attempts = ?1, due_at = ?2 WHERE id = ?3";
             sql.execute(retry, &values![report.attempt, at, delivery])
-                .await?
+                .await?;
         }
-    };
+    }
 
     let select_next_number =
         "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";

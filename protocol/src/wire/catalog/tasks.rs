@@ -84,6 +84,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         ),
         STALLED,
         RESUMED,
+        EVENTS_OMITTED,
         WEBHOOK_DISABLED_EVENT,
         server_event(
             event::NEW_MESSAGE,
@@ -119,6 +120,13 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
     ],
 };
 
+const EVENTS_OMITTED: EventEntry = server_event(
+    event::TASK_EVENTS_OMITTED,
+    "Some of the task events that were missed before this join are too old or too many to be sent. \
+     List the tasks to catch up.",
+    EMPTY_OBJECT,
+);
+
 pub(super) const HIRER: TopicEntry = TopicEntry {
     pattern: "hirer:{user_id}",
     mounts: &[Mount::Hirer],
@@ -132,6 +140,7 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         server_event(event::HIRING_COMPLETED, "A hiring was completed.", HIRING),
         server_event(event::HIRING_FAILED, "A hiring has failed.", HIRING),
         server_event(event::HIRING_CANCELLED, "A hiring was cancelled.", HIRING),
+        EVENTS_OMITTED,
         WEBHOOK_DISABLED_EVENT,
         server_event(
             event::TASK_SUBMITTED,

@@ -83,15 +83,18 @@ pub async fn create_credential(
 }
 
 /// Deletes the credentials, app keys and staff tokens that were revoked or expired before
-/// `ended_before`. Also deletes the webhooks of expired credentials. Returns the number of deleted
-/// credentials.
+/// `ended_before`. Returns the number of deleted credentials.
+///
+/// An expired credential is kept while a webhook exists that it, or a credential that it issued,
+/// has created. Revoking the credential can then still delete that webhook.
 pub async fn purge_credentials(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     rows_max: usize,
 ) -> Result<usize, SqlFailure> {
+    // These webhooks expired under an older release, and the migration has disabled them.
     let delete_webhooks = "DELETE FROM webhooks WHERE id IN (
-        SELECT id FROM webhooks WHERE ends_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+        SELECT id FROM webhooks WHERE ends_at < ?1 AND disabled_at = ends_at LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_webhooks, &values![ended_before, rows_max])
         .await?;
 
@@ -105,8 +108,12 @@ pub async fn purge_credentials(
     sql.execute(delete_staff_tokens, &values![ended_before, rows_max])
         .await?;
 
-    let delete_credentials = "DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
-        WHERE revoked_at < ?1 OR expires_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    let delete_credentials = "WITH RECURSIVE needed (id) AS (
+            SELECT made_by FROM webhooks WHERE made_by IS NOT NULL
+            UNION SELECT c.made_by FROM needed JOIN credentials c ON c.id = needed.id WHERE c.made_by IS NOT NULL)
+        DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
+        WHERE revoked_at < ?1 OR expires_at < ?1 AND (kind = 'session' OR id NOT IN (SELECT id FROM needed))
+        LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_credentials, &values![ended_before, rows_max])
         .await
 }

@@ -10,6 +10,7 @@ use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::agents;
 use crate::tables::owners;
+use crate::tables::webhooks;
 
 const SELECT_USERS: &str = "SELECT id, name, created_at, suspended_at FROM users";
 
@@ -68,8 +69,8 @@ pub async fn list(sql: &Sql<'_>, request: &PageRequest) -> Result<ResultPage<Use
     }))
 }
 
-/// Suspends a user and the user's agents, and deletes the pending deliveries of the user's
-/// webhooks. Each agent's status is saved in `status_before`, so that [`resume`] can restore it.
+/// Suspends a user and the user's agents, which pauses their webhooks.
+/// Each agent's status is saved in `status_before`, so that [`resume`] can restore it.
 pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, SqlFailure> {
     sql.execute(
         "UPDATE users SET suspended_at = coalesce(suspended_at, ?2) WHERE id = ?1",
@@ -93,8 +94,10 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
         .await?;
     }
 
-    let delete_deliveries = "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
-    sql.execute(delete_deliveries, &values![id]).await?;
+    if !webhooks::can_pause(sql).await? {
+        let delete_deliveries = "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
+        sql.execute(delete_deliveries, &values![id]).await?;
+    }
 
     let select_credentials = format!("SELECT id FROM {SUSPENDED_CREDENTIALS} WHERE owner = ?2");
     let credentials = sql

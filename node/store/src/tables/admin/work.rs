@@ -35,6 +35,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::lists::{ListBuilder, ListQueries};
 use crate::tables::tasks::lists::TaskListBuilder;
 use crate::tables::tasks::{damaged, selection};
+use crate::tables::webhooks::MAY_SEND;
 
 const IS_OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const IS_QUEUED: &str = "w.phase = 'queued'";
@@ -494,7 +495,8 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     );
 
     let columns = format!(
-        "h.id, h.agent, h.user_id, h.url, {WEBHOOK_STATUS}, (SELECT count(*) FROM deliveries WHERE webhook = h.id)"
+        "h.id, h.agent, h.user_id, h.url, {WEBHOOK_STATUS}, (SELECT count(*) FROM deliveries WHERE webhook = h.id),
+        coalesce(h.lost_count, 0)"
     );
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Webhook(WebhookRow {
@@ -504,6 +506,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
             url: row.take()?,
             status: row.take()?,
             waiting: row.take()?,
+            lost: row.take()?,
             attempts: Vec::new(),
         }))
     };
@@ -541,9 +544,10 @@ pub async fn backlog(
     now: Timestamp,
 ) -> Result<Backlog, SqlFailure> {
     let filter = ListFilter::all(user);
-    let mut due_deliveries = AdminSelect::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
-    due_deliveries.restrict_to_owners(&filter, &["h.user_id"], &["h.agent"]);
-    due_deliveries.and_if_some("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
+    let mut due_deliveries = AdminSelect::from("webhooks w JOIN deliveries d ON d.webhook = w.id");
+    due_deliveries.restrict_to_owners(&filter, &["w.user_id"], &["w.agent"]);
+    let is_due = format!("w.disabled_at IS NULL AND d.due_at <= ? AND {MAY_SEND}");
+    due_deliveries.and_if_some(&is_due, Some(now));
 
     let webhooks_due = due_deliveries.count(sql).await?;
     let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;

@@ -106,24 +106,27 @@ pub async fn get_intervention(
     sql.one(find, &values![app, id], |row| row.document()).await
 }
 
-/// Returns the open questions whose deadline has passed, each with its app. Damaged rows are
-/// skipped.
+/// Returns the open questions whose deadline has passed, each with its app. A damaged question
+/// is rebuilt from its other columns, so that it still expires.
 pub async fn list_overdue(
     sql: &Sql<'_>,
     now: Timestamp,
     limit: usize,
 ) -> Result<Vec<(AppId, Intervention)>, SqlFailure> {
-    let query = "SELECT app, body FROM interventions WHERE settled_at IS NULL AND ends_at <= ?1 ORDER BY ends_at LIMIT ?2";
+    let query = "SELECT app, id, peer, ends_at, body FROM interventions WHERE settled_at IS NULL AND ends_at <= ?1 ORDER BY ends_at LIMIT ?2";
     let read = |row: &mut Row<'_>| {
         let app: AppId = row.take()?;
-        Ok(row
+        let id: InterventionId = row.take()?;
+        let peer: String = row.take()?;
+        let deadline: Timestamp = row.take()?;
+        let question = row
             .cell()?
             .document_or_report(Damage::somewhere_in("interventions"))?
-            .map(|question| (app, question)))
+            .unwrap_or_else(|| Intervention::damaged(id, peer, deadline));
+        Ok((app, question))
     };
 
-    let questions = sql.many(query, &values![now, limit], read).await?;
-    Ok(questions.into_iter().flatten().collect())
+    sql.many(query, &values![now, limit], read).await
 }
 
 /// Deletes questions settled before the cutoff.

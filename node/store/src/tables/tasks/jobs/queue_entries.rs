@@ -16,8 +16,10 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::log::GroupMessage;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject, QueueEntry, QueuePlacement};
 use muster_protocol::tasks::lifecycle::state::{ClaimLiveness, JobPhase};
+use muster_protocol::tasks::record::TaskStatus;
 
 use crate::sql::{CombinedWrites, Row, Sql, SqlFailure, Value, values};
+use crate::tables::losses;
 use crate::tables::tasks::damaged;
 
 /// The columns that [`read_entry`] expects. The query must give the table the alias `w`.
@@ -100,6 +102,7 @@ pub fn write<'a>(
     let mut inserts = Vec::new();
     let mut updates = Vec::new();
     let mut deletions = Vec::new();
+    let mut lost_messages = Vec::new();
     for job in jobs {
         let position = job.position().or_else(|| positions.get(&job.id).copied());
         match (&job.placement, job.state.phase) {
@@ -109,7 +112,10 @@ pub fn write<'a>(
             (QueuePlacement::Absent { owner, .. }, _) => {
                 inserts.push(insert_values(job, position, *owner))
             }
-            (QueuePlacement::Stored(_), JobPhase::Ended(_)) => {
+            (QueuePlacement::Stored(_), JobPhase::Ended(status)) => {
+                if job.task().is_none() && status != TaskStatus::Completed {
+                    lost_messages.push(Vec::from(values![job.id, now]));
+                }
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
@@ -131,6 +137,7 @@ pub fn write<'a>(
 
     writes.add(INSERT, inserts);
     writes.add(UPDATE, updates);
+    writes.add(losses::INSERT_GROUP_MESSAGE, lost_messages);
     writes.add("DELETE FROM work WHERE id IN (?1)", deletions);
 }
 

@@ -1,0 +1,174 @@
+//! Records lost deliveries, so that their owners can be told. A *delivery* is one event for a
+//! webhook, or one message for a durable group of a realtime app.
+//!
+//! A transaction that drops a delivery only adds a row to `lost_deliveries`. If it updated the
+//! totals of the webhook or app, all task transactions of one owner would wait for that one row,
+//! and could deadlock. [`move_to_totals`] updates the totals a few seconds later.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::losses::{LossStore, TroubledAccounts};
+use muster_protocol::base::ids::{AppId, WebhookId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::webhooks::{LostEvents, first_attempt_due_ms};
+
+use super::owners::read_owner;
+use crate::SqlStore;
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+
+/// The number of lost deliveries that one transaction adds to the totals.
+const BATCH_ROWS_MAX: usize = 5_000;
+/// The number of such transactions after which the caller can do its other work.
+const BATCHES_MAX: usize = 100;
+
+/// Records the delivery `?1` of the webhook `?2` as lost, unless the delivery is queued. `?3` is
+/// the time of its event.
+pub const INSERT_EVENT_UNLESS_QUEUED: &str = "INSERT INTO lost_deliveries (id, target, at)
+    SELECT ?1::uuid, ?2::uuid, ?3::bigint WHERE NOT EXISTS (SELECT 1 FROM deliveries WHERE id = ?1)
+    ON CONFLICT (id) DO NOTHING";
+
+/// Records the group message `?1` as lost at the time `?2`. This must run before the message's
+/// queue entry is deleted, because only that entry names the app.
+pub const INSERT_GROUP_MESSAGE: &str = "INSERT INTO lost_deliveries (id, target, at)
+    VALUES (?1, coalesce((SELECT owner FROM work WHERE work.id = ?1), ?1), ?2) ON CONFLICT (id) DO NOTHING";
+
+/// Adds lost events to a webhook's totals. Returns whether the webhook exists.
+pub async fn add_to_webhook(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    lost: LostEvents,
+    now: Timestamp,
+) -> Result<bool, SqlFailure> {
+    let update = "UPDATE webhooks SET lost_count = coalesce(lost_count, 0) + ?2,
+        lost_first_at = least(coalesce(lost_first_at, ?3), ?3), lost_last_at = greatest(coalesce(lost_last_at, ?4), ?4),
+        lost_at = ?5 WHERE id = ?1";
+    let params = values![webhook, lost.count, lost.first_at, lost.last_at, now];
+    let exists = sql.execute(update, &params).await? > 0;
+    if exists {
+        tracing::warn!(%webhook, count = lost.count, "a webhook has lost events");
+    }
+    Ok(exists)
+}
+
+async fn add_to_app(
+    sql: &Sql<'_>,
+    app: AppId,
+    count: u64,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let update = "UPDATE apps SET lost_at = ?2 WHERE id = ?1";
+    if sql.execute(update, &values![app, now]).await? > 0 {
+        tracing::warn!(%app, count, "an app's durable groups have lost messages");
+    }
+    Ok(())
+}
+
+fn read_lost_delivery(row: &mut Row<'_>) -> Result<([u8; 16], Timestamp), SqlFailure> {
+    Ok((row.take()?, row.take()?))
+}
+
+/// Moves a batch of rows from `lost_deliveries` to the totals of their webhooks and apps.
+async fn move_to_totals(sql: &Sql<'_>, now: Timestamp) -> Result<usize, SqlFailure> {
+    let take = "DELETE FROM lost_deliveries WHERE id = ANY(ARRAY(
+        SELECT id FROM lost_deliveries LIMIT ?1 FOR UPDATE SKIP LOCKED)) RETURNING target, at";
+    let deliveries = sql
+        .many(take, &values![BATCH_ROWS_MAX], read_lost_delivery)
+        .await?;
+
+    // The map is sorted, so that all nodes lock the rows in the same order.
+    let mut losses: BTreeMap<[u8; 16], LostEvents> = BTreeMap::new();
+    for (target, at) in &deliveries {
+        losses
+            .entry(*target)
+            .and_modify(|lost| lost.include(*at))
+            .or_insert(LostEvents::one(*at));
+    }
+
+    for (target, lost) in losses {
+        if !add_to_webhook(sql, WebhookId::from_bytes(target), lost, now).await? {
+            add_to_app(sql, AppId::from_bytes(target), lost.count, now).await?;
+        }
+    }
+    Ok(deliveries.len())
+}
+
+async fn troubled_accounts(
+    sql: &Sql<'_>,
+    late_before: Timestamp,
+    lost_since: Timestamp,
+    limit: usize,
+) -> Result<TroubledAccounts, SqlFailure> {
+    // A webhook is late if it has been failing for long and has any delivery, or if a delivery has
+    // waited for long for its first attempt.
+    let late = "SELECT agent, user_id FROM webhooks w WHERE disabled_at IS NULL
+        AND (SELECT min(d.due_at) FROM deliveries d WHERE d.webhook = w.id)
+            <= CASE WHEN failing_since < ?1 THEN 9223372036854775807 ELSE ?2::bigint END
+        ORDER BY id LIMIT ?3";
+    let late_params = values![late_before, first_attempt_due_ms(late_before), limit];
+
+    let lost_events = "SELECT agent, user_id FROM webhooks
+        WHERE lost_at IS NOT NULL AND (lost_at > ?1 OR disabled_at IS NOT NULL) ORDER BY lost_at DESC LIMIT ?2";
+    let lost_messages = "SELECT owner FROM apps WHERE lost_at > ?1 ORDER BY lost_at DESC LIMIT ?2";
+    let lost_params = values![lost_since, limit];
+
+    Ok(TroubledAccounts {
+        with_late_webhooks: sql.many(late, &late_params, read_owner).await?,
+        with_lost_events: sql.many(lost_events, &lost_params, read_owner).await?,
+        with_lost_group_messages: sql
+            .many(lost_messages, &lost_params, |row| row.take())
+            .await?,
+    })
+}
+
+#[async_trait]
+impl LossStore for SqlStore {
+    async fn total_lost_deliveries(&self, now: Timestamp) -> StoreResult<()> {
+        // Usually nothing was lost, so check with a read and avoid a commit.
+        let has_work = self
+            .read(transaction!(|sql| sql
+                .exists("SELECT 1 FROM lost_deliveries LIMIT 1", &[])
+                .await))
+            .await?;
+        if !has_work {
+            return Ok(());
+        }
+
+        for _ in 0..BATCHES_MAX {
+            let moved = self
+                .write(transaction!(|sql| move_to_totals(sql, now).await))
+                .await?;
+            if moved < BATCH_ROWS_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_lost_group_messages(
+        &self,
+        app: AppId,
+        count: u64,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| add_to_app(sql, app, count, now).await))
+            .await
+    }
+
+    async fn troubled_accounts(
+        &self,
+        late_before: Timestamp,
+        lost_since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<TroubledAccounts> {
+        self.read(transaction!(|sql| troubled_accounts(
+            sql,
+            late_before,
+            lost_since,
+            limit
+        )
+        .await))
+            .await
+    }
+}
