@@ -132,6 +132,8 @@ class Attempt:
         # For each question name, the numeric suffix of its newest id.
         self.last_suffixes: dict[str, int] = {}
         self.message_ids: set[str | None] = set()
+        # Whether the handler has run an AI agent that reads steering messages.
+        self.has_steered_agent = False
         # The values that this turn of a conversation saves for later turns, by name.
         self.states: dict[str, Any] = {}
 

@@ -161,4 +161,10 @@ def warn_of_missing_usage(meter: ModelMeter, model: str | None) -> None:
     meter.attempt.warn(warnings.usage_missing(model))
 
 
+def warn_of_interruption(meter: ModelMeter, model: str | None) -> None:
+    """Call this if a response broke off after it had begun. Providers send the final usage at the end."""
+    if not meter.attempt.has_ended:
+        meter.attempt.warn(warnings.usage_interrupted(model))
+
+
 pin_class_paths(__name__, "muster_agents._model_usage")

@@ -19,6 +19,7 @@ from contextvars import ContextVar
 
 from .._attempt.attempt import Attempt
 from .._replay.scope import Scope, UsageReports, Wait
+from .._shared import warnings
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
@@ -78,13 +79,22 @@ async def _send_report(attempt: Attempt, report: UsageReport) -> None:
     attempt.is_budget_spent = (await attempt.report_usage(report))["is_spent"]
 
 
+def _warn_of_missing_amounts(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    """An amount of None is accepted, because model providers sometimes omit their token counts."""
+    for meter, amount in amounts.items():
+        if amount is None:
+            attempt.warn(warnings.amount_missing(meter))
+
+
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    _warn_of_missing_amounts(attempt, amounts)
     if report := _report_unless_replayed(attempt, _current_scope(attempt), amounts, is_acquiring=False):
         await _send_report(attempt, report)
 
 
 async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     attempt.raise_if_ended()
+    _warn_of_missing_amounts(attempt, amounts)
     scope = _current_scope(attempt)
     parkable_scope = _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):

@@ -12,12 +12,14 @@ import asyncio
 import itertools
 import math
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 
 from .._attempt.attempt import Attempt
 from .._replay.race_order import RaceOperation
 from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
+from .._shared import warnings
 from .._shared.errors import Fatal, MusterError
 from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
@@ -161,6 +163,17 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
             if part["type"] == "message"
         )
     return [message for message in steering if message["id"] not in attempt.message_ids]
+
+
+async def warn_of_late_messages(attempt: Attempt) -> None:
+    """Warns if a steering message came too late for an AI agent. In a conversation, it becomes the next turn."""
+    if not attempt.has_steered_agent or attempt.task.get("conversation_id"):
+        return
+
+    # The handler has finished, so a failed check must not fail the task.
+    with suppress(MusterError):
+        if await unread_messages(attempt):
+            attempt.warn(warnings.message_unread())
 
 
 async def _consume_message(

@@ -166,6 +166,47 @@ def usage_missing(model: str | None) -> WorkerWarning:
     )
 
 
+def usage_interrupted(model: str | None) -> WorkerWarning:
+    subject = f"the model '{model}'" if model else "an unnamed model"
+    return WorkerWarning(
+        "usage_missing",
+        f"A response of {subject} was interrupted, so some of its tokens may not count towards any budget.",
+        "See the provider's bill for the exact amount.",
+    )
+
+
+def amount_missing(meter: str) -> WorkerWarning:
+    return WorkerWarning(
+        "usage_missing",
+        f"The handler reported no amount for '{meter}', so that usage does not count towards any budget.",
+        "Turn on usage reporting in the model's client. If nothing was used, report 0.",
+    )
+
+
+def agent_not_metered() -> WorkerWarning:
+    return WorkerWarning(
+        "usage_missing",
+        "A tool or a hook ran a Pydantic AI agent directly, so its tokens do not count towards any budget.",
+        "Start the agent with Muster's `run`. In a tool, you can instead pass `usage=ctx.usage`.",
+    )
+
+
+def message_unread() -> WorkerWarning:
+    return WorkerWarning(
+        "message_unread",
+        "A steering message arrived after the agent's last model request, so the result ignores it.",
+        "Use a conversation, where such a message becomes the next turn, or read `task.messages` after `run`.",
+    )
+
+
+def answer_replaced() -> WorkerWarning:
+    return WorkerWarning(
+        "output_not_taken_back",
+        "The graph replaced a model's answer after clients had received the original.",
+        "If a guardrail checks the answer, pass `stream=False` to run().",
+    )
+
+
 def option_ignored(name: str, reason: str) -> WorkerWarning:
     return WorkerWarning(
         "option_ignored", f"The option `{name}` has no effect, because {reason}.", "Remove it."

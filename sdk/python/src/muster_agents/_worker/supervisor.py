@@ -19,7 +19,7 @@ from .._attempt.step_restarts import warn_of_restarts
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
-from .._operations.waits import extend_deadline
+from .._operations.waits import extend_deadline, warn_of_late_messages
 from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
@@ -298,6 +298,7 @@ async def _complete(attempt: Attempt, output: Any) -> None:
 
     attempt.replay.check_output(root)
     attempt.report_skipped_records(root)
+    await warn_of_late_messages(attempt)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
