@@ -196,18 +196,23 @@ describe("what was made with a credential", () => {
     assert.deepEqual([await ids(agent), await ids(stranger)], [[], []]);
   });
 
-  test("a credential's expiry ends its webhooks", async () => {
+  test("a webhook outlives its credential's expiry, and ends when that credential's issuer is revoked", async () => {
     const [agent, provider] = [await server.agent(), await server.agent()];
+    const issuer = await key(agent, agent);
     const expires_at = new Date(Date.now() + 3_600_000).toISOString();
-    const { api_key } = await ok("POST", `/agents/${agent.id}/credentials`, agent, { expires_at });
-    const [kept, ends] = [await hook(agent), await hook({ key: api_key })];
-    assert.deepEqual([kept.webhook.expires_at, Date.parse(ends.webhook.expires_at)], [null, Date.parse(expires_at)]);
-    await server.advanceClock(2 * 3_600_000);
+    const { api_key } = await ok("POST", `/agents/${agent.id}/credentials`, issuer, { expires_at });
+    const outliving = await hook({ key: api_key });
+    assert.equal(outliving.webhook.expires_at, null);
+
+    // The purge deletes this credential, which has no webhook.
+    const { credential: unused } = await ok("POST", `/agents/${agent.id}/credentials`, agent, { expires_at });
+    await server.advanceClock(32 * 86_400_000, { purge: true });
+    const credentials = () => ok("GET", `/agents/${agent.id}/credentials`, agent);
+    await until("the purge has run", async () => !(await credentials()).some(({ id }) => id === unused.id));
     const task = await server.task(agent, provider);
-    await until("the other goes on", () => kept.of(task) === 1);
-    // Once a later delivery has arrived, the sender has dealt with all of the first task's.
-    const later = await server.task(agent, provider);
-    await until("the other is told again", () => kept.of(later) === 1);
-    assert.equal(ends.of(task), 0);
+    await until("the webhook goes on", () => outliving.of(task) === 1);
+
+    await ok("DELETE", `/agents/${agent.id}/credentials/${issuer.id}`, agent);
+    assert.deepEqual(await ok("GET", "/webhooks", agent), []);
   });
 });

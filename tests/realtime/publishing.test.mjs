@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { list } from "../harness/admin.mjs";
 import { inBatches } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { onNode } from "../harness/node.mjs";
@@ -110,15 +111,24 @@ describe("publishing", { concurrency: true }, () => {
     });
   });
 
-  test("a channel that was purged while idle goes on from its last seq", async (t) => {
-    const server = await Server.start({ set: ["drills.enabled=true"] });
+  test("a channel that was purged while idle goes on from its last seq, and a group's loss raises an alert", async (t) => {
+    const server = await Server.start({ set: ["drills.enabled=true", "alerts.every_ms=100"] });
     t.after(() => server.end());
-    const app = await App.make(server);
+    const owner = await server.user();
+    const app = await App.make(server, { owner });
+    await app.namespace("jobs", { groups: true });
+    const member = await app.peer("member");
+    await member.ask({ type: "subscribe", channel: "jobs?group=workers", slots: 0 });
+    await app.call("POST", "/channels/jobs/publish", { data: "never processed" });
+    await member.close();
+
     await app.namespace("runs/", { history_ms: 3_600_000 });
     const publish = async () => (await app.call("POST", "/channels/runs/1/publish", { data: 1 })).body.seq;
     assert.deepEqual([await publish(), await publish()], [1, 2]);
     await server.advanceClock(26 * 3_600_000, { purge: true });
     await until("it is purged", () => server.logs.includes("purged expired rows"));
     assert.deepEqual([(await app.call("GET", "/channels/runs/1/history")).body.seq, await publish()], [2, 3]);
+    const alerts = () => list(server, owner, "alerts");
+    await until("the owner is told", async () => (await alerts()).some(({ type }) => type === "group_messages_lost"));
   });
 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
 import net from "node:net";
 import { afterEach, test } from "node:test";
-import { deliveriesSent } from "../harness/admin.mjs";
+import { deliveriesSent, list } from "../harness/admin.mjs";
 import { act, approval, delegate } from "../harness/conversations.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
@@ -28,9 +28,11 @@ function verify(request, secret) {
 }
 
 const onWebhooksNode = onNodeWith({
-  set: ["drills.enabled=true", "webhooks.poll_ms=50", "webhooks.retry_base_ms=100"],
+  set: ["drills.enabled=true", "webhooks.poll_ms=50", "webhooks.retry_base_ms=100", "alerts.every_ms=200"],
   extend(world) {
     const receivers = [];
+    world.alertOf = (owner, type) =>
+      until(type, async () => (await list(world.server, owner, "alerts")).some((alert) => alert.type === type));
     world.receiver = async () => {
       const receiver = await Receiver.start();
       receivers.push(receiver);
@@ -113,12 +115,12 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     });
     assert.deepEqual([other.url, other.events], ["http://127.0.0.1:49999/b", ["payment.confirmed"]]);
     assert.match(other.secret, /^whsec_[0-9a-f]{64}$/);
-    const list = await world.ok("GET", "/webhooks", agent);
+    const listed = await world.ok("GET", "/webhooks", agent);
     assert.deepEqual(
-      list.map((one) => one.id),
+      listed.map((one) => one.id),
       [id, other.id],
     );
-    assert.ok(list.every((one) => !("secret" in one)));
+    assert.ok(listed.every((one) => !("secret" in one)));
     assert.ok(!("secret" in (await world.ok("GET", `/webhooks/${id}`, agent))));
     await world.ok("DELETE", `/webhooks/${id}`, agent);
     assert.deepEqual(
@@ -656,8 +658,9 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     await until("it comes again", () => receiver.requests.length === 2);
   });
 
-  test("a delivery is dead after webhooks.attempts_max attempts, and the next ones go on", async () => {
-    const agent = await world.server.agent();
+  test("a delivery is dead after webhooks.attempts_max attempts, which the next ones and an alert report", async () => {
+    const owner = await world.server.user();
+    const agent = await world.server.agent({ owner });
     const receiver = await world.receiver();
     receiver.answer = (_, count) => (count <= 2 ? 500 : 200);
     const { id } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
@@ -668,6 +671,38 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     await world.ok("POST", `/webhooks/${id}/test`, agent);
     await until("the next arrives", async () => (await outcomes()).join() === "delivered,dead,retry");
     assert.equal(receiver.requests.length, 3);
+
+    const { created_at } = receiver.requests[0].body;
+    const lost = { count: 1, first_at: created_at, last_at: created_at };
+    assert.deepEqual(receiver.requests[2].body.lost_events, lost);
+    assert.deepEqual((await world.ok("GET", `/webhooks/${id}`, agent)).lost_events, lost);
+    await world.alertOf(owner, "webhook_events_lost");
+  });
+
+  test("a suspended user's events wait, raise an alert, and arrive afterwards", async () => {
+    const { server } = world;
+    const owner = await server.user();
+    const [provider, client] = [await server.agent({ owner }), await server.agent()];
+    const [ofOwner, ofAgent] = [await world.receiver(), await world.receiver()];
+    await world.ok("POST", "/webhooks", owner, { url: ofOwner.url, events: ["task.cancelled"] });
+    await world.ok("POST", "/webhooks", provider, {
+      url: ofAgent.url,
+      events: ["task.cancelled", "agent.status_changed"],
+    });
+    const task = await server.task(client, provider);
+    const operator = { token: server.adminToken };
+    const setStatus = (status) => world.ok("PUT", `/admin/users/${owner.id}/status`, operator, { status });
+
+    await setStatus("suspended");
+    await world.ok("POST", `/tasks/${task.id}/cancel`, client, {});
+    await server.advanceClock(11 * 60_000);
+    await world.alertOf(operator, "webhook_behind");
+    await deliveriesSent(server);
+    assert.deepEqual([ofOwner.events(), ofAgent.events()], [[], ["agent.status_changed"]]);
+
+    await setStatus("active");
+    for (const receiver of [ofOwner, ofAgent])
+      assert.equal((await receiver.next("task.cancelled")).body.data.task.id, task.id);
   });
 });
 

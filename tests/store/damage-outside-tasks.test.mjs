@@ -48,8 +48,10 @@ test("a damaged agent, message or intervention breaks no list, and holds up no o
   await server.ok("GET", "/api/v1/admin/agents", { token: server.adminToken });
   assert.match((await server.request("GET", "/api/v1/messages", { key: whole.key })).text, /store_damaged/);
   await server.advanceClock(HOUR_MS);
-  const settled = `SELECT count(*) FROM interventions WHERE id = ${idIn(server, second)} AND settled_at IS NOT NULL`;
-  await until("the other intervention ends", async () => Number(await query(server, settled)) === 1, undefined, 200);
+  const settled = "SELECT count(*) FROM interventions WHERE settled_at IS NOT NULL";
+  await until("both interventions end", async () => Number(await query(server, settled)) === 2, undefined, 200);
+  for (const { id } of [first, second])
+    assert.equal((await app.call("GET", `/interventions/${id}`)).body.status, "expired");
 });
 
 test("an end user is erased whose conversation or turn lacks its row", async (t) => {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
+import { listen as listenToAll } from "../harness/events.mjs";
 import { inBatches } from "../harness/hosted-load.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { query } from "../harness/stored.mjs";
@@ -12,7 +13,7 @@ import { listen, settleOn } from "./lib/listeners.mjs";
 describe("coming back to one's tasks", () => {
   const connections = new Connections();
   let server, owner, client, provider;
-  before(async () => (server = await Server.start({ set: ROOMY })));
+  before(async () => (server = await Server.start({ set: [...ROOMY, "drills.enabled=true"] })));
   afterEach(() => connections.close());
   after(() => server.end());
   const company = async () => {
@@ -203,5 +204,18 @@ describe("coming back to one's tasks", () => {
     await until("it has heard", () => back.told.length > 0);
     await settle(back);
     assert.deepEqual(back.told, [["task.completed", two.id]]);
+  });
+
+  test("whoever has missed events that are too old to be sent is told so", async () => {
+    await company();
+    const task = await server.task(client, provider);
+    const asker = await listen(connections, server, client);
+    await settle(asker);
+    asker.leave();
+    await complete(server, provider, task);
+    await server.advanceClock(8 * 24 * HOUR_MS);
+    const back = await listenToAll(connections, server, client);
+    await back.next("task.events_omitted");
+    assert.deepEqual(back.names(), ["task.events_omitted"]);
   });
 });
