@@ -58,9 +58,12 @@ export class ReportedUsage {
    * raw events.
    */
   isFinal = false;
+  /** Whether the model has begun to respond. */
+  hasBegun = false;
 
   add(chunk: Chunk): void {
     const counts = this.#counts;
+    this.hasBegun ||= chunk.type !== "stream-start" && chunk.type !== "error";
     if (chunk.type === "finish") {
       this.isFinal = true;
       counts.input = chunk.usage?.inputTokens?.total || counts.input;

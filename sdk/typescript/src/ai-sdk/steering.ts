@@ -17,6 +17,7 @@ export class Steering {
 
   constructor(run: AgentRun) {
     this.#run = run;
+    run.attempt.hasSteeredAgent = true;
   }
 
   /** Returns the new messages as one message from the user, which follows `responses`. */

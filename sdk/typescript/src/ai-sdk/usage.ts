@@ -1,7 +1,7 @@
 // Reports the tokens and the cost of a model request to Muster.
 
 import type { Amount } from "../client/tasks/options.js";
-import { usageMissing } from "../worker/attempt/warnings.js";
+import { usageInterrupted, usageMissing } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
@@ -12,6 +12,8 @@ export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefi
 
 /** Call this inside the request's step, even if the response was stopped or interrupted. */
 export async function reportUsage(run: AgentRun, model: string, reported: ReportedUsage): Promise<void> {
+  if (reported.hasBegun && !reported.isFinal && !run.attempt.hasEnded) run.attempt.warn(usageInterrupted(model));
+
   const usage = reported.billed();
   if (!usage.inputTokens && !usage.outputTokens)
     return reported.isFinal ? run.attempt.warn(usageMissing(model)) : undefined;
@@ -36,7 +38,7 @@ export async function reportUsage(run: AgentRun, model: string, reported: Report
     return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
 
-  await use(run.attempt, { ...tokens, cost });
+  await use(run.attempt, cost === undefined ? tokens : { ...tokens, cost });
 }
 
 function checkedCost(amount: Amount | null | undefined): Amount | undefined {

@@ -111,6 +111,8 @@ export class Attempt {
   readonly lastSuffixes = new Map<string, number>();
   /** The ids of the steering messages (which users send to a running task) that the handler has already consumed. */
   readonly messageIds = new Set<string | undefined>();
+  /** Whether the handler has run an AI agent that reads steering messages. */
+  hasSteeredAgent = false;
   /** The values that `task.keep` has saved for later turns of the conversation, by name. */
   readonly states = new Map<string, unknown>();
   /** Wakes the supervisor, blocked writers and message listeners. Operations are woken individually with `wake`. */

@@ -17,7 +17,7 @@ import type { StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, goOn } from "./path-checks.js";
 import { warnOfRestarts } from "./step-restarts.js";
 import { stepAfterFailure } from "./warnings.js";
-import { extendDeadline } from "../operations/waits.js";
+import { extendDeadline, warnOfLateMessages } from "../operations/waits.js";
 
 /** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
 const HOLD_MS = 2_000;
@@ -81,6 +81,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       // Fail or warn if this replay took a different path through the handler than an earlier attempt did.
       attempt.replay.checkOutput(attempt.replay.root);
       attempt.reportUnreachedRecords(attempt.replay.root);
+      if (attempt.hasSteeredAgent) await warnOfLateMessages(attempt);
     }
 
     await flush(attempt);

@@ -146,6 +146,24 @@ export const usageMissing = (model: string): Warning => ({
   remedy: "Turn on usage reporting in the model's client, or report the usage with `use`.",
 });
 
+export const usageInterrupted = (model: string): Warning => ({
+  code: "usage_missing",
+  message: `A response of the model '${model}' was interrupted, so some of its tokens may not count towards any budget.`,
+  remedy: "See the provider's bill for the exact amount.",
+});
+
+export const amountMissing = (meter: string): Warning => ({
+  code: "usage_missing",
+  message: `The handler reported no amount for '${meter}', so that usage does not count towards any budget.`,
+  remedy: "Turn on usage reporting in the model's client. If nothing was used, report 0.",
+});
+
+export const MESSAGE_UNREAD: Warning = {
+  code: "message_unread",
+  message: "A steering message arrived after the agent's last model request, so the result ignores it.",
+  remedy: "Use a conversation, where such a message becomes the next turn, or read `task.messages` after `run`.",
+};
+
 export const optionIgnored = (name: string, reason: string): Warning => ({
   code: "option_ignored",
   message: `The option \`${name}\` has no effect, because ${reason}.`,

@@ -12,6 +12,7 @@ import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { amountMissing } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { Interrupted } from "../errors.js";
 import type { UsageReports, Scope } from "../replay/scope.js";
@@ -27,17 +28,26 @@ const POLL_MS = 5_000;
 
 /**
  * An amount for each kind of usage, as in `{ tokens: 1840 }`. Entries whose amount is `undefined` or `null` are
- * ignored.
+ * not counted, and give the task a warning.
  */
 export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
 
+/** A missing amount is accepted, because model providers sometimes omit their token counts. */
+function warnOfMissingAmounts(attempt: Attempt, amounts: UsedAmounts): void {
+  for (const [meter, amount] of Object.entries(amounts)) {
+    if (amount === undefined || amount === null) attempt.warn(amountMissing(meter));
+  }
+}
+
 export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
+  warnOfMissingAmounts(attempt, amounts);
   const report = buildReport(attempt, scopeOf(attempt), amounts, false);
   if (report) attempt.isBudgetSpent = (await attempt.reportUsage(report)).is_spent;
 }
 
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
+  warnOfMissingAmounts(attempt, amounts);
   const parkableScope = scopeIfParkable(scope);
   const report = buildReport(attempt, scope, amounts, true);
   if (report) await waitForCapacity(attempt, parkableScope, report);

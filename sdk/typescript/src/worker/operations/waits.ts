@@ -7,6 +7,7 @@ import { pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { MESSAGE_UNREAD } from "../attempt/warnings.js";
 import { RaceParticipant } from "../replay/race-order.js";
 import { Fatal } from "../errors.js";
 import type { StepRecord } from "../replay/records.js";
@@ -219,4 +220,13 @@ async function listen(
   listening.splice(listening.indexOf(scope), 1);
   if (participant) participant.mayHaveEnded = undefined;
   attempt.throwIfEnded(scope);
+}
+
+/** Warns if a steering message came too late for an AI agent. In a conversation, it becomes the next turn instead. */
+export async function warnOfLateMessages(attempt: Attempt): Promise<void> {
+  if (attempt.task.conversation_id) return;
+
+  // The handler has finished, so a failed check must not fail the task.
+  const messages = await readSteering(attempt).catch(() => []);
+  if (messages.some(({ id }) => !attempt.messageIds.has(id))) attempt.warn(MESSAGE_UNREAD);
 }
