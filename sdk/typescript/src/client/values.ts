@@ -202,4 +202,6 @@ export interface Dispute {
   closed_at?: string;
   /** The amount that the operator's decision returned to the buyer. */
   awarded?: string;
+  /** The staff member who decided the dispute. It is absent if the operator token was used. */
+  decided_by?: string;
 }

@@ -15,7 +15,7 @@ from .._rest.targets import agent_name
 from .._shared import warnings
 from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
-from .._shared.errors import refusals_as_fatal
+from .._shared.errors import MusterError, RetryLater, refusals_as_fatal
 from .._shared.marketplace import AgentFilter, AgentTarget, DiscoveredAgent
 from .._shared.values import digest
 from .background import request_key, run_once
@@ -32,7 +32,13 @@ async def request_once(
 
     async def request() -> T:
         with attempt.end_if_claim_lost():
-            return await work()
+            try:
+                return await work()
+            except MusterError as error:
+                # Some limits free themselves, as the limit on open votes does.
+                if error.code == "limit_reached" and (wait_ms := error.details.get("retry_after_ms")):
+                    raise RetryLater(wait_ms / 1000, str(error)) from error
+                raise
         raise asyncio.CancelledError
 
     # If the server rejects the request, the task is not tried again. The step runs even if the task's

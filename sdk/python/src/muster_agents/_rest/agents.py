@@ -32,7 +32,7 @@ async def discover(api: Api, capability: str, filter: AgentFilter) -> list[Disco
     query |= {"capability": capability, "online_only": online or None}
     found = await api.items("/api/v1/agents/discover", sys.maxsize if limit is None else limit, **query)
     # Remove duplicates, which occur because the server ranks the agents again for each page. Also apply the
-    # `online` filter here, because the server ignores `online_only` if `status` is set.
+    # `online` filter here, because an older server ignores `online_only` if `status` is set.
     by_id = {agent["id"]: agent for agent in found if agent["online"] or not online}
     return [agent | {"capability": capability} for agent in by_id.values()]
 

@@ -40,4 +40,4 @@ async def disputed_tasks(api: Api, limit: int) -> list[Object]:
 
 
 def _dispute_of(task: Object) -> Dispute:
-    return cast(Dispute, {"closed_at": None, "awarded": None, **task["dispute"]})
+    return cast(Dispute, {"closed_at": None, "awarded": None, "decided_by": None, **task["dispute"]})

@@ -124,6 +124,8 @@ class Dispute(TypedDict):
     closed_at: str | None
     awarded: str | None
     """The amount that the operator's decision returned to the buyer."""
+    decided_by: str | None
+    """The staff member who decided the dispute. It is None if the operator token was used."""
 
 
 AgentTarget = str | AgentSummary

@@ -7,6 +7,7 @@ money are in millionths of a unit (*micros*).
 from collections.abc import Collection
 from typing import Any
 
+from .._attempt.attempt import log
 from .._replay.records import ROOT_KEY
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
@@ -80,8 +81,25 @@ def _needs_signing_key(registration: Registration) -> bool:
     return registration.answers_offers and registration.capability != ON_OFFER_FIXED
 
 
+def _warn_of_bypassed_offer_handler(registrations: Collection[Registration]) -> None:
+    """Warns that a `floor` takes a capability's offers away from the application's offer handler."""
+    names = [registration.capability for registration in registrations]
+    if ON_OFFER not in names:
+        return
+
+    for name in names:
+        if f"{ON_OFFER}:{name.strip()}" in names:
+            log.warning(
+                'The handler for "offer" gets no offers for %r, because that capability has a `floor`. To answer '
+                "them yourself, remove the `floor`.",
+                name,
+            )
+
+
 async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
     """Declares the capabilities and handlers, and returns the agent's id."""
+    _warn_of_bypassed_offer_handler(registrations)
+
     # A value of None removes the schema or the options that an earlier deployment declared.
     schemas = {
         registration.capability: registration.input_schema

@@ -17,7 +17,7 @@ from .._rest.api import path_of
 from .._rest.negotiator import is_key_error
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, MusterError, NotFound
+from .._shared.errors import Fatal, InvalidRequest, MusterError, NotFound
 from .._shared.values import copy_json, encode
 from .handler import Handler, run_handler
 from .task import Task
@@ -28,10 +28,7 @@ def wrap_vote_handler(handler: Handler) -> Handler:
         attempt = task._attempt
         vote = copy_json(task.input)
         option = await run_handler(handler, attempt)
-        if option is None:
-            return None
-
-        if option not in vote["options"]:
+        if option is not None and option not in vote["options"]:
             raise Fatal(
                 f"the vote handler returned {option!r}, which is not one of the options "
                 f"{vote['options']}. Return an option, or None to abstain"
@@ -39,8 +36,10 @@ def wrap_vote_handler(handler: Handler) -> Handler:
 
         async def cast() -> None:
             path = f"{path_of('teams', vote['team_id'])}/votes/{vote['vote_id']}/ballot"
-            # The vote may have closed meanwhile.
-            with suppress(NotFound):
+            # The vote may have closed meanwhile. An older server knows no abstentions, and waits until the
+            # vote's timeout.
+            ignored_errors = (NotFound, InvalidRequest) if option is None else (NotFound,)
+            with suppress(*ignored_errors):
                 await attempt.api.request("POST", path, {"option": option})
 
         await request_once(attempt, Step("cast the ballot", id="ballot"), cast)

@@ -88,7 +88,7 @@ export async function discover(
     if (value !== undefined && value !== null) query.set(parameter, String(value));
   }
 
-  // The server ignores `online_only` beside `status`, so that filter is applied here, before the limit.
+  // An older server ignores `online_only` beside `status`, so that filter is applied here, before the limit.
   const filtersHere = Boolean(filters.online && filters.status);
   const path = `/api/v1/agents/discover?${query.toString()}`;
   const listed = await api.list<AgentSummary>(path, filtersHere ? undefined : limit);

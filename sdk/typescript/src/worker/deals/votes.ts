@@ -6,12 +6,14 @@
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import type { Team } from "../../client/agents/accounts.js";
+import { InvalidRequest } from "../../client/errors.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { Fatal, isNotFound, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
+import { retryLaterAtLimit } from "./open-limits.js";
 
 const DAY_MS = 86_400_000;
 
@@ -60,7 +62,9 @@ export async function vote(
   }
 
   for (;;) {
-    const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
+    const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, () =>
+      open().catch(retryLaterAtLimit),
+    );
     // Wait for the event in which the server announces the result of the vote.
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
     // The server withdraws a vote when the task that opened it ends. So if the vote is withdrawn, this task is a retry
@@ -71,10 +75,10 @@ export async function vote(
   }
 }
 
-export async function castBallot(attempt: Attempt, option: unknown): Promise<void> {
+export async function castBallot(attempt: Attempt, choice: unknown): Promise<void> {
   const { team_id, vote_id, options } = attempt.task.input as VoteInput;
-  if (option === undefined || option === null) return;
-  if (!options.includes(option as string)) {
+  const option = choice ?? null;
+  if (option !== null && !options.includes(option as string)) {
     throw new Fatal(
       `the vote handler returned ${printable(option)}, which is not one of the options ${printable(options)}. ` +
         "Return an option, or null to abstain",
@@ -87,7 +91,10 @@ export async function castBallot(attempt: Attempt, option: unknown): Promise<voi
     } catch (error) {
       // "Not found" means that the vote has closed, perhaps because an earlier attempt already cast this ballot. Ignore
       // that error.
-      if (!isNotFound(error)) throw error;
+      if (isNotFound(error)) return;
+      // An older server knows no abstentions, and waits until the vote's timeout.
+      if (option === null && error instanceof InvalidRequest) return;
+      throw error;
     }
   });
 }

@@ -124,11 +124,27 @@ export function withFixedPrices(registrations: Registration[]): Registration[] {
   return [...registrations, { capability: ON_OFFER_FIXED, slots: BARGAINING_SLOTS, handler, isTrigger: true }];
 }
 
+/** Warns that a `floor` takes a capability's offers away from the application's offer handler. */
+function warnOfBypassedOfferHandler(registrations: Registration[]): void {
+  const names = new Set(registrations.map(({ capability }) => capability));
+  if (!names.has("on:offer")) return;
+
+  for (const name of names) {
+    if (!names.has(ON_OFFER_FOR + name)) continue;
+    console.warn(
+      `The handler for "offer" gets no offers for '${name}', because that capability has a \`floor\`. To answer ` +
+        "them yourself, remove the `floor`.",
+    );
+  }
+}
+
 /**
  * Tells the server about the worker's capabilities, input schemas and prices. Returns the agent's id.
  * @internal
  */
 export async function declareHandlers(api: Api, registrations: Registration[]): Promise<string> {
+  warnOfBypassedOfferHandler(registrations);
+
   const served = registrations.filter(({ isTrigger }) => !isTrigger);
   // Null removes the pricing or the schema that an earlier deployment has declared.
   const handlers = new Map<string, Fields | null>();

@@ -1,0 +1,12 @@
+// Makes a step wait while its team has too many open votes, or its agent has too many open negotiations.
+
+import { MusterError } from "../../client/errors.js";
+import { RetryLater } from "../errors.js";
+
+/** Rethrows a request's error. If a limit that frees itself has caused the error, the step runs again later. */
+export function retryLaterAtLimit(error: unknown): never {
+  if (error instanceof MusterError && error.code === "limit_reached" && error.details.retry_after_ms) {
+    throw new RetryLater(Number(error.details.retry_after_ms), error.message);
+  }
+  throw error;
+}
