@@ -13,11 +13,13 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::state::{
     self, SaveStateRequest, StateAccessor, StateView, check_name,
 };
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
 use muster_protocol::tasks::worker_check::check_worker;
 
 use super::Conversations;
+use crate::files::holding::hold_for_worker;
 use crate::ports::store::TurnStateKey;
 use crate::ports::store::storage::ROW_BYTES;
 
@@ -102,6 +104,14 @@ impl Conversations {
         // All nodes must be upgraded before state can be saved, because an older node would leave
         // the saved state behind when it erases the conversation.
         context.upgrades.require(Feature::StepRecords).await?;
+        hold_for_worker(
+            context,
+            agent.id,
+            id,
+            MentionedFiles::in_documents([&state]),
+        )
+        .await?;
+
         let chain = self.store().state_chain_before(key.clone()).await?;
         let stored =
             run_blocking(move || state::encode_state(&chain, id, state.as_bytes())).await?;

@@ -1,15 +1,16 @@
 //! Stores the contents of files, either in the store or in an object storage bucket. A file is
 //! split into pieces of a fixed size. `tasks::files` decides who may upload and read files.
 //!
-//! A file is retained while it is attached to a task. Files have no reference count. Instead, a
-//! file is marked for review whenever a change may have removed its last attachment. A periodic job
-//! checks the marked files, and deletes those that have no attachment left.
+//! A file is retained while it is attached to a task, or while something holds it. Files have no
+//! reference count. Instead, a file is marked for review whenever a change may have removed its last
+//! attachment or hold. A periodic job checks the marked files, and deletes those that have none left.
 //!
 //! # Layout
 //! * `upload` writes a file.
 //! * `inline` turns stored files back into the `data:` URLs that clients sent.
 //! * [`attaching`] attaches files to tasks.
-//! * `deletion` deletes the files that are not attached to any task.
+//! * [`holding`] keeps the files that other documents mention, such as events and step results.
+//! * `deletion` deletes the files that are neither attached nor held.
 //!
 //! # Invariants
 //! * A file's record is stored before its first piece and deleted after its last, so a job can find
@@ -27,6 +28,7 @@
 
 pub mod attaching;
 mod deletion;
+pub mod holding;
 mod inline;
 mod upload;
 
@@ -79,6 +81,11 @@ impl Files {
             )
         };
         self.bucket.as_deref().ok_or_else(not_configured)
+    }
+
+    #[must_use]
+    pub const fn uses_bucket(&self) -> bool {
+        self.bucket.is_some()
     }
 
     /// Returns the piece size for new files.

@@ -24,6 +24,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::messages::message::{
     AgentMessage, DeliveryGuarantee, MessageReceipt, MessageRequest, MessageStatus, MessageVerdict,
@@ -40,6 +41,8 @@ use crate::agents::changes::AgentUpdater;
 use crate::agents::counterpart::{are_acquainted, unknown_agent_error, work_not_accepted_error};
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
+use crate::files::holding::hold;
+use crate::ports::store::files::{FileParty, FilesToHold};
 use crate::ports::store::storage::{RECORD_BYTES, ROW_BYTES};
 use crate::ports::store::{
     DeliveryOutcome, MailboxSender, MessageFilter, MessageSettlement, MessageToStore, PageRequest,
@@ -401,11 +404,28 @@ impl MessageService {
             inserted_at: now,
             expires_at: now.plus_ms(retention_ms),
         };
+        self.hold_files(&message).await?;
         Ok(MessageToStore {
             message,
             idempotency: dedup,
             chain_depth,
         })
+    }
+
+    /// Makes a message hold the files that it mentions. The task of a message handler has the
+    /// message's id, so it holds them too. A handoff's files are attached to its task instead.
+    async fn hold_files(&self, message: &AgentMessage) -> StoreResult<()> {
+        let files = MentionedFiles::in_documents(&message.payload);
+        if files.is_empty() || message.kind == kinds::TASK_HANDOFF {
+            return Ok(());
+        }
+
+        let files = FilesToHold {
+            files,
+            author: Some(FileParty::Agent(message.from).into()),
+            is_task_input: false,
+        };
+        hold(&self.context, vec![*message.id.as_bytes()], &files).await
     }
 
     /// Returns how many messages have led to a message that this task's handler sends, and reports
@@ -470,7 +490,7 @@ impl MessageService {
         self.addresses.cached(agent)
     }
 
-    /// Returns the key and the fingerprint with which an exactly-once message is deduplicated. The
+    /// Returns the key and the fingerprint with which a message is deduplicated. The
     /// message's `dedup_key` takes precedence over the request's idempotency key.
     fn dedup_identity(
         &self,
@@ -479,7 +499,11 @@ impl MessageService {
         guarantee: DeliveryGuarantee,
         key: Option<&str>,
     ) -> Result<Option<(String, Digest)>, Refusal> {
-        if guarantee != DeliveryGuarantee::ExactlyOnce {
+        // Version 1.0.0 delivers at most once, but a sender that sets only a key still wants one
+        // message.
+        let implies_deduplication =
+            request.dedup_key.is_some() && request.delivery_guarantee.is_none();
+        if guarantee != DeliveryGuarantee::ExactlyOnce && !implies_deduplication {
             return Ok(None);
         }
         let Some(key) = request.dedup_key.as_deref().or(key) else {

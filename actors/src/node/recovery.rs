@@ -37,6 +37,14 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
+    if core.files.uses_bucket() {
+        tracing::warn!(
+            "the restored store deletes files from the configured bucket. If the original store is still \
+             in use, for example because this is a staging copy, stop this node and give it its own \
+             `files.bucket` or `files.prefix`. Otherwise it deletes the original's files"
+        );
+    }
+
     core.history
         .raise_conversation_versions(restored_at)
         .await?;

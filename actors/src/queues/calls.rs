@@ -18,6 +18,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::streams::chunk::ChunkClaim;
 use muster_protocol::tasks::lifecycle::era::{LostCommit, TaskLoss};
 use muster_protocol::tasks::lifecycle::event::{
@@ -31,6 +32,7 @@ use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
 use super::sellers;
 use super::state::QueueState;
+use crate::files::holding::hold_for_worker;
 use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
@@ -69,6 +71,14 @@ fn quota_owner(event: &JobEvent) -> AgentId {
         JobEvent::OutputRejected(agent, _) => *agent,
         _ => NOBODY,
     }
+}
+
+/// Returns the files that a worker mentions in the data that it stores with a request.
+fn files_in_wait(wait: &WaitRequest) -> MentionedFiles {
+    let steps = wait.steps.iter().flat_map(|writes| writes.documents());
+    let checkpoint = wait.checkpoint.iter().map(|checkpoint| &checkpoint.state);
+    let defaults = wait.questions.iter().flat_map(|question| &question.default);
+    MentionedFiles::in_documents(steps.chain(checkpoint).chain(defaults))
 }
 
 pub struct TaskCalls {
@@ -293,6 +303,13 @@ impl TaskCalls {
         if let WorkerAction::Wait(wait) = &mut action {
             self.state.context.upgrades.require(Feature::Waits).await?;
             self.check_wait(task_id, wait).await?;
+            hold_for_worker(
+                &self.state.context,
+                caller.agent,
+                task_id,
+                files_in_wait(wait),
+            )
+            .await?;
             if !wait.warnings.is_empty() || !wait.questions.is_empty() {
                 Box::pin(sellers::prepare_wait(
                     &self.state.context,

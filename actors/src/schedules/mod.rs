@@ -33,6 +33,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ScheduleId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::schedules::request::ScheduleRequest;
 use muster_protocol::schedules::schedule::{Schedule, schedule_id};
@@ -42,6 +43,9 @@ use muster_protocol::tasks::record::tags::Tags;
 use tokio::sync::Mutex;
 
 use crate::context::Context;
+use crate::files::attaching::require_readable;
+use crate::files::holding::hold;
+use crate::ports::store::files::{FileParty, FilesToHold};
 use crate::ports::store::schedules::{DueCursor, ScheduleDeclaration, ScheduleSelection};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{PageRequest, ResultPage, Store, StoreError, StoreResult};
@@ -136,11 +140,18 @@ impl Schedules {
             context.upgrades.require(Feature::Cleanups).await?;
         }
 
+        let files = FilesToHold {
+            files: MentionedFiles::in_documents([&schedule.definition.task]),
+            author: Some(FileParty::Agent(client.id).into()),
+            is_task_input: false,
+        };
         match stored {
             // Return early if the schedule is unchanged, without checking the storage quota.
             // Programs declare their schedules at every start, and must be able to start even if
             // the quota is full.
             Some(stored) if stored.definition == schedule.definition => {
+                // A schedule that an older release has stored holds no files yet.
+                hold(context, vec![*id.as_bytes()], &files).await?;
                 return Ok(ScheduleView {
                     warnings,
                     ..stored.view()
@@ -148,6 +159,11 @@ impl Schedules {
             }
             Some(stored) if stored.is_overdue(now) => Box::pin(self.fire_overdue(id)).await?,
             _ => {}
+        }
+
+        // Every run would be refused if the client cannot attach one of the input's files.
+        if let Some(input) = &task.input {
+            require_readable(context, input, &FileParty::Agent(client.id).into()).await?;
         }
 
         context
@@ -161,6 +177,7 @@ impl Schedules {
         let declaration = ScheduleDeclaration {
             schedule,
             declaring_task,
+            files,
             per_agent: limit!(context.limits, schedules_per_agent_max),
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };

@@ -16,8 +16,11 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::join_rules;
 use muster_protocol::limits::rate_limiter::TokenBucket;
+use muster_protocol::step_records::writes::StepWrites;
+use muster_protocol::streams::chunk::ChunkPart;
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
@@ -26,6 +29,7 @@ use super::ack::ChunkAck;
 use super::command::StreamCommand;
 use super::{StreamHandle, StreamService};
 use crate::files::attaching::attach_output;
+use crate::files::holding::hold_for_worker;
 use crate::runtime::inbox::PushError;
 
 impl StreamService {
@@ -221,6 +225,11 @@ impl StreamService {
             Box::pin(registry.context.admit_step_records(task, writes)).await?;
         }
 
+        if let Some(typed) = &chunk.part {
+            let files = files_in_part(typed);
+            hold_for_worker(&registry.context, principal.acting_agent()?, task, files).await?;
+        }
+
         let handle = match loaded_handle {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,
@@ -256,4 +265,11 @@ impl StreamService {
                 _ => refusal,
             })
     }
+}
+
+/// Returns the files that a part mentions, or the data that is stored with the part.
+fn files_in_part(typed: &ChunkPart) -> MentionedFiles {
+    let steps = typed.steps.iter().flat_map(StepWrites::documents);
+    let checkpoint = typed.checkpoint.iter().map(|checkpoint| &checkpoint.state);
+    MentionedFiles::in_documents(steps.chain(checkpoint).chain([&typed.part]))
 }

@@ -13,6 +13,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::tasks::access::may_see_cleanup;
 use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppedRequest, StoppingAttempt};
 use muster_protocol::tasks::cleanups::undos::UndoRequest;
@@ -26,8 +27,10 @@ use muster_protocol::tasks::record::Task;
 
 use super::access::{TaskAccess, TaskInspector};
 use crate::context::Context;
-use crate::files::attaching::attach_output;
+use crate::files::attaching::require_readable;
+use crate::files::holding::{hold_for_worker, reader_for};
 use crate::ports::store::StoreResult;
+use crate::ports::store::files::FileParty;
 use crate::queues::Queues;
 
 pub struct TaskCleanups {
@@ -50,7 +53,12 @@ impl TaskCleanups {
             .await?;
         let attempt = request.attempt;
         let cleanup = request.validate(worker, &task, &self.context.limits)?;
-        attach_output(&self.context, worker.id, task.id, &cleanup.input).await?;
+
+        let reader = reader_for(FileParty::Agent(worker.id), &task);
+        require_readable(&self.context, &cleanup.input, &reader).await?;
+        let files = MentionedFiles::in_documents([&cleanup.input]);
+        hold_for_worker(&self.context, worker.id, task.id, files).await?;
+
         let id = cleanup.id;
         self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup))
             .await

@@ -20,6 +20,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::access::is_workers_event;
@@ -40,6 +41,8 @@ use serde_json::json;
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
 use crate::context::Context;
+use crate::files::holding::hold;
+use crate::ports::store::files::{FileParty, FilesToHold};
 use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{EventFilter, EventRecipients, StoreResult};
 use crate::queues::SeparateBatches;
@@ -75,6 +78,24 @@ fn add_to_totals(totals: &mut NotifyResult, outcome: EventDeliveryResult) {
     }
 }
 
+/// Returns the files that an event's recipients must hold. The sender of a callback is unknown, so a
+/// callback shares no file.
+fn files_of(event: &NewEvent, sender: Option<FileParty>) -> FilesToHold {
+    let mut files = MentionedFiles::default();
+    files.add_from(&event.body);
+
+    let is_from_client = event.headers.is_none();
+    FilesToHold {
+        files: if is_from_client {
+            files
+        } else {
+            files.unshared()
+        },
+        author: sender.map(Into::into),
+        is_task_input: is_from_client,
+    }
+}
+
 pub struct TaskEvents {
     pub(crate) context: Arc<Context>,
     pub(crate) batches: Arc<SeparateBatches>,
@@ -84,14 +105,19 @@ pub struct TaskEvents {
 
 impl TaskEvents {
     /// Stores an event for a task, or for the task's retry if it has one. The caller must already
-    /// have checked that the sender may send the event.
-    pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
+    /// have checked that the sender may send the event. `sender` is `None` for the operator.
+    pub async fn send(
+        &self,
+        task: &Task,
+        event: NewEvent,
+        sender: Option<FileParty>,
+    ) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
         self.context
             .quotas
             .admit_for_running_task(task.client_owner, ROW_BYTES + event.bytes())
             .await?;
-        self.send_without_quota(task.id, event).await
+        self.deliver_to_one(task.id, event, sender).await
     }
 
     /// Stores an event that the server itself has generated. The quota is not checked, because
@@ -101,7 +127,22 @@ impl TaskEvents {
         task: TaskId,
         event: NewEvent,
     ) -> Result<EventReceipt, Refusal> {
-        let outcome = self.deliver(vec![task], &Arc::new(event)).await?.pop();
+        // Such an event repeats what other agents wrote, so it may not claim their files.
+        let sender = Some(FileParty::Agent(NOBODY));
+        self.deliver_to_one(task, event, sender).await
+    }
+
+    async fn deliver_to_one(
+        &self,
+        task: TaskId,
+        event: NewEvent,
+        sender: Option<FileParty>,
+    ) -> Result<EventReceipt, Refusal> {
+        let files = files_of(&event, sender);
+        let outcome = self
+            .deliver(vec![task], &Arc::new(event), &files)
+            .await?
+            .pop();
         outcome
             .ok_or(ErrorCode::Internal)?
             .map_err(|(_, refusal)| refusal)
@@ -113,6 +154,7 @@ impl TaskEvents {
         &self,
         recipients: EventRecipients,
         event: NewEvent,
+        sender: Option<FileParty>,
         mut after: [u8; 16],
     ) -> Result<(NotifyResult, Option<[u8; 16]>), Refusal> {
         let context = &self.context;
@@ -126,6 +168,7 @@ impl TaskEvents {
             key: Some(key),
             ..event
         });
+        let files = files_of(&event, sender);
         let bytes = ROW_BYTES + event.bytes();
         let limit = (BATCH_BYTES_MAX / bytes).clamp(1, BATCH_TASKS_MAX);
         let mut result = NotifyResult::default();
@@ -147,7 +190,7 @@ impl TaskEvents {
                 }
             }
 
-            outcomes.extend(self.deliver(tasks, &event).await?);
+            outcomes.extend(self.deliver(tasks, &event, &files).await?);
             for outcome in outcomes {
                 add_to_totals(&mut result, outcome);
             }
@@ -168,7 +211,7 @@ impl TaskEvents {
         let (task, name) = self.context.store.callback_target(secret).await?;
         let event = NewEvent::from_callback(name, callback, &self.context.limits)?;
         let task = self.context.store.task_without_input(task).await?;
-        Box::pin(self.send(&task, event)).await
+        Box::pin(self.send(&task, event, Some(FileParty::Agent(task.client)))).await
     }
 
     /// Returns the secret of a task's callback URL to the task's worker. The secret does not change
@@ -300,12 +343,16 @@ impl TaskEvents {
         &self,
         mut tasks: Vec<TaskId>,
         event: &Arc<NewEvent>,
+        files: &FilesToHold,
     ) -> Result<Vec<EventDeliveryResult>, Refusal> {
         let mut outcomes = Vec::new();
         for _ in 0..FORWARDS_MAX {
             if tasks.is_empty() {
                 break;
             }
+
+            let holders = tasks.iter().map(|task| *task.as_bytes()).collect();
+            hold(&self.context, holders, files).await?;
 
             let events = tasks
                 .iter()

@@ -27,7 +27,7 @@ use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::files::data_urls::{DataUrl, header_for, media_type_in};
 use muster_protocol::files::file::StoredFile;
-use muster_protocol::files::references::{FileReference, files_in};
+use muster_protocol::files::references::{FileReference, MentionedFiles, files_in};
 use muster_protocol::limit;
 use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::record::Task;
@@ -35,11 +35,12 @@ use muster_protocol::tasks::record::Task;
 use super::access::{TaskAccess, TaskInspector, TaskRequester, TurnSender};
 use super::end_user_quotas::{EndUserQuotaGuard, EndUserQuotas};
 use crate::context::Context;
-use crate::files::attaching::{attach, reader_for, unreadable_file_error};
+use crate::files::attaching::{attach, require_readable};
+use crate::files::holding::{hold, reader_for};
 use crate::files::{FileUpload, Files, NewFile};
-use crate::ports::store::StoreResult;
-use crate::ports::store::files::{DuplicateCriteria, FileParty, FileReader, FileSelection};
+use crate::ports::store::files::{DuplicateCriteria, FileParty, FileSelection, FilesToHold};
 use crate::ports::store::storage::RECORD_BYTES;
+use crate::ports::store::{StoreResult, if_found};
 use crate::runtime::failure_log::FailureLog;
 
 /// An upload of unknown size reserves its quota in increments of this size.
@@ -88,7 +89,7 @@ impl<'a> Uploader<'a> {
     }
 }
 
-fn file_party_for(requester: TaskRequester<'_>) -> Result<FileParty, Refusal> {
+pub(super) fn file_party_for(requester: TaskRequester<'_>) -> Result<FileParty, Refusal> {
     match requester {
         TaskRequester::EndUser(user) => {
             Ok(FileParty::EndUser(user.agent.id, user.identity.sub.clone()))
@@ -350,27 +351,30 @@ impl TaskFiles {
             return Ok(());
         };
 
-        let files = files_in(document);
-        let limit = limit!(self.context.limits, files_per_task_max);
-        if files.len() > limit.value {
-            return Err(limit.refusal(ErrorCode::LimitReached));
+        let reader = FileParty::EndUser(owner.client, name.clone()).into();
+        require_readable(&self.context, document, &reader).await
+    }
+
+    /// Makes a new task hold the files that it mentions but does not attach.
+    async fn hold_mentioned(&self, task: &Task, attached: &[FileId]) -> StoreResult<()> {
+        let documents = [&task.input].into_iter().chain(&task.metadata);
+        let files = MentionedFiles::in_documents(documents).without(attached);
+        if files.is_empty() {
+            return Ok(());
         }
 
-        for id in files {
-            let reader = FileParty::EndUser(owner.client, name.clone()).into();
-            self.context
-                .store
-                .file(id, Some(reader))
-                .await?
-                .ok_or_else(|| unreadable_file_error(id))?;
-        }
-
-        Ok(())
+        let files = FilesToHold {
+            files: files.unshared(),
+            author: Some(reader_for(FileParty::Agent(task.client), task)),
+            is_task_input: false,
+        };
+        hold(&self.context, vec![*task.id.as_bytes()], &files).await
     }
 
     /// Attaches the files that a task's input refers to. Call this before the task is stored.
     pub(crate) async fn attach_input(&self, task: &Task) -> Result<(), Refusal> {
         let files = files_in(&task.input);
+        self.hold_mentioned(task, &files).await?;
         if files.is_empty() {
             return Ok(());
         }
@@ -419,27 +423,40 @@ impl TaskFiles {
         id: FileId,
         task: Option<TaskId>,
     ) -> Result<StoredFile, Refusal> {
-        let mut reader = FileReader::from(file_party_for(requester)?);
-        if let Some(task) = task {
-            let task = self.access.load_for_history(requester, task).await?;
-            // A task's scope includes the files of its children, which a buyer may not read.
-            let inspector = match requester {
-                TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => {
-                    TaskInspector::from_principal(principal)
-                }
-                TaskRequester::EndUser(user) => TaskInspector::Agent(user.agent.id),
-            };
-            if self.access.may_see_work(&task, inspector).await? {
-                reader = reader_for(reader.party, &task);
+        let store = &self.context.store;
+        let party = file_party_for(requester)?;
+        let Some(task) = task else {
+            let file = store.file(id, Some(party.into())).await?;
+            return Ok(file.ok_or(ErrorCode::NotFound)?);
+        };
+
+        let task = self.access.load_for_history(requester, task).await?;
+        let inspector = match requester {
+            TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => {
+                TaskInspector::from_principal(principal)
             }
+            TaskRequester::EndUser(user) => TaskInspector::Agent(user.agent.id),
+        };
+        // A task's scope includes the files of its children, which a buyer may not read.
+        let reader = if self.access.may_see_work(&task, inspector).await? {
+            reader_for(party.clone(), &task)
+        } else {
+            party.clone().into()
+        };
+        if let Some(file) = store.file(id, Some(reader)).await? {
+            return Ok(file);
         }
 
-        Ok(self
-            .context
-            .store
-            .file(id, Some(reader))
-            .await?
-            .ok_or(ErrorCode::NotFound)?)
+        // A cleanup receives the results of the task that registered it, so it needs that task's
+        // files too.
+        if let Some(cleanup) = task.cleanup()
+            && let Some(original) = if_found(store.task_without_input(cleanup.task_id).await)?
+            && self.access.may_see_work(&original, inspector).await?
+            && let Some(file) = store.file(id, Some(reader_for(party, &original))).await?
+        {
+            return Ok(file);
+        }
+        Err(ErrorCode::NotFound.into())
     }
 
     pub async fn list_for_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {

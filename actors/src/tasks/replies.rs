@@ -25,6 +25,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::tasks::access::answers_as_provider;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::questions::{
@@ -36,9 +37,12 @@ use muster_protocol::tasks::record::{Task, TaskMessage};
 
 use super::access::{TaskAccess, TaskRequester, TaskRole};
 use super::end_user_quotas::EndUserQuotas;
+use super::files::file_party_for;
 use super::notes::TaskNotes;
 use crate::context::Context;
+use crate::files::holding::hold;
 use crate::ports::store::StoreError;
+use crate::ports::store::files::FilesToHold;
 use crate::queues::{Queues, into_task};
 
 /// An answer up to this size does not count against an end user's storage limit, so an end user at
@@ -70,7 +74,7 @@ impl TaskReplies {
         if let TaskRequester::Account(principal) = requester
             && Box::pin(self.is_provider_answering(principal, id, &request)).await?
         {
-            return Box::pin(self.answer_as_provider(id, request)).await;
+            return Box::pin(self.answer_as_provider(requester, id, request)).await;
         }
 
         let task = Box::pin(
@@ -127,12 +131,49 @@ impl TaskReplies {
             .map(|answer| answer.question.as_str())
             .collect();
         let respondent = self.respondent_for(requester, &task, &questions).await?;
+        Box::pin(self.hold_files(requester, id, &request)).await?;
         let event = JobEvent::Answers(Box::new(request), respondent);
         let task = into_task(self.queues.calls.apply_and_sync_stream(id, event).await?)?;
         drop(quota_guard);
         Ok(OpenTaskQuestions {
             questions: task.open_questions().cloned().collect(),
         })
+    }
+
+    /// Makes the task that asked each question hold the files that the answer mentions.
+    async fn hold_files(
+        &self,
+        requester: TaskRequester<'_>,
+        id: TaskId,
+        request: &AnswersRequest,
+    ) -> Result<(), Refusal> {
+        for answer in &request.answers {
+            let documents = [&answer.value, &answer.extra, &request.options];
+            let files = MentionedFiles::in_documents(documents.into_iter().flatten());
+            if files.is_empty() {
+                continue;
+            }
+
+            // The question's id names the task that asked it. Trust the id only if this task has
+            // such a question.
+            let task = self.context.store.task_without_input(id).await?;
+            let question = task
+                .all_open_questions()
+                .find(|open| open.id == answer.question);
+            let asker = match question {
+                Some(open) if open.task_id.is_some() => asking_task(&open.id).unwrap_or(id),
+                Some(_) => id,
+                None => continue,
+            };
+
+            let files = FilesToHold {
+                files,
+                author: Some(file_party_for(requester)?.into()),
+                is_task_input: true,
+            };
+            hold(&self.context, vec![*asker.as_bytes()], &files).await?;
+        }
+        Ok(())
     }
 
     async fn is_provider_answering(
@@ -153,6 +194,7 @@ impl TaskReplies {
     /// Stores the answers to questions with `to: "provider"`.
     async fn answer_as_provider(
         &self,
+        requester: TaskRequester<'_>,
         id: TaskId,
         mut request: AnswersRequest,
     ) -> Result<OpenTaskQuestions, Refusal> {
@@ -160,6 +202,7 @@ impl TaskReplies {
         request.options = None;
         request.check(&self.context.limits)?;
 
+        Box::pin(self.hold_files(requester, id, &request)).await?;
         let event = JobEvent::Answers(Box::new(request), Respondent::Provider);
         let task = into_task(self.queues.calls.apply(id, event).await?)?;
         let open_questions = task.all_open_questions();

@@ -34,6 +34,8 @@ pub struct TaskRetention {
 
 impl TaskRetention {
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
+        self.erase_finished_cleanups(stop).await?;
+
         let now = self.context.environment.now();
         let retention_ms = i64::try_from(self.settings.retention_ms)
             .ok()
@@ -52,6 +54,21 @@ impl TaskRetention {
         let run = self.context.expiry.begin(ExpiringData::Tasks);
         while self.purge_pass(now.plus_ms(-retention_ms), stop).await? {}
         run.end();
+        Ok(())
+    }
+
+    /// Finishes the erasure of tasks whose cleanups still needed their input.
+    async fn erase_finished_cleanups(&self, stop: &CancellationToken) -> StoreResult<()> {
+        let mut pacer = Pacer::new(&self.context.environment);
+        while !stop.is_cancelled() {
+            let erased = pacer
+                .run(self.context.store.erase_finished_cleanups())
+                .await?;
+            if erased.is_empty() {
+                break;
+            }
+            self.queues.hints.tasks_erased(erased);
+        }
         Ok(())
     }
 

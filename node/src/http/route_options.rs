@@ -24,6 +24,10 @@ pub struct RouteOptions {
     pub credential: AcceptedCredential,
     pub body: BodyLimit,
     pub idempotency: IdempotencyMode,
+    /// Whether the handler cannot have its effect twice for one idempotency key. Either it stores
+    /// the key in its own transaction, or it makes a change that is possible only once. Only such a
+    /// request runs again after a crash.
+    pub is_repeatable: bool,
     pub duration: RequestDuration,
     /// Whether the router answers CORS preflights. If false, they are passed to the handler.
     pub cors: bool,
@@ -171,6 +175,7 @@ impl RouteOptions {
         credential: AcceptedCredential::Account,
         body: BodyLimit::Buffered,
         idempotency: IdempotencyMode::None,
+        is_repeatable: false,
         duration: RequestDuration::ShortWithoutPermit,
         cors: true,
         error_format: ErrorFormat::Envelope,
@@ -189,6 +194,14 @@ impl RouteOptions {
         cors: false,
         ..Self::PLAIN
     };
+
+    #[must_use]
+    pub const fn repeatable(self) -> Self {
+        Self {
+            is_repeatable: true,
+            ..self
+        }
+    }
 
     #[must_use]
     pub const fn with_ending(self, route: EndingRoute) -> Self {

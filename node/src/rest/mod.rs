@@ -47,6 +47,7 @@ use crate::http::route_options::{
 use crate::http::routes::Routes;
 
 const API: RouteOptions = RouteOptions::API;
+const REPEATABLE: RouteOptions = API.repeatable();
 const ALLOWS_OPERATOR: RouteOptions = RouteOptions {
     credential: AcceptedCredential::AccountOrOperator,
     ..API
@@ -69,7 +70,7 @@ const EVENT_STREAM: RouteOptions = RouteOptions {
 /// and returns the existing task.
 const NEW_TASK: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredOrRunAgain(tasks::has_parent_task),
-    ..API
+    ..REPEATABLE
 };
 /// The options for the routes with which a worker takes tasks from a queue. A worker that repeats a
 /// request must get the same tasks again, so the response is stored however large it is. Its size
@@ -139,9 +140,9 @@ pub fn routes(routes: Routes) -> Routes {
 fn account_routes(routes: Routes) -> Routes {
     admin::lists::routes(routes.current_area("admin", API))
         .endpoint(endpoints!(report::explain_task))
-        .endpoint(endpoints!(actions::cancel_task))
-        .endpoint(endpoints!(actions::answer_task))
-        .endpoint(endpoints!(actions::retry_task))
+        .endpoint_with(endpoints!(actions::cancel_task), REPEATABLE)
+        .endpoint_with(endpoints!(actions::answer_task), REPEATABLE)
+        .endpoint_with(endpoints!(actions::retry_task), REPEATABLE)
         .endpoint(endpoints!(actions::reassign_task))
         .endpoint(endpoints!(actions::redeliver_message))
         .endpoint(endpoints!(actions::disconnect))
@@ -228,7 +229,7 @@ fn task_routes(routes: Routes) -> Routes {
         )
         .endpoint_with(
             endpoints!(tasks::complete),
-            TASK_OUTPUT.with_ending(EndingRoute::Task),
+            TASK_OUTPUT.repeatable().with_ending(EndingRoute::Task),
         )
         .endpoint_with(
             endpoints!(tasks::fail),
@@ -236,9 +237,9 @@ fn task_routes(routes: Routes) -> Routes {
         )
         .endpoint_with(
             endpoints!(tasks::cancel),
-            ALLOWS_END_USER.with_ending(EndingRoute::Task),
+            ALLOWS_END_USER.repeatable().with_ending(EndingRoute::Task),
         )
-        .endpoint_with(endpoints!(tasks::answer), ALLOWS_END_USER)
+        .endpoint_with(endpoints!(tasks::answer), ALLOWS_END_USER.repeatable())
         .endpoint_with(endpoints!(conversations::history), ALLOWS_END_USER)
         .endpoint(endpoints!(tasks::reassign))
         .endpoint_with(
@@ -249,14 +250,14 @@ fn task_routes(routes: Routes) -> Routes {
             },
         )
         .endpoint_with(endpoints!(queues::claim_one), CLAIM)
-        .endpoint(endpoints!(queues::renew))
+        .endpoint_with(endpoints!(queues::renew), REPEATABLE)
         .endpoint(endpoints!(queues::release))
         .endpoint(endpoints!(queues::release_unbegun))
         .endpoint(endpoints!(queues::dead_letters))
-        .endpoint(endpoints!(queues::retry))
+        .endpoint_with(endpoints!(queues::retry), REPEATABLE)
         .endpoint_with(endpoints!(bulk::act_on_tasks), ALLOWS_OPERATOR)
         .endpoint_with(endpoints!(questions::list_staff_questions), ALLOWS_OPERATOR)
-        .endpoint(endpoints!(queues::accept))
+        .endpoint_with(endpoints!(queues::accept), REPEATABLE)
         .endpoint(endpoints!(queues::list_queues))
         .endpoint(endpoints!(tasks::timeline))
         .endpoint(endpoints!(steps::list_steps))
@@ -331,12 +332,14 @@ fn collaboration_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(streams::read), EVENT_STREAM)
         .endpoint_with(endpoints!(tickets::create), ALLOWS_END_USER)
         .current_area("hirings", API)
-        .endpoint_with(endpoints!(hirings::hire), WAITS_FOR_AGENT)
+        .endpoint_with(endpoints!(hirings::hire), WAITS_FOR_AGENT.repeatable())
         .endpoint(endpoints!(hirings::list))
         .endpoint(endpoints!(hirings::show))
         .endpoint_with(
             endpoints!(hirings::result),
-            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Hiring),
+            INDIRECT_TASK_OUTPUT
+                .repeatable()
+                .with_ending(EndingRoute::Hiring),
         )
         .endpoint_with(
             endpoints!(hirings::failure),
@@ -344,12 +347,12 @@ fn collaboration_routes(routes: Routes) -> Routes {
         )
         .endpoint_with(
             endpoints!(hirings::cancel),
-            API.with_ending(EndingRoute::Hiring),
+            API.repeatable().with_ending(EndingRoute::Hiring),
         )
         .endpoint_with(endpoints!(hirings::retry), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list_messages, hirings::add_message))
         .current_area("teams", API)
-        .endpoint(endpoints!(teams::create, teams::list))
+        .endpoint_with(endpoints!(teams::create, teams::list), REPEATABLE)
         .endpoint(endpoints!(teams::show))
         .endpoint(endpoints!(teams::add_member))
         .endpoint(endpoints!(teams::remove_member))
@@ -357,22 +360,22 @@ fn collaboration_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(teams::cast_ballot))
         .endpoint(endpoints!(teams::entries))
         .endpoint(endpoints!(teams::resolve))
-        .endpoint(endpoints!(teams::reward))
+        .endpoint_with(endpoints!(teams::reward), REPEATABLE)
 }
 
 fn file_routes(routes: Routes) -> Routes {
-    let repeatable = RouteOptions {
+    let without_keys = RouteOptions {
         idempotency: IdempotencyMode::None,
         ..ALLOWS_END_USER
     };
     routes
-        .current_area("files", repeatable)
+        .current_area("files", without_keys)
         .endpoint_with(
             endpoints!(files::upload_file),
             RouteOptions {
                 body: BodyLimit::Raw,
                 duration: RequestDuration::Long,
-                ..repeatable
+                ..without_keys
             },
         )
         // A download may have to wait for object storage. It takes no permit for store access, so
@@ -381,7 +384,7 @@ fn file_routes(routes: Routes) -> Routes {
             endpoints!(files::download_file, files::remove_file),
             RouteOptions {
                 duration: RequestDuration::ShortWithoutPermit,
-                ..repeatable
+                ..without_keys
             },
         )
         .endpoint_with(endpoints!(files::download_signed_file), RouteOptions::PLAIN)
@@ -423,7 +426,7 @@ fn message_and_money_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(messages::dead_letters))
         .endpoint(endpoints!(messages::show))
         .endpoint(endpoints!(messages::status))
-        .endpoint(endpoints!(messages::acknowledge))
+        .endpoint_with(endpoints!(messages::acknowledge), REPEATABLE)
         .endpoint(endpoints!(messages::reject))
         .endpoint(endpoints!(messages::redeliver))
         .current_area("handoffs", API)
@@ -435,44 +438,49 @@ fn message_and_money_routes(routes: Routes) -> Routes {
         )
         .endpoint_with(
             endpoints!(handoffs::complete),
-            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Handoff),
+            INDIRECT_TASK_OUTPUT
+                .repeatable()
+                .with_ending(EndingRoute::Handoff),
         )
         .endpoint_with(
             endpoints!(handoffs::fail),
             INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Handoff),
         )
         .current_area("negotiations", API)
-        .endpoint(endpoints!(negotiations::create, negotiations::list))
+        .endpoint_with(
+            endpoints!(negotiations::create, negotiations::list),
+            REPEATABLE,
+        )
         .endpoint(endpoints!(negotiations::show))
         .endpoint(endpoints!(negotiations::counter))
-        .endpoint(endpoints!(negotiations::accept))
-        .endpoint(endpoints!(negotiations::reject))
+        .endpoint_with(endpoints!(negotiations::accept), REPEATABLE)
+        .endpoint_with(endpoints!(negotiations::reject), REPEATABLE)
         .endpoint(endpoints!(negotiations::agreement))
         .endpoint(endpoints!(negotiations::agreement_status))
         .endpoint(endpoints!(negotiations::withdraw_agreement))
         .endpoint(endpoints!(negotiations::server_key))
         .current_area("ledger", API)
-        .endpoint(endpoints!(ledger::credit))
-        .endpoint(endpoints!(ledger::debit))
+        .endpoint_with(endpoints!(ledger::credit), REPEATABLE)
+        .endpoint_with(endpoints!(ledger::debit), REPEATABLE)
         .endpoint(endpoints!(ledger::audit))
         .endpoint(endpoints!(ledger::release_stranded))
         .endpoint(endpoints!(ledger::totals))
-        .endpoint(endpoints!(ledger::withdraw_fees))
-        .endpoint(endpoints!(ledger::transfer))
+        .endpoint_with(endpoints!(ledger::withdraw_fees), REPEATABLE)
+        .endpoint_with(endpoints!(ledger::transfer), REPEATABLE)
         .endpoint(endpoints!(ledger::balance))
         .endpoint(endpoints!(ledger::transactions))
         .endpoint(endpoints!(ledger::of_task))
-        .endpoint(endpoints!(refunds::refund_task))
+        .endpoint_with(endpoints!(refunds::refund_task), REPEATABLE)
         .endpoint(endpoints!(refunds::dispute_task))
         .endpoint(endpoints!(refunds::withdraw_task_dispute))
         .endpoint(endpoints!(refunds::resolve_task_dispute))
         .current_area("payments", API)
-        .endpoint(endpoints!(payments::open, payments::list))
+        .endpoint_with(endpoints!(payments::open, payments::list), REPEATABLE)
         .endpoint(endpoints!(payments::show))
-        .endpoint(endpoints!(payments::accept))
-        .endpoint(endpoints!(payments::cancel))
+        .endpoint_with(endpoints!(payments::accept), REPEATABLE)
+        .endpoint_with(endpoints!(payments::cancel), REPEATABLE)
         .endpoint(endpoints!(payments::list_all))
-        .endpoint(endpoints!(payments::resolve))
+        .endpoint_with(endpoints!(payments::resolve), REPEATABLE)
 }
 
 /// Adds the routes for analytics, webhooks, node operations and the realtime API.

@@ -12,8 +12,8 @@ use super::time::Timestamp;
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEY_RETENTION_MS: i64 = 24 * 3_600_000;
 /// How long a running request locks its key, in milliseconds. No request takes this long. If the
-/// key is still locked after this time, the node that ran the request is presumed dead, and a retry
-/// may run.
+/// key is still locked after this time, the node that ran the request is presumed dead, and the
+/// request's outcome is unknown.
 pub const LEASE_MS: i64 = 60_000;
 /// The body that replaces a stored response after its content has been erased.
 pub const ERASED_BODY: &[u8] = b"";
@@ -26,7 +26,7 @@ text_forms! {
         Completed = "completed",
         /// The request was rejected, and a retry would be rejected too.
         FailedFinal = "failed_final",
-        /// The request failed temporarily, so a retry runs again.
+        /// The request failed temporarily. A retry runs again, unless that could repeat an effect.
         FailedRetriable = "failed_retriable",
     }
 }
@@ -101,15 +101,29 @@ impl StoredResponse {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
         let may_lack_funds = codes.iter().any(|code| self.status == code.http_status());
 
-        if may_lack_funds
-            && let Some(body) = self.body.as_deref()
-            && let Ok(response) = serde_json::from_slice::<Value>(body)
-            && let Some(rest_code) = response.pointer("/errors/0/code")
-            && codes.iter().any(|code| rest_code == code.rest_code())
-        {
+        if may_lack_funds && self.has_error_among(&codes) {
             return KeyState::FailedRetriable;
         }
         KeyState::from_http_status(self.status)
+    }
+
+    /// Returns whether the request failed at a point where it may already have changed something.
+    /// For example, the database can become unreachable during a commit, or between two commits.
+    fn leaves_outcome_open(&self) -> bool {
+        let rejections = [
+            ErrorCode::AgentUnavailable,
+            ErrorCode::Overloaded,
+            ErrorCode::UpgradePending,
+        ];
+        self.status >= 500 && !self.has_error_among(&rejections)
+    }
+
+    fn has_error_among(&self, codes: &[ErrorCode]) -> bool {
+        let body = self.body.as_deref().unwrap_or_default();
+        let response: Value = serde_json::from_slice(body).unwrap_or_default();
+        response
+            .pointer("/errors/0/code")
+            .is_some_and(|rest_code| codes.iter().any(|code| rest_code == code.rest_code()))
     }
 }
 
@@ -122,14 +136,17 @@ pub enum KeyDecision {
     Replay(StoredResponse),
 }
 
-/// Decides whether to run or replay a request, given its key's record.
+/// Decides whether to run or replay a request, given its key's record. `is_repeatable` says that
+/// running the request a second time cannot repeat its effect.
 ///
 /// # Errors
 /// Fails with `idempotency_mismatch` if the key was used for a different request, and with
-/// `idempotency_pending` if the same request is still running.
+/// `idempotency_pending` if the same request is still running. Fails with `outcome_unknown` if an
+/// earlier run was interrupted, and the request is not repeatable.
 pub fn decide(
     record: Option<&IdempotencyRecord>,
     fingerprint: &Hash,
+    is_repeatable: bool,
     now: Timestamp,
 ) -> Result<KeyDecision, Refusal> {
     let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEY_RETENTION_MS))
@@ -147,7 +164,11 @@ pub fn decide(
         (KeyState::Completed | KeyState::FailedFinal, Some(response)) => {
             Ok(KeyDecision::Replay(response.clone()))
         }
-        _ => Ok(KeyDecision::Run),
+        (KeyState::FailedRetriable, Some(response)) if !response.leaves_outcome_open() => {
+            Ok(KeyDecision::Run)
+        }
+        _ if is_repeatable => Ok(KeyDecision::Run),
+        _ => Err(ErrorCode::OutcomeUnknown.into()),
     }
 }
 
@@ -182,14 +203,15 @@ mod tests {
     #[test]
     fn a_key_stands_for_one_request_for_a_day() {
         let begun = |state, fingerprint, ms| {
-            decide(Some(&record(state)), &[fingerprint; 32], at(ms)).map_err(|refusal| refusal.code)
+            decide(Some(&record(state)), &[fingerprint; 32], true, at(ms))
+                .map_err(|refusal| refusal.code)
         };
         let replay = Ok(KeyDecision::Replay(StoredResponse {
             status: 201,
             body: Some(b"{}".to_vec()),
         }));
 
-        assert_eq!(decide(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
+        assert_eq!(decide(None, &[1; 32], false, at(0)), Ok(KeyDecision::Run));
         assert_eq!(
             begun(KeyState::Pending, 1, 1),
             Err(ErrorCode::IdempotencyPending)
@@ -219,6 +241,32 @@ mod tests {
                 Ok(KeyDecision::Run),
                 "{state:?}"
             );
+        }
+    }
+
+    #[test]
+    fn an_interrupted_request_does_not_run_again_unless_it_is_repeatable() {
+        let repeat = |record: &IdempotencyRecord| {
+            decide(Some(record), &[1; 32], false, at(LEASE_MS)).map_err(|refusal| refusal.code)
+        };
+        let unknown = Err(ErrorCode::OutcomeUnknown);
+        assert_eq!(repeat(&record(KeyState::Pending)), unknown);
+
+        for (code, expected) in [
+            (ErrorCode::StoreUnavailable, unknown.clone()),
+            (ErrorCode::Internal, unknown),
+            (ErrorCode::Overloaded, Ok(KeyDecision::Run)),
+            (ErrorCode::Unauthenticated, Ok(KeyDecision::Run)),
+        ] {
+            let body = serde_json::json!({ "errors": [{ "code": code.rest_code() }] });
+            let failed = IdempotencyRecord {
+                response: Some(StoredResponse {
+                    status: code.http_status(),
+                    body: Some(body.to_string().into_bytes()),
+                }),
+                ..record(KeyState::FailedRetriable)
+            };
+            assert_eq!(repeat(&failed), expected, "{code:?}");
         }
     }
 

@@ -7,7 +7,7 @@
 //! sender access to the file. The code that signs download URLs also uses this module, so it misses
 //! the hidden reference too, and signs no URL for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use memchr::memmem;
@@ -18,6 +18,8 @@ use crate::streams::part::{PartKind, StreamPart};
 
 const SCHEME: &str = "muster:file:";
 const QUOTED_SCHEME: &str = "\"muster:file:";
+/// The length of a file's id as text.
+const ID_BYTES: usize = 36;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileReference {
@@ -96,4 +98,77 @@ pub fn files_in(document: &Json) -> Vec<FileId> {
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect()
+}
+
+/// What a mention of a file asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mention {
+    /// The file must not expire. This is all that a string in another field than `url` asks for,
+    /// because the string may be text that the document's sender has only passed on.
+    Keep,
+    /// The document's recipient may also read the file.
+    Share,
+}
+
+/// The files that some documents mention. Every JSON string that begins with a reference counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MentionedFiles(BTreeMap<FileId, Mention>);
+
+impl MentionedFiles {
+    #[must_use]
+    pub fn in_documents<'a>(documents: impl IntoIterator<Item = &'a Json>) -> Self {
+        let mut files = Self::default();
+        for document in documents {
+            files.add_from(document.as_bytes());
+        }
+        files
+    }
+
+    /// Adds the files that a JSON text mentions.
+    pub fn add_from(&mut self, json: &[u8]) {
+        for start in memmem::find_iter(json, QUOTED_SCHEME) {
+            let rest = &json[start + QUOTED_SCHEME.len()..];
+            let id = String::from_utf8_lossy(rest.get(..ID_BYTES).unwrap_or_default());
+            let Ok(file) = id.parse::<FileId>() else {
+                continue;
+            };
+
+            let mention = if ends_with_field(&json[..start], "\"url\"") {
+                Mention::Share
+            } else {
+                Mention::Keep
+            };
+            let strongest = self.0.entry(file).or_insert(mention);
+            *strongest = mention.max(*strongest);
+        }
+    }
+
+    /// Returns the same files, without sharing any of them.
+    #[must_use]
+    pub fn unshared(self) -> Self {
+        Self(self.ids().map(|file| (file, Mention::Keep)).collect())
+    }
+
+    /// Returns the files that are not among `others`.
+    #[must_use]
+    pub fn without(mut self, others: &[FileId]) -> Self {
+        for file in others {
+            self.0.remove(file);
+        }
+        self
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = FileId> {
+        self.0.keys().copied()
+    }
+
+    #[must_use]
+    pub fn is_shared(&self, file: FileId) -> bool {
+        self.0.get(&file) == Some(&Mention::Share)
+    }
 }

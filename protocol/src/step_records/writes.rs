@@ -102,6 +102,14 @@ impl StepWrites {
         Ok(Some(writes).filter(|writes| !is_default(writes)))
     }
 
+    /// Iterates over the JSON values that a replay gets back from the records.
+    pub fn documents(&self) -> impl Iterator<Item = &Json> {
+        self.records
+            .iter()
+            .flat_map(|record| [&record.result, &record.state, &record.output])
+            .flatten()
+    }
+
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         self.records.iter().map(StepRecord::bytes).sum()

@@ -110,6 +110,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
+    /// Erases the content of some completed cleanups whose own task was erased. Returns their ids.
+    async fn erase_finished_cleanups(&self) -> StoreResult<Vec<TaskId>>;
     /// Indexes the HTTP responses that older releases stored without indexing them. A response is
     /// stored so that a request with the same idempotency key can be answered again. The index
     /// lists the records that each response mentions, so that erasing a record also erases the

@@ -1,8 +1,8 @@
 //! Storage of files. Each file has a record, and its content is split into numbered pieces, which
 //! are stored in the database or in a bucket.
 //!
-//! A file is retained while it is attached to a task. A file also has a *due* time, at which the
-//! server checks whether the file can be deleted.
+//! A file is retained while it is attached to a task, or while something *holds* it. A file also has
+//! a *due* time, at which the server checks whether the file can be deleted.
 //!
 //! An *end user* is a person who uses an app that is built on this server, and has no account of
 //! their own. A `ConversationOwner` is an agent, together with the name of an end user
@@ -14,6 +14,7 @@ use muster_protocol::base::ids::{AgentId, ConversationId, FileId, TaskId, UserId
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::file::StoredFile;
+use muster_protocol::files::references::MentionedFiles;
 
 use super::StoreResult;
 
@@ -68,6 +69,21 @@ pub struct FileAttachment {
     /// Until this time, the attachment is valid even if the task does not exist yet.
     pub task_stored_by: Timestamp,
     pub count_max: usize,
+}
+
+/// The id of a task, a schedule or a message.
+pub type HolderId = [u8; 16];
+
+/// The files that a document mentions, and that must exist for as long as the document does.
+#[derive(Clone, Debug)]
+pub struct FilesToHold {
+    pub files: MentionedFiles,
+    /// The document's author. A file that the author may not read is not held. The operator, who
+    /// may read every file, is `None`.
+    pub author: Option<FileReader>,
+    /// Whether the document is sent to a task, like its input. The files are then deleted with the
+    /// task, even if they were uploaded only a moment ago.
+    pub is_task_input: bool,
 }
 
 /// The next piece of an upload.
@@ -138,6 +154,14 @@ pub trait FileStore: Send + Sync + 'static {
         attachment: FileAttachment,
         reader: FileReader,
     ) -> StoreResult<Option<FileId>>;
+
+    /// Makes each holder hold the files. Until `stored_by`, a holder need not exist.
+    async fn hold_files(
+        &self,
+        holders: Vec<HolderId>,
+        files: FilesToHold,
+        stored_by: Timestamp,
+    ) -> StoreResult<()>;
 
     /// Lists the files that are attached to a task, oldest first.
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>>;

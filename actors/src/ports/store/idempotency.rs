@@ -17,6 +17,8 @@ pub struct KeyedRequest {
     pub fingerprint: Hash,
     /// A value that is unique to this attempt of the request.
     pub attempt: [u8; 16],
+    /// Whether running the request a second time cannot repeat its effect.
+    pub is_repeatable: bool,
 }
 
 #[async_trait]

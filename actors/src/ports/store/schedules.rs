@@ -13,6 +13,7 @@ use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limit;
 use muster_protocol::schedules::schedule::Schedule;
 
+use super::files::FilesToHold;
 use super::{PageRequest, ResultPage, StoreResult};
 
 /// A request to create or replace a schedule.
@@ -23,6 +24,8 @@ pub struct ScheduleDeclaration {
     /// must still be open. Otherwise, a late request could create a schedule after the user's data
     /// had been erased.
     pub declaring_task: Option<TaskId>,
+    /// The files that the schedule's task mentions. They replace the files that it held before.
+    pub files: FilesToHold,
     pub per_agent: Limit,
     pub per_end_user: Limit,
 }

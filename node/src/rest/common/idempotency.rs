@@ -15,10 +15,11 @@
 //!
 //! The key is stored before the request runs, and the response is stored afterwards. Both writes
 //! are separate from the request's own transaction, so that the store's methods need not know about
-//! keys. If a node dies between the two writes, the key is released after a minute, and the request
-//! may run again.
+//! keys. If a node dies between the two writes, nobody knows whether the request took effect. A
+//! repeated request then fails with `outcome_unknown`. The same is true after a server error that
+//! may have followed a commit.
 //!
-//! Some operations must never run twice, even after such a crash. They also store a key in the same
+//! A *repeatable* route runs again instead. Most such routes also store a key in the same
 //! transaction as their own write. Chunks, exactly-once messages, nonces and sequence numbers have
 //! their own keys for this purpose. Tasks, hirings, negotiations, teams and payment channels store
 //! the request's [`IdempotencyKeyHash`].
@@ -152,7 +153,7 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
         .await
     {
         tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the \
-            client repeats the request, the request may run twice");
+            client repeats the request, it may be told that the outcome is unknown");
     }
     Response::from_parts(head, Body::from(body))
 }
@@ -229,6 +230,7 @@ async fn keyed_request_of(
             fingerprint,
             // Tells this run apart from other requests with the same key.
             attempt: app.core.environment.random(),
+            is_repeatable: RouteOptions::from_extensions(request.extensions()).is_repeatable,
         },
         owner,
     )))

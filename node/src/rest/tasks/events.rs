@@ -8,6 +8,7 @@
 use axum::Extension;
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
+use muster_actors::files::holding::party_of;
 use muster_actors::ports::store::{EventFilter, EventRecipients};
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;
@@ -59,7 +60,8 @@ pub async fn send_event(
         key.as_deref(),
         &app.config.limits,
     )?;
-    ApiResponse::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
+    let sender = party_of(&caller.principal);
+    ApiResponse::ok(&Box::pin(app.core.tasks.events.send(&task, event, sender)).await?)
 }
 
 /// The query parameters for listing a task's events.
@@ -138,12 +140,12 @@ pub async fn notify(
         owner,
         tags: request.tags,
     };
-    let (result, next) = Box::pin(
-        app.core
-            .tasks
-            .events
-            .notify_tagged(recipients, event, after),
-    )
+    let (result, next) = Box::pin(app.core.tasks.events.notify_tagged(
+        recipients,
+        event,
+        party_of(&caller.principal),
+        after,
+    ))
     .await?;
 
     ApiResponse::ok(&NotifyResult {

@@ -12,6 +12,7 @@ fn request(key: u8, fingerprint: u8, attempt: u8) -> KeyedRequest {
         key: [key; 32],
         fingerprint: [fingerprint; 32],
         attempt: [attempt; 16],
+        is_repeatable: true,
     }
 }
 

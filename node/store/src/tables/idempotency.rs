@@ -74,7 +74,12 @@ pub async fn begin(
         .optional(query, &values![&request.key], read_record)
         .await?;
 
-    let decision = idempotency::decide(record.as_ref(), &request.fingerprint, now);
+    let decision = idempotency::decide(
+        record.as_ref(),
+        &request.fingerprint,
+        request.is_repeatable,
+        now,
+    );
     if decision == Ok(KeyDecision::Run) {
         let restart = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
             created_at = excluded.created_at, lease_until = excluded.lease_until, status = NULL, body = NULL";

@@ -9,16 +9,14 @@
 use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
 use muster_actors::ports::store::{ErasedTasks, LockPolicy, StoreError};
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::Conversation;
-use muster_protocol::conversations::end_user::generic_error;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::refunds::{check_none_disputed, open_dispute_tag_id};
 
 use super::{UPDATE, adjust_counts, deleted_versions, lock, select, update_values};
-use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::tables::erasure::content;
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
@@ -265,7 +263,7 @@ pub async fn erase_some(
 
     if !erased.is_empty() {
         let ended_tasks = ended.into_iter().map(|candidate| candidate.task).collect();
-        Box::pin(erase_tasks(sql, ended_tasks)).await?;
+        Box::pin(content::erase(sql, ended_tasks)).await?;
     } else if let Some((first_task, _)) = chunk_counts.first() {
         // The first task alone has too many chunks, so this transaction deletes only some.
         Box::pin(chunk_deletion::delete_oldest_chunks(
@@ -295,63 +293,4 @@ pub async fn erase_some(
             .map(|candidate| candidate.task.id)
             .collect(),
     }))
-}
-
-async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure> {
-    let ids: Vec<TaskId> = ended.iter().map(|task| task.id).collect();
-    tasks::lock(sql, &ids).await?;
-    chunk_deletion::delete_all_chunks(sql, &ids).await?;
-    tasks::erase_copies(sql, &ids).await?;
-    erase_related_rows(sql, &[Value::ids(ids)]).await?;
-
-    for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
-        // Unlink the task from its conversation. Otherwise the task would seem to belong to any
-        // later conversation with the same name, because that conversation would get the same id.
-        record.links.conversation = None;
-        record.waits.answer_fingerprints.clear();
-        record.schedule = None;
-        record.warnings.clear();
-        if let Some(dispute) = &mut record.dispute {
-            dispute.reason.clear();
-        }
-        record.private_error = None;
-        record.is_erased = true;
-    }
-
-    let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
-        has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
-    let row = |task: &Task| {
-        Vec::from(values![
-            task.id,
-            task.error.as_ref().map(generic_error),
-            task.queue.as_ref().map(Json::from_value)
-        ])
-    };
-    sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())
-        .await
-}
-
-/// Erases the content that these tasks have in other tables. [`catalog`] says for each table
-/// whether to delete the rows, clear a column or keep the data.
-async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), SqlFailure> {
-    // Delete the turns first. A transaction that saves a turn's output needs a lock on the turn's
-    // row, so no more output can be saved after this statement.
-    sql.defer("DELETE FROM turns WHERE task = ANY(?1)", task_ids)
-        .await?;
-
-    for (table, rule) in catalog::erasure_rules() {
-        let ErasureRule::WithTask(condition, action) = rule else {
-            continue;
-        };
-        let statement = match action {
-            OnConversationErasure::Delete => format!("DELETE FROM {table} WHERE {condition}"),
-            OnConversationErasure::Clear(column) => format!(
-                "UPDATE {table} SET {column} = NULL WHERE {condition} AND {column} IS NOT NULL"
-            ),
-            OnConversationErasure::Keep | OnConversationErasure::Special => continue,
-        };
-        sql.defer(&statement, task_ids).await?;
-    }
-
-    Ok(())
 }

@@ -4,6 +4,7 @@
 //! last, so an interrupted erasure can be resumed.
 
 mod accounts;
+pub(super) mod content;
 pub(super) mod former_owners;
 mod ledger;
 pub(super) mod pending;
@@ -105,6 +106,18 @@ impl ErasureStore for SqlStore {
             |sql| tasks::erase_next_tasks(sql, &selection).await
         ))
         .await
+    }
+
+    async fn erase_finished_cleanups(&self) -> StoreResult<Vec<TaskId>> {
+        let finished = self
+            .read(transaction!(|sql| content::finished_cleanups(sql).await))
+            .await?;
+        if !finished.is_empty() {
+            let ids = finished.clone();
+            self.write(transaction!(|sql| content::erase_cleanups(sql, &ids).await))
+                .await?;
+        }
+        Ok(finished)
     }
 
     /// Indexes the responses that older releases stored for requests with an idempotency key. An

@@ -1,5 +1,6 @@
 //! Attaches files to tasks, and decides who may read a file. A file is readable by its owner and by
-//! those who can read a task to which the file is attached.
+//! those who can read a task to which the file is attached. A shared hold lets the holder's
+//! recipient read the file too.
 //!
 //! The owner is the agent that uploaded the file (`client`). The file may also belong to one of
 //! that agent's end users (`external_client`).
@@ -108,10 +109,44 @@ async fn takes_part_in_attached_task(
     sql.exists(&query, &params).await
 }
 
-/// Returns whether `reader` may read the file. A reader that acts for a task may read only two
+/// Returns whether the file was shared with `reader` through a hold. For a reader that acts for a
+/// task, only the holds of that task count, and those of turns that the reader's own side has run
+/// in the same conversation.
+async fn is_shared_with(
+    sql: &Sql<'_>,
+    file: FileId,
+    reader: &FileReader,
+) -> Result<bool, SqlFailure> {
+    let FileParty::Agent(agent) = reader.party else {
+        return Ok(false);
+    };
+
+    let mut params: Vec<Value<'_>> = values![file, agent].into();
+    let condition = match &reader.task {
+        Some(scope) => {
+            params.push(Value::ids(scope.tasks.iter().copied()));
+            params.push(scope.conversation.into());
+            "h.holder = ANY(?3) OR EXISTS (SELECT 1 FROM tasks t JOIN agents a ON a.id = t.provider
+                WHERE t.id = h.holder AND t.conversation = ?4 AND t.parent IS NULL
+                    AND (a.id = ?2 OR a.owner = (SELECT owner FROM agents WHERE id = ?2)))"
+        }
+        None => {
+            "?2 IN ((SELECT provider FROM tasks WHERE id = h.holder), (SELECT to_agent FROM messages WHERE id = h.holder),
+                (SELECT client FROM schedules WHERE id = h.holder))"
+        }
+    };
+
+    let query = format!(
+        "SELECT 1 FROM file_holds h WHERE h.file = ?1 AND h.is_shared AND ({condition}) LIMIT 1"
+    );
+    sql.exists(&query, &params).await
+}
+
+/// Returns whether `reader` may read the file. A reader that acts for a task may read only three
 /// kinds of files:
 ///
 /// * Files that are attached to that task or to related tasks (see [`is_in_scope`]).
+/// * Files that were shared with that task (see [`is_shared_with`]).
 /// * The reader's own files, unless they belong to a different end user than the task does.
 pub async fn may_read(
     sql: &Sql<'_>,
@@ -120,13 +155,16 @@ pub async fn may_read(
 ) -> Result<bool, SqlFailure> {
     let is_owner = is_file_owner(sql, file, &reader.party).await?;
     let Some(scope) = &reader.task else {
-        return Ok(is_owner || takes_part_in_attached_task(sql, file.id, &reader.party).await?);
+        return Ok(is_owner
+            || takes_part_in_attached_task(sql, file.id, &reader.party).await?
+            || is_shared_with(sql, file.id, reader).await?);
     };
 
     let belongs_to_other_end_user =
         file.external_client.is_some() && file.external_client != scope.external_client;
     Ok(is_owner && !belongs_to_other_end_user
-        || is_in_scope(sql, file.id, &reader.party, scope).await?)
+        || is_in_scope(sql, file.id, &reader.party, scope).await?
+        || is_shared_with(sql, file.id, reader).await?)
 }
 
 /// Attaches files to a task. If the reader may not read one of the files, changes nothing and

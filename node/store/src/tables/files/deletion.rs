@@ -1,12 +1,13 @@
 //! Finds the files that are no longer needed, and deletes their rows.
 //!
-//! A file is needed while it is attached to a task, or until the time `kept_until`. The next check
-//! of the file is scheduled for `due_at`, and from then on the file is called *due*. A file that is
-//! not needed gets the state `discarded`, and is then deleted in small steps.
+//! A file is needed while it is attached to a task or held (see [`super::holds`]), or until the time
+//! `kept_until`. The next check of the file is scheduled for `due_at`, and from then on the file is
+//! called *due*. A file that is not needed gets the state `discarded`, and is then deleted in small
+//! steps.
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::files::{DUE_IMMEDIATELY, FileSelection};
+use muster_actors::ports::store::files::{DUE_IMMEDIATELY, FileSelection, HolderId};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
@@ -25,12 +26,24 @@ const RETRY_DELAY_MS: i64 = 60_000;
 /// be missing, because a file is attached before its task is stored, and storing the task can fail.
 const TASK_EXISTS: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
-/// Detaches the files of these tasks, and schedules an immediate check of whether each file is
-/// still needed. Call this before erasing the tasks' content.
-pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
-    let tasks = [Value::ids(tasks.iter().copied())];
-    let lock_files = "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1))) ORDER BY id FOR UPDATE";
-    let files: Vec<FileId> = sql.many(lock_files, &tasks, |row| row.take()).await?;
+/// An SQL condition on a row of `file_holds`, which is true if the row's holder exists at the time
+/// `?2`.
+const HOLDER_EXISTS: &str = "(EXISTS (SELECT 1 FROM tasks t WHERE t.id = file_holds.holder)
+    OR EXISTS (SELECT 1 FROM schedules s WHERE s.id = file_holds.holder)
+    OR EXISTS (SELECT 1 FROM messages m WHERE m.id = file_holds.holder AND m.expires_at > ?2))";
+
+/// A held file is checked this often, because not every holder releases its files when it goes. For
+/// example, a message just expires.
+const HOLD_CHECK_INTERVAL_MS: i64 = 24 * 3_600_000;
+
+/// Releases the files that these tasks or schedules have attached or hold, and schedules an
+/// immediate check of whether each file is still needed. Call this before erasing their content.
+pub async fn release(sql: &Sql<'_>, holders: Vec<HolderId>) -> Result<(), SqlFailure> {
+    let holders = [Value::Ids(holders)];
+    let lock_files =
+        "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1)
+        UNION ALL SELECT file FROM file_holds WHERE holder = ANY(?1))) ORDER BY id FOR UPDATE";
+    let files: Vec<FileId> = sql.many(lock_files, &holders, |row| row.take()).await?;
     if files.is_empty() {
         return Ok(());
     }
@@ -42,9 +55,16 @@ pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Sq
     let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
     sql.execute(mark_due, &[Value::ids(files), DUE_IMMEDIATELY.into()])
         .await?;
-    sql.execute("DELETE FROM task_files WHERE task = ANY(?1)", &tasks)
+    sql.defer("DELETE FROM file_holds WHERE holder = ANY(?1)", &holders)
+        .await?;
+    sql.execute("DELETE FROM task_files WHERE task = ANY(?1)", &holders)
         .await
         .map(drop)
+}
+
+/// Calls [`release`] for tasks.
+pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
+    release(sql, tasks.iter().map(|task| *task.as_bytes()).collect()).await
 }
 
 async fn is_attached_to_task(sql: &Sql<'_>, id: FileId) -> Result<bool, SqlFailure> {
@@ -120,9 +140,10 @@ struct DueFile {
     retain_until: Timestamp,
 }
 
-/// The tasks to which a file is attached.
+/// The tasks to which a file is attached, and its holds.
 struct FileAttachments {
     has_stored_task: bool,
+    is_held: bool,
     /// A file can be attached to tasks that are not stored yet, each of which must be stored by a
     /// deadline. This is the latest of those deadlines.
     pending_until: Option<Timestamp>,
@@ -164,14 +185,21 @@ pub async fn discard_unneeded(
     )
     .await?;
 
+    let drop_stale_holds = format!(
+        "DELETE FROM file_holds WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HOLDER_EXISTS}"
+    );
+    sql.defer(&drop_stale_holds, &ready_params).await?;
+
     let select_attachments = format!(
         "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {TASK_EXISTS} LIMIT 1) IS NOT NULL,
+             (SELECT 1 FROM file_holds WHERE file = files.id LIMIT 1) IS NOT NULL,
              (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {TASK_EXISTS}) FROM files WHERE id = ANY(?1)"
     );
     let read_attachments = |row: &mut Row<'_>| {
         let file_id: FileId = row.take()?;
         let attachments = FileAttachments {
             has_stored_task: row.take()?,
+            is_held: row.take()?,
             pending_until: row.take()?,
         };
         Ok((file_id, attachments))
@@ -198,6 +226,9 @@ pub async fn discard_unneeded(
             next_checks.push(Vec::from(values![file.id, attachments.pending_until]));
         } else if retain_until > now {
             next_checks.push(Vec::from(values![file.id, retain_until]));
+        } else if attachments.is_held {
+            let next_check = now.plus_ms(HOLD_CHECK_INTERVAL_MS);
+            next_checks.push(Vec::from(values![file.id, next_check]));
         } else {
             discarded.push(file);
         }
@@ -241,6 +272,8 @@ pub async fn delete_next_rows(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Sql
     }
 
     sql.defer("DELETE FROM task_files WHERE file = ANY(?1)", &params[..1])
+        .await?;
+    sql.defer("DELETE FROM file_holds WHERE file = ANY(?1)", &params[..1])
         .await?;
     sql.defer("DELETE FROM files WHERE id = ANY(?1)", &params[..1])
         .await

@@ -1,21 +1,22 @@
 //! Stores uploaded files. A file has a row in `files`. Its content is split into numbered pieces,
 //! which are either in `file_pieces` or in an object storage bucket. The table `task_files` records
-//! which tasks the file is attached to.
+//! which tasks the file is attached to, and `file_holds` records what else needs the file.
 //!
 //! `files.due_at` is the next time to check whether the file is still needed. Until `kept_until`, a
 //! file is retained even if it is not attached to a task.
 //!
 //! To avoid deadlocks, a transaction locks tasks first, then the file's row, and then rows of
-//! `task_files`.
+//! `task_files` or `file_holds`.
 
 mod attachments;
 pub mod deletion;
+pub mod holds;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::store::files::{
     DUE_IMMEDIATELY, DuplicateCriteria, FileAttachment, FileReader, FileSelection, FileStore,
-    NewPiece,
+    FilesToHold, HolderId, NewPiece,
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
@@ -285,6 +286,37 @@ impl FileStore for SqlStore {
         )
         .await))
             .await
+    }
+
+    async fn hold_files(
+        &self,
+        holders: Vec<HolderId>,
+        files: FilesToHold,
+        stored_by: Timestamp,
+    ) -> StoreResult<()> {
+        // A task usually has the files already, so find that out without a write.
+        let mut missing = Vec::new();
+        for holder in holders {
+            let files = files.clone();
+            let found = self
+                .read(transaction!(|sql| holds::missing(sql, holder, &files).await))
+                .await?;
+            missing.extend(found);
+        }
+
+        let is_task_input = files.is_task_input;
+        for batch in missing.chunks(holds::HOLDS_PER_TRANSACTION) {
+            let batch = batch.to_vec();
+            self.write(transaction!(|sql| holds::insert(
+                sql,
+                &batch,
+                is_task_input,
+                stored_by
+            )
+            .await))
+                .await?;
+        }
+        Ok(())
     }
 
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {

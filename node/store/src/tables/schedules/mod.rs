@@ -22,7 +22,7 @@ use muster_protocol::schedules::request::ScheduleDefinition;
 use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::tasks::record::TaskStatus;
 
-use super::{idempotency, row_counts};
+use super::{files, idempotency, row_counts};
 use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
@@ -232,6 +232,8 @@ async fn declare(
     {
         return Err(StoreError::WrongStatus(TaskStatus::Cancelled).into());
     }
+
+    files::holds::replace(sql, *schedule.id.as_bytes(), &declaration.files).await?;
     Ok(Ok(schedule))
 }
 
@@ -259,6 +261,7 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, S
         // Also erase the responses that were stored for idempotency keys, because they contain the
         // schedule's input. Once the schedule is gone, a later erasure could no longer find them.
         idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
+        files::deletion::release(sql, deleted.clone()).await?;
     }
     Ok(deleted.len())
 }

@@ -29,7 +29,7 @@ use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::cleanup::UndoneStep;
 use muster_protocol::tasks::record::hold::Hold;
 
-use super::{retries, stopping};
+use super::{file_holds, retries, stopping};
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
 use crate::sql::row::{Cell, damaged_row_error};
@@ -111,6 +111,7 @@ pub async fn save_and_submit(
 
         for (id, mut cleanup) in cleanup_tasks {
             submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
+            Box::pin(file_holds::copy_to_cleanup(sql, task.id, &cleanup)).await?;
 
             // Cleanups run one at a time, so only the first of each chain needs a hold.
             let is_follower = follower_ids.contains(&cleanup.id);

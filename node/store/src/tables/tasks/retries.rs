@@ -19,6 +19,7 @@ mod events;
 use muster_protocol::base::ids::TaskId;
 
 use self::events::RetryTransfer;
+use super::file_holds;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 
@@ -101,6 +102,11 @@ async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<RetryTran
 pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailure> {
     let handover = lock_chain(sql, old, new).await?;
     let last_event = handover.transfer_events(sql).await?;
+    file_holds::copy_to_retry(sql, old, new).await?;
+    if handover.last_task() != old {
+        file_holds::copy_to_retry(sql, handover.last_task(), new).await?;
+    }
+
     let insert_link =
         "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
     if handover.is_fork {

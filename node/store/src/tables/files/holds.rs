@@ -1,0 +1,119 @@
+//! Stores holds. A *hold* keeps a file for as long as its *holder* exists. The holder is a task, a
+//! schedule or a message that mentions the file. If the hold `is_shared`, the holder's recipient may
+//! also read the file.
+
+use muster_actors::ports::store::files::{FilesToHold, HolderId};
+use muster_protocol::base::ids::FileId;
+use muster_protocol::base::time::Timestamp;
+
+use super::{COLUMNS, attachments, read_file};
+use crate::sql::{Sql, SqlFailure, Value, values};
+
+/// The maximum number of holds that [`insert`] should receive for a transaction of its own.
+pub const HOLDS_PER_TRANSACTION: usize = 500;
+
+/// A hold that is not stored yet.
+#[derive(Clone, Copy)]
+pub struct NewHold {
+    holder: HolderId,
+    file: FileId,
+    is_shared: bool,
+}
+
+/// Returns the holds that have to be added, so that `holder` keeps these files.
+///
+/// A turn does not hold a file that is attached to a turn of its conversation. Its steps and state
+/// often repeat the whole history, and deleting an earlier turn must still delete that turn's files.
+/// A task also never holds a file of another end user than its own.
+pub async fn missing(
+    sql: &Sql<'_>,
+    holder: HolderId,
+    request: &FilesToHold,
+) -> Result<Vec<NewHold>, SqlFailure> {
+    let FilesToHold { files, author, .. } = request;
+    let shared_ids = files.ids().filter(|file| files.is_shared(*file));
+    let mut params = vec![
+        Value::ids(files.ids()),
+        holder.into(),
+        Value::ids(shared_ids),
+    ];
+    let mut query = format!(
+        "SELECT {COLUMNS} FROM files WHERE id = ANY(?1) AND state = 'ready'
+            AND NOT EXISTS (SELECT 1 FROM task_files f WHERE f.task = ?2 AND f.file = files.id)
+            AND NOT EXISTS (SELECT 1 FROM file_holds h WHERE h.holder = ?2 AND h.file = files.id
+                AND (h.is_shared OR h.file <> ALL(?3)))
+            AND NOT EXISTS (SELECT 1 FROM tasks t WHERE t.id = ?2 AND t.external_client <> files.external_client)"
+    );
+
+    let scope = author.as_ref().and_then(|author| author.task.as_ref());
+    if let Some(conversation) = scope.and_then(|scope| scope.conversation) {
+        params.push(conversation.into());
+        query.push_str(
+            " AND NOT EXISTS (SELECT 1 FROM task_files f JOIN tasks t ON t.id = f.task
+                WHERE f.file = files.id AND t.conversation = ?4 AND t.parent IS NULL)",
+        );
+    }
+
+    let mut holds = Vec::new();
+    for file in sql.many(&query, &params, read_file).await? {
+        if let Some(author) = author
+            && !attachments::may_read(sql, &file, author).await?
+        {
+            continue;
+        }
+
+        holds.push(NewHold {
+            holder,
+            file: file.id,
+            is_shared: files.is_shared(file.id),
+        });
+    }
+    Ok(holds)
+}
+
+/// Stores holds, except those whose file has been deleted in the meantime.
+pub async fn insert(
+    sql: &Sql<'_>,
+    holds: &[NewHold],
+    is_task_input: bool,
+    stored_by: Timestamp,
+) -> Result<(), SqlFailure> {
+    let lock = "SELECT id FROM files WHERE id = ANY(?1) AND state = 'ready' ORDER BY id FOR UPDATE";
+    let ids = [Value::ids(holds.iter().map(|hold| hold.file))];
+    let locked_ids: Vec<FileId> = sql.many(lock, &ids, |row| row.take()).await?;
+
+    let insert = "INSERT INTO file_holds (holder, file, is_shared, stored_by) VALUES (?1, ?2, ?3, ?4)
+        ON CONFLICT (holder, file) DO UPDATE SET is_shared = file_holds.is_shared OR excluded.is_shared";
+    let rows: Vec<_> = holds
+        .iter()
+        .filter(|hold| locked_ids.contains(&hold.file))
+        .map(|hold| Vec::from(values![hold.holder, hold.file, hold.is_shared, stored_by]))
+        .collect();
+    sql.execute_for_each(insert, &rows).await?;
+
+    if is_task_input {
+        sql.execute(
+            "UPDATE files SET is_attached = true WHERE id = ANY(?1)",
+            &ids,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// Makes a schedule hold exactly these files. The schedule must be stored and locked.
+pub async fn replace(
+    sql: &Sql<'_>,
+    schedule: HolderId,
+    request: &FilesToHold,
+) -> Result<(), SqlFailure> {
+    if !request.files.is_empty() {
+        let holds = missing(sql, schedule, request).await?;
+        insert(sql, &holds, false, Timestamp::default()).await?;
+    }
+
+    // The next periodic check of a held file deletes the file if this was its last hold.
+    let release = "DELETE FROM file_holds WHERE holder = ?1 AND file <> ALL(?2)";
+    sql.defer(release, &[schedule.into(), Value::ids(request.files.ids())])
+        .await
+}

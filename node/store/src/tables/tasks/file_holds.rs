@@ -1,0 +1,48 @@
+//! Passes a task's holds on files to the tasks that follow it. A *hold* keeps a file for as long as
+//! the task exists.
+//!
+//! The files need no locks here, because the earlier task still has them.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::files::references::MentionedFiles;
+use muster_protocol::tasks::record::Task;
+
+use crate::sql::{Sql, SqlFailure, Value, values};
+
+/// Gives a retry the holds of the task that it retries, because it inherits that task's events and
+/// step records.
+pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), SqlFailure> {
+    let copy = "INSERT INTO file_holds (holder, file, is_shared, stored_by)
+        SELECT ?1::uuid, file, is_shared, 0 FROM file_holds WHERE holder = ?2 ON CONFLICT DO NOTHING";
+    sql.defer(copy, &values![retry, old]).await
+}
+
+/// Makes a new cleanup task hold the files of its input, so that it can run even if `ended_task` is
+/// deleted first. It receives only files that `ended_task` has.
+pub async fn copy_to_cleanup(
+    sql: &Sql<'_>,
+    ended_task: TaskId,
+    cleanup: &Task,
+) -> Result<(), SqlFailure> {
+    let files = MentionedFiles::in_documents([&cleanup.input]);
+    if files.is_empty() {
+        return Ok(());
+    }
+
+    let params = [
+        cleanup.id.into(),
+        ended_task.into(),
+        Value::ids(files.ids()),
+    ];
+    for source in [
+        "true, 0 FROM task_files WHERE task = ?2",
+        "is_shared, 0 FROM file_holds WHERE holder = ?2",
+    ] {
+        let copy = format!(
+            "INSERT INTO file_holds (holder, file, is_shared, stored_by)
+            SELECT ?1::uuid, file, {source} AND file = ANY(?3) ON CONFLICT DO NOTHING"
+        );
+        sql.defer(&copy, &params).await?;
+    }
+    Ok(())
+}
