@@ -1,8 +1,9 @@
 //! Decides which waits end because their other side is gone.
 //!
 //! A *departure* is the ban or the erasure of an agent, or the removal of one of its capabilities
-//! or handlers. It is always an explicit change to the agent's record. The set of connected workers
-//! proves nothing, because the worker with the missing handler may only be restarting.
+//! or handlers. A removal is always a request that names what it removes. A new list of capabilities
+//! proves nothing, and neither does the set of connected workers, because the worker with the missing
+//! handler may only be restarting.
 //!
 //! An *order* is a task that is addressed to one agent, its provider. An owner can see why its own
 //! agent has stopped, and can give an order to another agent, so orders within one owner stay open.

@@ -107,7 +107,7 @@ impl Admin {
 
         let view = task.view_for(reader);
         let mut warnings = view.warnings;
-        warnings.extend(self.explain_unclaimed(task).await?);
+        warnings.extend(self.current_warnings(task).await?);
         Ok(TaskReport {
             warnings,
             steps,

@@ -10,13 +10,15 @@ use std::sync::Arc;
 
 use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
-    AgentWorkers, ClaimObstacle, OnlineAgents, is_overdue_direct_task, record_if_overdue,
+    AgentWorkers, ClaimObstacle, OnlineAgents, is_overdue_direct_task, may_report_offline_provider,
+    record_if_overdue,
 };
 use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
+use muster_protocol::tasks::record::unpaid::unpaid_agreement_warning;
 use muster_protocol::tasks::record::warnings::WarningView;
 
 use super::Admin;
@@ -61,12 +63,24 @@ impl Default for OnlineAgentsCache {
 }
 
 impl Admin {
+    /// Returns the warnings that depend on other records than the task's, and so are not stored with it.
+    pub async fn current_warnings(&self, task: &Task) -> StoreResult<Vec<WarningView>> {
+        let mut warnings = Vec::from_iter(self.explain_unclaimed(task).await?);
+        if task.may_have_unpaid_agreement() {
+            let agreed_at = self.core.store.price_agreed_at(task.id).await?;
+            warnings.extend(agreed_at.map(unpaid_agreement_warning));
+        }
+        Ok(warnings)
+    }
+
     /// Returns a warning if the task is waiting in a queue and no connected worker may claim it. The
     /// warning is based only on the agents that the task's client may see.
-    pub async fn explain_unclaimed(&self, task: &Task) -> StoreResult<Option<WarningView>> {
+    async fn explain_unclaimed(&self, task: &Task) -> StoreResult<Option<WarningView>> {
         let now = self.core.environment.now();
         if is_overdue_direct_task(task, now) {
-            let obstacle = Box::pin(self.missing_worker(task.provider, &task.capability)).await?;
+            let reports_offline = may_report_offline_provider(task, now);
+            let obstacle =
+                Box::pin(self.provider_obstacle(task.provider, task, reports_offline)).await?;
             return Ok(
                 obstacle.map(|obstacle| obstacle.to_warning(&task.capability, task.created_at))
             );
@@ -78,14 +92,7 @@ impl Admin {
 
         let obstacle = match record.options.audience {
             QueueAudience::Provider(agent) | QueueAudience::Handler(agent) => {
-                let store = &self.core.store;
-                let is_offline = !self.core.online.contains(agent)
-                    && store.agents_with_leases(vec![agent]).await?.is_empty();
-                if is_offline {
-                    Some(ClaimObstacle::ProviderOffline)
-                } else {
-                    Box::pin(self.missing_worker(agent, &task.capability)).await?
-                }
+                Box::pin(self.provider_obstacle(agent, task, true)).await?
             }
             audience => {
                 let agents = Box::pin(self.cached_online_agents(task, audience)).await?;
@@ -93,6 +100,33 @@ impl Admin {
             }
         };
         Ok(obstacle.map(|obstacle| obstacle.to_warning(&task.capability, record.available_at)))
+    }
+
+    /// Returns why the agent to which a task is addressed does not begin it.
+    async fn provider_obstacle(
+        &self,
+        provider: AgentId,
+        task: &Task,
+        reports_offline: bool,
+    ) -> StoreResult<Option<ClaimObstacle>> {
+        let store = &self.core.store;
+        let is_offline = reports_offline
+            && !self.core.online.contains(provider)
+            && store.agents_with_leases(vec![provider]).await?.is_empty();
+        if is_offline {
+            return Ok(Some(ClaimObstacle::ProviderOffline));
+        }
+
+        // An agent that has announced a list without the capability keeps its orders, so their
+        // buyers must learn that they may wait in vain.
+        if let Some(agent) = if_found(store.agent(provider).await)?
+            && !agent.shares_owner_with(task.client, task.client_owner)
+            && !has(&agent.capabilities, &task.capability)
+        {
+            return Ok(Some(ClaimObstacle::ProviderLacksCapability));
+        }
+
+        self.missing_worker(provider, &task.capability).await
     }
 
     /// Returns an obstacle if an agent has connected workers, but none for this capability. The

@@ -66,16 +66,31 @@ impl AgentUpdater {
         id: AgentId,
         update: impl Fn(Agent) -> Result<Agent, Refusal>,
     ) -> Result<Arc<Agent>, Refusal> {
+        self.change_and_unregister(id, &[], update).await
+    }
+
+    /// Like [`Self::change`], but also unregisters `removed_capabilities`, which ends other owners'
+    /// waits for them. `update` must take them off the agent's list.
+    ///
+    /// # Errors
+    /// Fails if `update` rejects the change, or if the store cannot be written.
+    pub async fn change_and_unregister(
+        &self,
+        id: AgentId,
+        removed_capabilities: &[String],
+        update: impl Fn(Agent) -> Result<Agent, Refusal>,
+    ) -> Result<Arc<Agent>, Refusal> {
         let change = |agent| update(agent).map(Some);
-        self.change_if_needed(id, change)
+        self.change_if_needed(id, removed_capabilities, change)
             .await?
             .ok_or_else(|| ErrorCode::Internal.into())
     }
 
-    /// Like [`Self::change`], but does nothing if `update` returns `None`.
+    /// Like [`Self::change_and_unregister`], but does nothing if `update` returns `None`.
     async fn change_if_needed(
         &self,
         id: AgentId,
+        removed_capabilities: &[String],
         update: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
     ) -> Result<Option<Arc<Agent>>, Refusal> {
         // Choose the lock by the last byte of the id. That byte is random, so agents are spread
@@ -102,7 +117,7 @@ impl AgentUpdater {
                 updated_at,
                 ..updated
             };
-            changed.record_removals(&current, &self.context.limits);
+            changed.record_removals(&current, removed_capabilities, &self.context.limits);
 
             match self
                 .context
@@ -192,7 +207,7 @@ impl AgentUpdater {
             Ok(metadata.map(|metadata| Agent { metadata, ..agent }))
         };
 
-        if let Some(agent) = self.change_if_needed(id, apply_status).await? {
+        if let Some(agent) = self.change_if_needed(id, &[], apply_status).await? {
             self.announce(&agent);
         }
         Ok(())

@@ -56,6 +56,9 @@ use crate::presence::online::OnlineTracker;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
+/// How soon to try again if an agent has too many open negotiations. One can end at any time.
+const OPEN_NEGOTIATIONS_RETRY_MS: u64 = 5_000;
+
 /// Returns the subtopic of `negotiation:<id>` on which only one of the two agents receives events.
 #[must_use]
 pub fn side_topic(id: NegotiationId, side: NegotiationSide) -> String {
@@ -591,7 +594,13 @@ impl Negotiations {
                     "this id is already in use. Generate a new UUID",
                 ));
             }
-            created => created.map_err(|error| error.into_refusal_with_limit(limit))?,
+            Err(StoreError::LimitReached) => {
+                return Err(Refusal {
+                    retry_after_ms: Some(OPEN_NEGOTIATIONS_RETRY_MS),
+                    ..limit.refusal(ErrorCode::LimitReached)
+                });
+            }
+            created => created?,
         }
 
         effects.announce(&writes);

@@ -269,9 +269,9 @@ async fn wait_task(
 
     let (task, _) = visible_task(app, caller, task_id).await?;
     let parts = app.core.conversations.output_parts(&task).await?;
-    let unclaimed_warning = app.admin.explain_unclaimed(&task).await?;
+    let current_warnings = app.admin.current_warnings(&task).await?;
     let mut view = task_view_for(caller, &task);
-    view.warnings.extend(unclaimed_warning);
+    view.warnings.extend(current_warnings);
     Ok(Json::from_value(&WithParts { task: view, parts }))
 }
 

@@ -17,6 +17,8 @@ use crate::tasks::steps::versions::ReplaySupport;
 
 /// Most tasks are claimed sooner than this, so reading them needs no explanation.
 const USUAL_WAIT_MS: i64 = 1_000;
+/// The provider of a direct task may work without a connection, so its absence is reported later.
+const USUAL_OFFLINE_WAIT_MS: i64 = 30_000;
 
 /// What is known about an online agent's workers for one capability.
 #[derive(Clone, Debug)]
@@ -45,6 +47,8 @@ pub enum ClaimObstacle {
     ProviderOffline,
     /// The task is addressed to one agent, whose connected workers all serve other capabilities.
     ProviderLacksWorker,
+    /// The task is addressed to another owner's agent, which does not list the capability.
+    ProviderLacksCapability,
     NoWorker,
     OtherOwner,
     NotAllowed,
@@ -72,6 +76,12 @@ pub fn is_overdue_direct_task(task: &Task, now: Timestamp) -> bool {
     task.queue.is_none()
         && task.status == TaskStatus::Pending
         && now.ms_since(task.created_at) >= USUAL_WAIT_MS
+}
+
+/// Returns whether an overdue direct task has waited long enough to report an offline provider.
+#[must_use]
+pub fn may_report_offline_provider(task: &Task, now: Timestamp) -> bool {
+    now.ms_since(task.created_at) >= USUAL_OFFLINE_WAIT_MS
 }
 
 impl OnlineAgents {
@@ -170,6 +180,15 @@ impl ClaimObstacle {
                     "The agent to which the task is addressed is online, but has no worker for {capability:?}."
                 ),
                 "Wait for that worker, or cancel the task. If the agent is yours and its handler is gone for \
+                 good, unregister the handler.",
+            ),
+            Self::ProviderLacksCapability => (
+                "no_worker",
+                format!(
+                    "The agent to which the task is addressed does not list the capability {capability:?}, \
+                     and may never run the task."
+                ),
+                "Cancel the task, which refunds its price. If the agent is yours and its handler is gone for \
                  good, unregister the handler.",
             ),
             Self::NoWorker => (

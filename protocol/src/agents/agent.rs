@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::account::check_name;
 use super::audience::{AgentAudience, Viewer, is_agent_visible};
 use super::capability::{has, normalized};
-use super::handlers::{Handlers, canonical_name};
+use super::handlers::{Handlers, canonical_name, name_fits};
 use super::protocol_version::{ProtocolVersion, parse_declared};
 use super::removed_handlers::RemovedHandlers;
 use crate::base::amount::Amount;
@@ -149,18 +149,37 @@ impl Agent {
         capabilities.chain(triggers).collect()
     }
 
-    /// Records which capabilities and trigger handlers this update of `previous` has removed.
-    pub fn record_removals(&mut self, previous: &Self, limits: &Limits) {
-        if self.capabilities == previous.capabilities && self.handlers == previous.handlers {
+    /// Records what this update of `previous` has unregistered: the trigger handlers that are gone,
+    /// and the `removed_capabilities` that the request has named.
+    ///
+    /// A capability that is merely missing from a new list is not unregistered, because an agent may
+    /// announce another list while it goes on with its open tasks.
+    pub fn record_removals(
+        &mut self,
+        previous: &Self,
+        removed_capabilities: &[String],
+        limits: &Limits,
+    ) {
+        let is_unchanged =
+            self.capabilities == previous.capabilities && self.handlers == previous.handlers;
+        if is_unchanged && removed_capabilities.is_empty() {
             return;
+        }
+
+        let mut candidates: BTreeSet<String> =
+            previous.handlers.triggers().map(String::from).collect();
+        for capability in removed_capabilities {
+            // A worker repeats its removals whenever it starts.
+            if !previous.has_removed(capability) {
+                candidates.insert(canonical_name(capability));
+            }
         }
 
         // One update can remove a full list of capabilities and a full list of handlers.
         let names_max = 2 * limits.capabilities_max;
-        let before = previous.registered_names();
-        let after = self.registered_names();
+        let registered = self.registered_names();
         self.removed_handlers
-            .record_change(&before, &after, self.updated_at, names_max);
+            .record_change(&candidates, &registered, self.updated_at, names_max);
     }
 
     /// Returns whether the agent's latest update has removed a capability or a trigger handler.
@@ -357,6 +376,23 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
 /// Fails if there are too many or duplicates, or if a name is blank, is too long or contains
 /// control characters.
 pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<(), Refusal> {
+    let fits = |name: &str| name.chars().count() <= limits.capability_chars_max;
+    check_names(capabilities, fits, limits)
+}
+
+/// Checks the list of what a worker serves, which may also name trigger handlers.
+///
+/// # Errors
+/// Fails for the same reasons as [`check_capabilities`].
+pub fn check_served_names(names: &[String], limits: &Limits) -> Result<(), Refusal> {
+    check_names(names, |name| name_fits(name, limits), limits)
+}
+
+fn check_names(
+    capabilities: &[String],
+    fits: impl Fn(&str) -> bool,
+    limits: &Limits,
+) -> Result<(), Refusal> {
     if capabilities.len() > limits.capabilities_max {
         return Err(limit!(limits, capabilities_max).too_large_error(
             ErrorCode::InvalidPayload,
@@ -367,7 +403,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
 
     let is_valid_name = |capability: &String| {
         !capability.trim().is_empty()
-            && capability.chars().count() <= limits.capability_chars_max
+            && fits(capability)
             && !capability.chars().any(char::is_control)
     };
     if !capabilities.iter().all(is_valid_name) {
@@ -630,6 +666,33 @@ mod tests {
             merge_metadata(&large, &other, &limits).is_err(),
             "the merged size counts"
         );
+    }
+
+    #[test]
+    fn only_a_capability_that_is_removed_by_name_is_unregistered() {
+        let limits = Limits::default();
+        let registered = registration(GOOD).unwrap();
+        let update = |previous: &Agent, listed: &str, removed: &[String]| {
+            let mut updated = Agent {
+                capabilities: vec![listed.to_owned()],
+                updated_at: previous.updated_at.plus_ms(1),
+                ..previous.clone()
+            };
+            updated.record_removals(previous, removed, &limits);
+            updated
+        };
+
+        let replaced = update(&registered, "draw", &[]);
+        assert!(!replaced.has_removed("code") && !replaced.has_just_removed_handler());
+
+        let removed = update(&replaced, "draw", &["Code".into()]);
+        assert!(removed.has_removed("code") && removed.has_just_removed_handler());
+
+        let repeated = update(&removed, "draw", &["code".into()]);
+        assert!(repeated.has_removed("code") && !repeated.has_just_removed_handler());
+
+        let listed_again = update(&repeated, "code", &[]);
+        assert!(!update(&listed_again, "draw", &[]).has_removed("code"));
     }
 
     #[test]

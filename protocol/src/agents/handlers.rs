@@ -85,6 +85,16 @@ pub fn canonical_name(name: &str) -> String {
     }
 }
 
+/// Returns whether a handler's name is short enough. Its prefix does not count, so that every message
+/// type and every capability can have a trigger handler.
+#[must_use]
+pub fn name_fits(name: &str, limits: &Limits) -> bool {
+    let fits_capability = |text: &str| text.chars().count() <= limits.capability_chars_max;
+    let fits_message_type = |text: &str| text.chars().count() <= limits.message_type_chars_max;
+    fits_capability(name.strip_prefix(ON_OFFER_FOR).unwrap_or(name))
+        || message_type(name).is_some_and(fits_message_type)
+}
+
 /// Returns the message type that the handler `name` receives, such as `ping` for `on:ping`. Returns
 /// `None` if the handler is not a message handler.
 fn message_type(name: &str) -> Option<&str> {
@@ -117,10 +127,7 @@ impl Handlers {
             };
 
             let is_blank = name.is_empty() || name == TRIGGER_PREFIX;
-            if is_blank
-                || name.chars().count() > limits.capability_chars_max
-                || name.contains(char::is_control)
-            {
+            if is_blank || !name_fits(&name, limits) || name.contains(char::is_control) {
                 let limit = limit!(limits, capability_chars_max);
                 return Err(limit.invalid_length_error(
                     ErrorCode::InvalidPayload,
@@ -338,6 +345,17 @@ mod tests {
             r#"{"on:note": {"peers": true}}"#,
         ] {
             assert!(declare(&handlers, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_prefix_of_a_name_does_not_count_towards_its_length() {
+        for prefix in ["", TRIGGER_PREFIX, ON_OFFER_FOR] {
+            let is_accepted = |length| {
+                let changes = format!(r#"{{"{prefix}{}": {{}}}}"#, "x".repeat(length));
+                declare(&Handlers::default(), &changes).is_ok()
+            };
+            assert!(is_accepted(64) && !is_accepted(65), "{prefix}");
         }
     }
 

@@ -16,17 +16,17 @@ use crate::base::time::Timestamp;
 pub struct RemovedHandlers(BTreeMap<String, Timestamp>);
 
 impl RemovedHandlers {
-    /// Records a change of the registered names from `before` to `after`. Beyond `names_max`, the
-    /// oldest removals are forgotten.
+    /// Records the removal of the `candidates` that are not `registered`, and forgets earlier removals
+    /// of the `registered` names. Beyond `names_max`, the oldest removals are forgotten.
     pub(super) fn record_change(
         &mut self,
-        before: &BTreeSet<String>,
-        after: &BTreeSet<String>,
+        candidates: &BTreeSet<String>,
+        registered: &BTreeSet<String>,
         now: Timestamp,
         names_max: usize,
     ) {
-        self.0.retain(|name, _| !after.contains(name));
-        for name in before.difference(after) {
+        self.0.retain(|name, _| !registered.contains(name));
+        for name in candidates.difference(registered) {
             self.0.insert(name.clone(), now);
         }
 

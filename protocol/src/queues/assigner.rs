@@ -25,7 +25,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
-use super::matching::{CandidateAgent, WorkFilter};
+use super::matching::{CandidateAgent, WorkFilter, ignored_min_price_warning};
 use super::open_limits;
 use super::planner::{LaneScan, ScanResult};
 use super::relations::{MissingRecords, TaskRelations};
@@ -429,6 +429,14 @@ impl<'a> Assigner<'a> {
             batch.jitter,
         )
         .ok()?;
+
+        if let Some(task) = job.task()
+            && let Some(candidate) = self.candidates.get(&chosen_worker.worker.agent)
+            && let Some(warning) =
+                ignored_min_price_warning(task, &candidate.agent, &chosen_worker.filter, batch.now)
+        {
+            job.warn(warning, batch.now);
+        }
 
         let replay_support = chosen_worker.filter.records.as_ref();
         job.state.version = replay_support.and_then(|reader| reader.version);

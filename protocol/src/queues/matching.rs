@@ -15,9 +15,10 @@ use crate::base::amount::Amount;
 use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
-use crate::tasks::record::Task;
 use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::{Lane, QueueAudience};
+use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::record::{Side, Task};
 use crate::tasks::steps::versions::ReplaySupport;
 
 /// An agent is barred from public tasks after losing or releasing this many of them in a row.
@@ -245,6 +246,36 @@ impl CandidateAgent {
             && !self.agent.shares_owner_with(task.client, task.client_owner);
         keeps_terms || task.fixed_price().unwrap_or_default() >= min_price
     }
+}
+
+/// Returns the warning for a worker that claims an addressed task below its `min_price`. That minimum
+/// only selects from shared queues, and is no business of the buyer.
+#[must_use]
+pub fn ignored_min_price_warning(
+    task: &Task,
+    agent: &Agent,
+    filter: &WorkFilter,
+    now: Timestamp,
+) -> Option<TaskWarning> {
+    let min_price = filter.min_price?;
+    let is_addressed = task.queue.as_ref()?.options.policy.has_named_provider;
+    let is_purchase = task.client != agent.id && task.cleanup().is_none();
+    if !is_addressed || !is_purchase || task.fixed_price().unwrap_or_default() >= min_price {
+        return None;
+    }
+
+    let warning = TaskWarning::from_server(
+        "option_ignored",
+        format!(
+            "The worker's `min_price` of {min_price} has no effect, because the task is addressed to its agent."
+        ),
+        "To reject cheaper orders, give the capability a `price`.",
+        now,
+    );
+    Some(warning.private_to(Side {
+        agent: agent.id,
+        owner: agent.owner,
+    }))
 }
 
 /// Decides whether an agent is now barred from public tasks. `strikes` is the number of public

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::matching::WorkFilter;
 use super::testimony::{HeldClaim, WorkerTestimony};
-use crate::agents::agent::check_capabilities;
+use crate::agents::agent::check_served_names;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -194,7 +194,7 @@ fn build_filter(
 
     let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
     if let Some(capabilities) = &capabilities {
-        check_capabilities(capabilities, limits)?;
+        check_served_names(capabilities, limits)?;
     }
     if let Some(reader) = &records {
         reader.check()?;

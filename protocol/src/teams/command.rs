@@ -85,6 +85,8 @@ pub struct VoteRequest {
 pub enum VoteChoice {
     Index(usize),
     Text(String),
+    /// The member casts no ballot, and the vote does not wait for one. It is `null` in JSON.
+    Abstention,
 }
 
 /// An addition to the team's shared knowledge.

@@ -80,7 +80,8 @@ pub struct Vote {
     /// Whether the vote may close early without a ballot from the agent that opened it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opener_abstains: bool,
-    /// The members for whom the vote no longer waits, because they are gone. They may still vote.
+    /// The members for whom the vote no longer waits, because they are gone or have abstained. They
+    /// may still vote.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excused: Vec<AgentId>,
 }

@@ -418,6 +418,17 @@ fn an_awaited_vote_closes_once_every_member_has_voted_or_is_excused() {
     assert!(world.team.votes.is_empty());
     assert_eq!(world.told.last().unwrap().1["winner"], "no");
 
+    // An abstention withdraws the member's ballot.
+    open(&mut world, 3);
+    world.cast(2, 3, "no", 2).unwrap();
+    for member in [2, 3] {
+        assert_eq!(world.team.votes.len(), 1);
+        let abstention = TeamAction::CastBallot(vote_id(3), VoteChoice::Abstention);
+        world.act(member, abstention, at(2)).unwrap();
+    }
+    assert!(world.team.votes.is_empty());
+    assert_eq!(world.told.last().unwrap().1["winner"], Value::Null);
+
     // Nobody is left who could vote.
     open(&mut world, 2);
     excuse(&mut world, 2, 2);

@@ -17,6 +17,9 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
 
+/// How soon to try again if a team has too many open votes. The last ballot can close one at any time.
+const OPEN_VOTES_RETRY_MS: u64 = 5_000;
+
 /// Records the idempotency key of a vote until one day after the vote has closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteKey {
@@ -129,11 +132,20 @@ impl TeamChange {
                 "the vote was not created, because the team already has {IDEMPOTENCY_KEYS_MAX} recent votes with a \
                  `key`. A key is freed one day after its vote closes. Retry later, or omit `key`"
             );
-            return Err(Refusal::with_message(ErrorCode::LimitReached, message));
+            let earliest_close = self.team.vote_keys.iter().map(|key| key.closes_at).min();
+            let freed_at = earliest_close.unwrap_or(now).plus_ms(KEY_RETENTION_MS);
+            let wait_ms = freed_at.ms_since(now).min(KEY_RETENTION_MS);
+            return Err(Refusal {
+                retry_after_ms: Some(wait_ms.unsigned_abs()),
+                ..Refusal::with_message(ErrorCode::LimitReached, message)
+            });
         }
 
         if self.team.votes.len() >= limits.team_open_votes_max {
-            return Err(limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached));
+            return Err(Refusal {
+                retry_after_ms: Some(OPEN_VOTES_RETRY_MS),
+                ..limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached)
+            });
         }
 
         let vote = Vote {
@@ -182,6 +194,12 @@ impl TeamChange {
         let index = match choice {
             VoteChoice::Index(index) => Some(*index),
             VoteChoice::Text(text) => vote.options.iter().position(|option| option == text),
+            VoteChoice::Abstention => {
+                vote.ballots.retain(|(voter, _)| *voter != by);
+                self.excuse_voters(id, &[by]);
+                let reply = serde_json::json!({ "vote_id": id, "option": null });
+                return Ok(Some(Json::from_value(&reply)));
+            }
         };
         let index = index
             .filter(|index| *index < vote.options.len())

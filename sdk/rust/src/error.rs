@@ -332,6 +332,14 @@ impl Error {
         }
     }
 
+    /// Like [`Self::retry_later`], but keeps this error's code and message.
+    pub(crate) fn into_retry_later(self, after_ms: u64) -> Self {
+        Self {
+            kind: ErrorKind::RetryLaterMs(after_ms),
+            ..self
+        }
+    }
+
     pub(crate) fn is_fatal(&self) -> bool {
         self.kind == ErrorKind::Fatal
     }

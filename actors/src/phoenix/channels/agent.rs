@@ -13,7 +13,7 @@ mod requests;
 mod work;
 
 use muster_protocol::agents::account::CredentialOwner;
-use muster_protocol::agents::agent::check_capabilities;
+use muster_protocol::agents::agent::check_served_names;
 use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -61,7 +61,7 @@ fn role_at_join(payload: &OwnedPayload, limits: &Limits) -> Result<ConnectionRol
         return Ok(ConnectionRole::Provider);
     };
 
-    check_capabilities(&capabilities, limits)
+    check_served_names(&capabilities, limits)
         .map_err(|refusal| refusal.for_field("worker_capabilities"))?;
     Ok(ConnectionRole::worker(capabilities, parsed.ignores_offers))
 }

@@ -73,7 +73,7 @@ impl DiscoverParams {
         }
 
         let status = match (self.online_only, self.status) {
-            (Some(true), None) => AvailabilityFilter::Connected,
+            (Some(true), None | Some(AvailabilityFilter::Any)) => AvailabilityFilter::Connected,
             (_, status) => status.unwrap_or_default(),
         };
         let filters = DiscoveryFilters {
@@ -122,13 +122,17 @@ pub async fn discover(
     }
 
     // One extra result shows whether there is another page.
-    let agents = find(
+    let mut agents = find(
         &app.core,
         &caller.principal,
         &params.query()?,
         skipped + limit + 1,
     )
     .await?;
+    // Both filters apply, so `status=offline` finds nothing beside `online_only`.
+    if params.online_only == Some(true) {
+        agents.retain(|agent| agent.online);
+    }
     ApiResponse::ranked_page(agents, skipped, limit)
 }
 

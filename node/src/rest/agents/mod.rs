@@ -410,8 +410,8 @@ pub struct AgentChanges {
     capabilities: Option<Vec<String>>,
     /// Capabilities to add. Several processes that share an agent can safely add capabilities at the same time.
     add_capabilities: Option<Vec<String>>,
-    /// Capabilities to remove, together with their prices and offer handlers. When a capability leaves the agent's
-    /// list, by this field or by `capabilities`, other owners' open tasks for it are cancelled and refunded.
+    /// Capabilities to remove, together with their prices and offer handlers. Other owners' open tasks for them
+    /// are cancelled and refunded. Leaving a name out of `capabilities` cancels nothing.
     remove_capabilities: Option<Vec<String>>,
     /// Maps each capability to the JSON Schema of its input. `null` removes a schema. Protocol endpoints and the console
     /// show these schemas.
@@ -617,10 +617,11 @@ pub async fn update(
         app.core.upgrades.require(Feature::PeerMessages).await?;
     }
 
+    let removed_capabilities = changes.remove_capabilities.as_deref().unwrap_or_default();
     let agent = app
         .core
         .agent_updater
-        .change(id, |agent| {
+        .change_and_unregister(id, removed_capabilities, |agent| {
             if changes.status.is_some() && !agent.status.may_connect() {
                 return Err(ErrorCode::Forbidden.into());
             }

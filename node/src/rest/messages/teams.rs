@@ -215,8 +215,11 @@ pub async fn open_vote(
 /// A member's choice.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub struct Ballot {
-    /// One of the vote's options.
-    option: String,
+    /// One of the vote's options, or `null` to abstain.
+    // A misspelt field must not count as an abstention, so the field has to be present.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required)]
+    option: Option<String>,
 }
 
 /// Casts or changes a ballot.
@@ -238,7 +241,11 @@ pub async fn cast_ballot(
         .await
         .map_err(hide_unauthorized)?;
 
-    let action = TeamAction::CastBallot(vote, VoteChoice::Text(ballot.option.clone()));
+    let choice = ballot
+        .option
+        .clone()
+        .map_or(VoteChoice::Abstention, VoteChoice::Text);
+    let action = TeamAction::CastBallot(vote, choice);
     app.core
         .teams
         .perform_action(id, acting_agent, action)

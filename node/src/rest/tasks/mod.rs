@@ -457,10 +457,10 @@ pub async fn task_details_for(
         return Err(tasks.completion.cancel_corrupt_task(id).await.into());
     }
 
-    let unclaimed_warning = app.admin.explain_unclaimed(&task).await?;
+    let current_warnings = app.admin.current_warnings(&task).await?;
     let task = tasks.queries.with_input(&task).await?;
     let mut view = task_view_for(caller, &task);
-    view.warnings.extend(unclaimed_warning);
+    view.warnings.extend(current_warnings);
     if is_client_or_its_owner(caller, &task) {
         view.latest_retry = tasks.queries.latest_retry(&task).await?;
     }

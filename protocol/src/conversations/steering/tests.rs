@@ -165,7 +165,7 @@ fn the_new_turn_fails_if_another_owner_has_removed_its_handler() {
         capabilities: Vec::new(),
         ..seller()
     };
-    departed.record_removals(&seller(), &Limits::default());
+    departed.record_removals(&seller(), &["code".into()], &Limits::default());
     let own_agent = Agent {
         owner: turn.client_owner,
         ..departed.clone()

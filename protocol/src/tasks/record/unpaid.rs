@@ -7,11 +7,12 @@
 use serde::Deserialize;
 
 use super::payment::EscrowState;
-use super::warnings::{STRICT_STOP, TaskWarning};
-use super::{Task, TaskOutcome};
+use super::warnings::{STRICT_STOP, TaskWarning, WarningView};
+use super::{NOBODY, Task, TaskOutcome};
 use crate::agents::agent::Agent;
 use crate::base::error_code::ErrorCode;
 use crate::base::json::Json;
+use crate::base::time::Timestamp;
 
 /// The code of the warning about a price that is not in escrow.
 pub const PRICE_UNPAID: &str = "price_unpaid";
@@ -23,6 +24,14 @@ impl Task {
         self.payment.is_priced()
             && self.payment.escrow == EscrowState::None
             && self.provider != self.client
+    }
+
+    /// Returns whether a price that the two parties agree on afterwards would go unpaid without a
+    /// warning. A task that has a price is either in escrow or already has the warning.
+    #[must_use]
+    pub fn may_have_unpaid_agreement(&self) -> bool {
+        let has_other_provider = self.provider != NOBODY && self.provider != self.client;
+        has_other_provider && !self.is_for_own_workers() && !self.payment.is_priced()
     }
 
     /// Returns whether a strict worker of this agent must leave the task alone. The agent may
@@ -72,6 +81,19 @@ impl Task {
     pub fn unpaid_outcome(&self) -> TaskOutcome {
         TaskOutcome::failed(self.unpaid_warning().strict_stop_error())
     }
+}
+
+/// Returns the warning for a task whose parties have agreed on a price after it was created.
+#[must_use]
+pub fn unpaid_agreement_warning(agreed_at: Timestamp) -> WarningView {
+    let warning = TaskWarning::from_server(
+        PRICE_UNPAID,
+        "A price was agreed after the task was created. It is not in escrow, so Muster does not transfer it.",
+        "Pay separately, for example through a payment channel. Or negotiate first, and submit the task \
+         with `agreement_id`.",
+        agreed_at,
+    );
+    warning.view(|_| true)
 }
 
 /// Returns whether this is the error of [`Task::unpaid_outcome`].

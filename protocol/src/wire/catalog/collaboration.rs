@@ -231,8 +231,8 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         ),
         client_request(
             event::VOTE_CAST,
-            "Casts a ballot. Until the vote closes, a new ballot replaces the earlier one.",
-            r#"{"type":"object","required":["vote_id","option"],"properties":{"vote_id":{"type":"string","format":"uuid"},"option":{"type":["string","integer"]}}}"#,
+            "Casts a ballot. Until the vote closes, a new ballot replaces the earlier one. The option `null` abstains.",
+            r#"{"type":"object","required":["vote_id","option"],"properties":{"vote_id":{"type":"string","format":"uuid"},"option":{"type":["string","integer","null"]}}}"#,
             VOTE_CAST,
         ),
         client_request(

@@ -19,7 +19,7 @@ use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{boundary, cleanups, reads, retries};
-use crate::tables::{files, idempotency, json_markers, messages};
+use crate::tables::{files, idempotency, json_markers, messages, usage};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -271,8 +271,15 @@ async fn transfer_children(
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     files::deletion::detach_from_tasks(sql, tasks).await?;
 
-    // A handoff is a message that offered the task to another agent.
+    // The cleanups still need their input, so they are erased later.
     let ids = id_list_parameter(tasks);
+    let record_cleanups = "INSERT INTO orphaned_cleanups (task)
+        SELECT submitted FROM cleanups WHERE task = ANY(?1) AND submitted IS NOT NULL
+            AND EXISTS (SELECT 1 FROM tasks t WHERE t.id = cleanups.submitted)
+        ON CONFLICT DO NOTHING";
+    sql.defer(record_cleanups, &ids).await?;
+
+    // A handoff is a message that offered the task to another agent.
     let handoffs: Vec<[u8; 16]> = sql
         .many(
             "SELECT message FROM handoffs WHERE task = ANY(?1)",
@@ -472,6 +479,11 @@ pub async fn delete(
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
+    Box::pin(usage::deleted::keep_in_totals(
+        sql,
+        &id_list_parameter(&ids),
+    ))
+    .await?;
     delete_rows(sql, &id_list_parameter(&ids)).await?;
 
     let deleted_all = deleted.len() == found_count;

@@ -36,6 +36,8 @@ pub struct Dispute {
     pub closed_at: Option<String>,
     /// The amount that the operator's decision returned to the buyer.
     pub awarded: Option<String>,
+    /// The staff member who decided the dispute. It is `None` if the operator token was used.
+    pub decided_by: Option<String>,
 }
 
 #[derive(Deserialize)]

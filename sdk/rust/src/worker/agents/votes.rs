@@ -168,14 +168,11 @@ async fn team_id(api: &Api, name: &str) -> Result<String> {
     }
 }
 
-/// Runs the user's handler for votes, and casts the option that it returns.
+/// Runs the user's handler for votes, and casts the option that it returns, or abstains.
 pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
     let option = handler(task.clone()).await?;
-    if option.is_null() {
-        return Ok(option);
-    }
-
-    if !items(task.options()).contains(&option) {
+    let abstains = option.is_null();
+    if !abstains && !items(task.options()).contains(&option) {
         return Err(Error::fatal(format!(
             "the vote handler returned {option}, which is not one of the options {}. Return an option, \
              or None to abstain",
@@ -189,6 +186,8 @@ pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
         match task.0.api.post(&path, &json!({ "option": option })).await {
             // The vote has already closed. An earlier attempt may have cast this same ballot.
             Err(error) if error.code() == Some("not_found") => Ok(()),
+            // An older server knows no abstentions, and waits until the vote's timeout.
+            Err(error) if abstains && error.code() == Some("invalid_payload") => Ok(()),
             cast => cast.map(drop),
         }
     };

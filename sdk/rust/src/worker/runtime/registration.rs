@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::environment::invalid_option;
 use super::options::HandlerOptions;
+use crate::Log;
 use crate::amount::{Amount, invalid_amount};
 use crate::client::transport::api::Api;
 use crate::client::transport::responses::{parse_id, parse_response};
@@ -271,6 +272,21 @@ fn ignored_option(agent: &RegisteredAgent, entry: &HandlerEntry) -> Option<&'sta
         Some("peers")
     } else {
         None
+    }
+}
+
+/// Warns that a `floor` takes a capability's offers away from the user's offer handler.
+pub fn warn_of_bypassed_offer_handler(entries: &[HandlerEntry], log: &Log) {
+    if !entries.iter().any(|entry| entry.name == ON_OFFER) {
+        return;
+    }
+
+    for entry in entries.iter().filter(|entry| entry.options.floor.is_some()) {
+        log(&format!(
+            "The handler for \"offer\" gets no offers for '{}', because that capability has a `floor`. To \
+             answer them yourself, remove the `floor`.",
+            entry.name
+        ));
     }
 }
 

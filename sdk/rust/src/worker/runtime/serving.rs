@@ -20,7 +20,9 @@ use super::consumer::Consumer;
 use super::environment;
 use super::probe::{self, Health};
 use super::process::{UNWIND_WITHIN, WorkerProcess};
-use super::registration::{HandlerEntry, expand, fixed_price_entry, register};
+use super::registration::{
+    HandlerEntry, expand, fixed_price_entry, register, warn_of_bypassed_offer_handler,
+};
 use super::unregistering::unregister;
 use crate::client::transport::api::random_key;
 use crate::client::transport::channel::Channel;
@@ -145,6 +147,7 @@ impl Worker {
             .collect::<Result<Vec<_>>>()?
             .concat();
         entries.extend(fixed_price_entry(&self.handlers));
+        warn_of_bypassed_offer_handler(&self.handlers, &self.log);
         let agent = register(&self.api, &entries, self.signing_key.clone()).await;
         let agent = Arc::new(agent.map_err(with_advice)?);
         unregister(&self.api, &self.unregistered, &entries).await?;

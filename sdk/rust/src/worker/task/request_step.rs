@@ -8,6 +8,16 @@ use super::handle::Task;
 use crate::error::{Error, Result};
 use crate::worker::operations::steps::Step;
 
+/// Makes the step wait if a limit frees itself, as the limit on open votes does. Makes any other
+/// rejection fatal.
+fn step_error(error: Error) -> Error {
+    let wait_ms = error.known_details().retry_after_ms;
+    if error.code() == Some("limit_reached") && wait_ms > 0 {
+        return error.into_retry_later(wait_ms);
+    }
+    error.fatal_if_rejected()
+}
+
 /// Runs one of the library's own requests as a step, even if a budget is used up. If the server
 /// rejects the request, the error is fatal, so the task is not tried again.
 pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
@@ -15,7 +25,7 @@ pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
     step: Step,
     work: impl Future<Output = Result<T>> + Send + 'a,
 ) -> BoxFuture<'a, Result<T>> {
-    let work: BoxFuture<'a, _> = Box::pin(async { work.await.map_err(Error::fatal_if_rejected) });
+    let work: BoxFuture<'a, _> = Box::pin(async { work.await.map_err(step_error) });
     let mut work = Some(work);
     Box::pin(async move { step.exempt_from_budget().run(&task.0, || work.take()).await })
 }
