@@ -59,6 +59,8 @@ export interface Turn extends Fields {
   context: { role: string; parts: Part[] }[] | null;
   parts: Part[];
   questions: Question[];
+  /** True while the turn or one of its descendants waits for the turn's budget to be raised. */
+  is_waiting_for_budget?: boolean;
 }
 
 /** One item in a list of conversations. */
