@@ -7,6 +7,7 @@ import { cp, mkdir, mkdtemp, rm, symlink } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import path from "node:path";
 import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Fatal } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
@@ -33,6 +34,75 @@ async function chatIn(world, options) {
   const headers = { authorization: `Bearer ${await client.userToken("u1", { targets: ["agent"] })}` };
   return chatAt(`${url}/ai-sdk/agent`, { id: world.name, headers, ...options });
 }
+
+class Cart {
+  items = [];
+  _total = 0;
+}
+
+/** Calls the tools at once with one context, and then parks the task, so that the result comes from a replay. */
+function withContext(executes, resultOf) {
+  async function turn(world, _, task) {
+    const context = { cart: new Cart(), seen: new Map() };
+    const names = Object.keys(executes);
+    const toolFor = (name) => acting(world, name, { execute: (_, options) => executes[name](options.context, task) });
+    const tools = Object.fromEntries(names.map((name) => [name, toolFor(name)]));
+    const toolsContext = Object.fromEntries(names.map((name) => [name, context]));
+    const runtimeContext = { steps: 0 };
+    const onStepEnd = (step) => void (step.runtimeContext.steps += 1);
+    await world.run(agentWith(world, tools, { toolsContext, runtimeContext, onStepEnd }));
+    await task.approve("Pay?");
+    return resultOf(context, runtimeContext);
+  }
+  return { turns: ["one"], script: calling(...Object.keys(executes)), turn };
+}
+
+test("a replay restores what tools and callbacks have changed in their contexts", async () => {
+  function add({ cart, seen }) {
+    cart.items.push({ name: "tea" });
+    cart._total += 3;
+    seen.set("tea", new Date(5));
+    throw new Error("sold out");
+  }
+  const resultOf = ({ cart, seen }, { steps }) => [cart.items, cart._total, seen.get("tea").getTime(), steps];
+  const world = await comparison.onMuster(withContext({ add }, resultOf));
+  assert.deepEqual(world.results, [[[{ name: "tea" }], 3, 5, 2]]);
+});
+
+test("a replay fails if a tool has put a value into its context that cannot be restored", async () => {
+  const add = ({ cart }) => cart.items.push(new Cart());
+  const world = await comparison.onMuster(withContext({ add }, () => null));
+  assert.deepEqual(world.results, [{ failed: "replay_diverged" }]);
+  assert.match(world.failure.message, /toolsContext\.add\.cart\.items/);
+});
+
+test("a crash between parallel tools neither loses nor repeats a change to their context", async () => {
+  const changing = (name, amount, ms) => async (context) => {
+    await sleep(1);
+    context.cart.items.push(name);
+    context.cart._total += amount;
+    await sleep(ms);
+    return name;
+  };
+  const executes = { slow: changing("slow", 5, 150), fast: changing("fast", 3, 0) };
+  const pattern = withContext(executes, ({ cart }) => [cart.items.toSorted(), cart._total]);
+  for (const commit of [3, 4, 5]) {
+    const world = await comparison.onMuster(pattern, commit);
+    assert.deepEqual(world.results, [[["fast", "slow"], 8]], world.crashedAt);
+  }
+});
+
+test("two runs with their own prompts share a named memory, and two that read the conversation are reported", async () => {
+  async function turn(world, text) {
+    const options = text === "own" ? { prompt: "go", memory: "notes" } : {};
+    await world.run(plainly(world), options);
+    return world.run(plainly(world), options);
+  }
+  const world = await comparison.onMuster({ turns: ["own", "own", "shared"], script: echo, turn });
+  assert.equal(world.requests[3].prompt.length, 7);
+  const codes = world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
+  assert.deepEqual(codes, [[], [], ["memory_conflict"]]);
+});
 
 test("useChat shows text, calls and approvals, and the model gets its answers", async () => {
   const world = comparison.open({

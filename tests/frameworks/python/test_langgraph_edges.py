@@ -5,12 +5,16 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
+from context_cases import check_inseparable_changes, check_restored_changes, check_unstorable_change
 from langchain.agents import create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware
-from langgraph.graph import MessagesState
+from langgraph.func import entrypoint
+from langgraph.func import task as graph_task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.runtime import get_runtime
 from langgraph.types import interrupt
-from langgraph_support import parts, sequence
-from test_langgraph_runs import bench, said, saying  # noqa: F401
+from langgraph_support import answering, parts, sequence
+from test_langgraph_runs import bench, beside, said, saying  # noqa: F401
 
 from muster_agents import Fatal, Retry
 from muster_agents.langgraph import run
@@ -64,20 +68,120 @@ def test_a_message_that_a_guardrail_has_blocked_is_in_no_later_turn(bench, is_ca
     assert bench.turn("two").result == ["two", "Hi."]
 
 
-@pytest.mark.parametrize("stop", ["question", "error"])
-def test_a_replay_fails_if_the_node_that_is_due_has_been_renamed(bench, stop):
+@pytest.mark.parametrize(("stop", "depth"), [("question", 0), ("error", 0), ("question", 2), ("error", 1)])
+def test_a_replay_fails_if_the_node_that_is_due_has_been_renamed(bench, stop, depth):
     def send(state):
         if stop == "error":
             raise Retry(0)
         interrupt("Who?")
 
+    def inside_forgiving_node(graph):
+        async def outer(state):
+            with suppress(Fatal):
+                await graph.ainvoke(state)
+
+        return sequence(outer=outer).compile()
+
     async def handler(task):
-        await run(task, sequence(**{"send" if task.attempt == 1 else "post": send}).compile())
+        graph = sequence(**{"send" if task.attempt == 1 else "post": send}).compile()
+        for _ in range(depth):
+            graph = inside_forgiving_node(graph)
+        await run(task, graph)
 
     bench.use(handler)
     failure = bench.failure(answers=["Me."])
     assert failure.code == "replay_diverged"
     assert "'send'" in str(failure)
+
+
+def test_a_replay_fails_if_the_target_of_a_begun_join_has_been_renamed(bench):
+    async def handler(task):
+        target = "send" if task.attempt == 1 else "post"
+        graph = sequence(draft=lambda _: None, ask=lambda _: interrupt("Who?") and None)
+        graph.add_node(target, lambda _: None).add_edge(["draft", "ask"], target)
+        await run(task, graph.compile())
+
+    bench.use(handler)
+    assert "'send'" in str(bench.failure(answers=["Me."]))
+
+
+async def call_nodes(world, task, context, tools):
+    def as_node(function):
+        async def node(_):
+            await function(get_runtime().context)
+
+        return node
+
+    await run(task, beside(**{tool.__name__: as_node(tool) for tool in tools}), context=context)
+
+
+@pytest.mark.parametrize(
+    "check", [check_restored_changes, check_unstorable_change, check_inseparable_changes]
+)
+def test_changes_to_the_context(comparison, check):
+    check(comparison, call_nodes)
+
+
+def codes(outcome):
+    return [warning["code"] for warning in outcome.warnings if warning["code"] != "usage_missing"]
+
+
+class Counted(MessagesState):
+    count: int
+
+
+def test_a_state_that_is_foreign_or_not_saved_is_reported(bench):
+    async def handler(task):
+        node, thread, *again = task.text.split()
+        graph = StateGraph(Counted).add_node(node, lambda _: {"count": 1}).add_edge(START, node).compile()
+        for _ in (node, *again):
+            await run(task, graph, config={"configurable": {"thread_id": thread}})
+
+    bench.use(handler)
+    assert codes(bench.turn("a first")) == codes(bench.turn("a first")) == []
+    assert codes(bench.turn("a second")) == ["option_ignored"]
+    assert codes(bench.turn("b second")) == codes(bench.turn("b second again")) == ["memory_conflict"]
+
+
+def test_a_node_that_asks_after_a_model_call_is_reported(bench):
+    async def draft(state):
+        await saying("Hi.").ainvoke(state["messages"])
+        interrupt("Send?")
+
+    bench.use_graph(sequence(draft=draft).compile())
+    assert codes(bench.turn(answers=["Yes."])) == ["step_restarted"]
+
+
+@pytest.mark.parametrize("is_called_by_code", [False, True])
+def test_a_node_that_a_budget_restarts_is_reported(bench, is_called_by_code):
+    inner = sequence(first=answering(saying("One.")), second=answering(saying("Two."))).compile()
+
+    async def research(state):
+        return await inner.ainvoke(state)
+
+    bench.use_graph(sequence(research=research if is_called_by_code else inner).compile())
+    outcome = bench.turn(budget={"requests": 1}, if_spent="ask", answers=lambda _: True)
+    assert codes(outcome) == ["step_restarted"] * is_called_by_code
+
+
+def test_a_reply_that_cannot_be_taken_back_is_reported(bench):
+    async def handler(task):
+        @graph_task
+        async def save():
+            pass
+
+        @entrypoint()
+        async def answer(input):
+            await saying("Hi.").ainvoke("Hello")
+            await save()
+            await save()
+            if task.attempt == 1:
+                raise Retry(0)
+
+        await run(task, answer)
+
+    bench.use(handler)
+    assert codes(bench.turn()) == ["output_not_taken_back"]
 
 
 def test_each_run_of_a_node_has_one_idempotency_key_in_all_tries(bench):

@@ -247,7 +247,7 @@ def test_a_crash_among_parallel_calls_loses_no_change_of_the_context(comparison)
         return Agent("a", tools=[function_tool(choose, name_override=name) for name in "ab"])
 
     for commit in (2, 3):
-        assert set(comparison.on_muster(choosing, commit).results[0]["context"]["seats"]) == {"a", "b"}
+        assert sorted(comparison.on_muster(choosing, commit).results[0]["context"]["seats"]) == ["a", "b"]
 
 
 class Rewriting(agents.RunHooks):
@@ -292,7 +292,7 @@ def test_an_agent_as_tool_that_is_one_step_cannot_ask(converse, option):
 def test_what_a_replay_could_not_put_into_the_context_ends_the_run_even_in_an_agent_as_tool(converse):
     @function_tool
     def look(context: RunContextWrapper):
-        context.context["connection"] = chat.Opaque()
+        context.context["connection"] = object()
 
     billing = Agent("billing", instructions="billing", tools=[look])
     desk = Agent("desk", instructions="desk", tools=[billing.as_tool("billing", "")])

@@ -1,12 +1,18 @@
 """What a step changes in a run's context, a replay changes in the same way."""
 
-import copy
+import json
 from dataclasses import dataclass, field
 
 import pytest
+from agents import Agent, RunContextWrapper, RunHooks, function_tool
+from context_cases import CHECKS, outcome_of
+from openai_agents_runs import config, tool
 from pydantic import BaseModel
 
-from muster_agents.openai_agents._context_changes import Snapshot, apply
+from muster_agents._frameworks.context.changes import Root
+from muster_agents._frameworks.context.tracker import Call, Tracker
+from muster_agents.openai_agents import run
+from muster_agents.openai_agents._context_changes import apply
 
 
 class Order(BaseModel):
@@ -21,9 +27,21 @@ class Shop:
     seen: set = field(default_factory=set)
 
 
-def replay(changes, context):
-    for change in copy.deepcopy(changes):
-        apply(context, change)
+def call_with(context, key="call"):
+    return Call(key, "a tool", {"context": Root(context, "fail")}, is_unobserved=False)
+
+
+def record(context, change):
+    tracker, call = Tracker(), call_with(context)
+    tracker.begin(call)
+    change(context)
+    return tracker.end(call, 0, has_failed=False)
+
+
+def replay(context, *records):
+    tracker = Tracker()
+    for recorded in records:
+        assert tracker.restore(call_with(context), json.loads(json.dumps(recorded))) == []
     return context
 
 
@@ -42,24 +60,86 @@ def replay(changes, context):
 )
 def test_a_replay_makes_the_same_change_even_if_two_steps_have_recorded_it(change):
     shop = Shop()
-    before = Snapshot(shop)
-    change(shop)
-    changes = list(before.changes())
-    assert replay(changes, Shop()) == replay(changes * 2, Shop()) == shop != Shop()
+    recorded = record(shop, change)
+    assert replay(Shop(), recorded) == replay(Shop(), recorded, recorded) == shop != Shop()
 
 
 def test_an_object_in_two_places_changes_in_both():
     order = Order()
-    before = Snapshot({"orders": [order], "current": order})
-    order.status = "paid"
-    replayed = replay(list(before.changes()), {"orders": [Order()], "current": Order()})
-    assert replayed == {"orders": [order], "current": order}
+    recorded = record({"orders": [order], "current": order}, lambda _: setattr(order, "status", "paid"))
+    assert replay({"orders": [Order()], "current": Order()}, recorded) == {
+        "orders": [order],
+        "current": order,
+    }
 
 
 def test_members_that_all_refer_to_each_other_are_searched_to_an_end():
     members = [{} for _ in range(30)]
     for member in members:
         member["others"] = members[:]
-    before = Snapshot(members)
-    members[29]["name"] = "last"
-    assert next(before.changes()) == ["set", [29, "name"], "last"]
+    recorded = record(members, lambda _: members[29].update(name="last"))
+    assert recorded["changes"][0]["label"] == "context.29.name"
+
+
+def test_parallel_changes_keep_their_order_whichever_record_is_replayed_first():
+    items, tracker = [], Tracker()
+    slow, fast = call_with(items, "slow"), call_with(items, "fast")
+    tracker.begin(slow)
+    tracker.begin(fast)
+    for call in (slow, fast):
+        items.append(call.key)
+        tracker.look(call)
+    records = [tracker.end(call, 0, has_failed=False) for call in (fast, slow)]
+
+    assert replay([], records[0]) == ["fast"]
+    assert replay([], *records) == replay([], *reversed(records)) == ["slow", "fast"]
+
+
+def test_a_change_that_an_older_release_has_recorded_is_applied():
+    shop = Shop()
+    apply(shop, ["tail", ["orders", 1, "lines", 1], ["jam"]])
+    assert shop.orders[1].lines == ["tea", "jam"]
+
+
+async def call_tools(world, task, context, tools):
+    def as_tool(function):
+        async def call(wrapper: RunContextWrapper):
+            await function(wrapper.context)
+
+        return function_tool(call, name_override=function.__name__)
+
+    await run(task, Agent("a", tools=list(map(as_tool, tools))), context=context, run_config=config(world))
+
+
+@pytest.mark.parametrize("check", CHECKS)
+def test_changes_to_the_context(comparison, check):
+    check(comparison, call_tools)
+
+
+class Counting(RunHooks):
+    def __init__(self):
+        self.calls = 0
+
+    async def on_tool_end(self, *_):
+        self.calls += 1
+
+
+def test_a_replay_restores_what_a_hook_has_stored_on_itself(comparison):
+    async def handler(world, task):
+        hooks = Counting()
+        await run(task, Agent("a", tools=[tool(world, "look")]), hooks=hooks, run_config=config(world))
+        await task.approve("Done?")
+        return [task.attempt, hooks.calls]
+
+    assert outcome_of(comparison, handler).result == [2, 1]
+
+
+def test_a_tool_that_waits_is_reported(comparison):
+    @function_tool
+    async def mail(wrapper: RunContextWrapper):
+        return await wrapper.context.approve("Again?")
+
+    async def handler(world, task):
+        await run(task, Agent("a", tools=[mail]), run_config=config(world))
+
+    assert [warning["code"] for warning in outcome_of(comparison, handler).warnings] == ["step_restarted"]

@@ -5,6 +5,7 @@ from datetime import date
 
 import pytest
 from comparison import IS_FULL_SIZE
+from context_cases import CHECKS, outcome_of
 from pydantic import BaseModel
 from pydantic_ai import Agent, FunctionToolset, ModelRetry, NativeOutput, RunContext, Tool
 from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, durable_operation
@@ -77,42 +78,70 @@ def test_each_run_has_its_own_ids_and_keeps_them_in_a_replay(comparison):
     assert len({*seen[0], *seen[1]}) == 4
 
 
+async def call_tools(world, task, context, tools):
+    def as_tool(function):
+        async def call(ctx: RunContext):
+            await function(ctx.deps)
+
+        return Tool(call, name=function.__name__)
+
+    await run(task, Agent(model(world), tools=list(map(as_tool, tools))), deps=context)
+
+
+@pytest.mark.parametrize("check", CHECKS)
+def test_changes_to_deps(comparison, check):
+    check(comparison, call_tools)
+
+
 @dataclass
-class Shop:
-    # More than the digest of a step's arguments reads.
-    menu: list = field(default_factory=lambda: list(range(600)))
-    order: list = field(default_factory=list)
+class Notes(AbstractCapability):
+    outputs: list = field(default_factory=list)
 
 
-@pytest.mark.parametrize("what", ["`deps`", "`metadata`", "a toolset"])
-def test_a_replay_stops_at_a_tool_that_has_changed(comparison, what):
-    def handler(world, task):
+def test_a_replay_restores_the_changes_of_a_failed_tool_and_of_a_validator(comparison):
+    async def handler(world, task):
         def add(ctx: RunContext):
-            if what == "`deps`":
-                ctx.deps.order.append("tea")
-            elif what == "`metadata`":
-                ctx.metadata["order"] = "tea"
-            else:
-                toolset.add_function(tool(world, "drink"))
+            ctx.deps.append("tea")
+            ctx.metadata["orders"] = 1
+            raise ValueError("sold out")
+
+        def note(ctx: RunContext, output):
+            notes.outputs.append([output, ctx.metadata.get("orders")])
+            return output
+
+        order, notes = [], Notes()
+        forgiving = Hooks(tool_execute_error=lambda ctx, **_: "Never mind.")
+        agent = Agent(model(world), tools=[add], capabilities=[forgiving, notes])
+        agent.output_validator(note)
+        await run(task, agent, deps=order, metadata={"shop": 1})
+        await task.approve("Done?")
+        return [task.attempt, order, notes.outputs]
+
+    assert outcome_of(comparison, handler).result == [2, ["tea"], [["Done.", 1]]]
+
+
+def test_a_replay_stops_at_a_tool_that_has_changed_a_toolset(comparison):
+    def handler(world, task):
+        def add():
+            toolset.add_function(tool(world, "drink"))
 
         toolset = FunctionToolset([add, approved(world)])
         forgiving = Hooks(tool_execute_error=lambda ctx, **_: "Never mind.")
-        agent = Agent(model(world), toolsets=[toolset], capabilities=[forgiving])
-        return run(task, agent, deps=Shop(), metadata={"shop": 1})
+        return run(task, Agent(model(world), toolsets=[toolset], capabilities=[forgiving]))
 
     chat = Chat(comparison, replies(call("add"), call("pay")), handler)
-    assert f"the tool 'add' changed {what}" in str(chat.failure("one"))
+    assert "the tool 'add' changed a toolset" in str(chat.failure("one"))
     assert chat.world.effects == []
 
 
-def test_a_replay_stops_at_a_validator_that_has_changed_deps(comparison):
+def test_two_runs_with_their_own_prompts_share_a_named_memory(comparison):
     async def handler(world, task):
-        agent = Agent(model(world))
-        agent.output_validator(lambda ctx, output: ctx.deps.append(output) or output)
-        await run(task, agent, deps=[])
-        await task.approve("Done?")
+        for _ in range(2):
+            await run(task, Agent(model(world)), prompt="go", memory="notes")
 
-    assert "validator changed `deps`" in str(Chat(comparison, replies(), handler).failure("one"))
+    chat = Chat(comparison, replies(), handler)
+    assert chat.send("one").warnings == chat.send("two").warnings == []
+    assert [role for role, _ in chat.said].count("user") == 4
 
 
 def test_a_replay_stops_if_a_tool_that_has_run_is_gone(comparison):

@@ -7,6 +7,7 @@ import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
+import { memoryConflict } from "../worker/attempt/warnings.js";
 import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { transfersOf } from "../worker/operations/uploads.js";
 import { limitDepth } from "./calls.js";
@@ -50,7 +51,12 @@ export async function readMessages(
 ): Promise<LoadedMessages> {
   const attempt = attempts.get(task.signal) as Attempt;
   const attachments = new Attachments(transfersOf(attempt));
-  const { upto, messages = [], files = [] } = name === null ? {} : await task.state<SavedMemory>(name);
+  // A run with its own input continues where an earlier run of this turn has ended. A run that reads the conversation
+  // cannot do that, because the earlier run has answered the message already.
+  const mayContinue = name !== null && input !== undefined && task.conversation !== null;
+  const continued = mayContinue ? (attempt.states.get(name) as SavedMemory | undefined) : undefined;
+  const saved: Partial<SavedMemory> = name === null ? {} : (continued ?? (await task.state<SavedMemory>(name)));
+  const { upto, messages = [], files = [] } = saved;
   const savedMessages = messages.map((message) => mapItems(message, withUrl));
   const inputMessages = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
 
@@ -63,6 +69,7 @@ export async function readMessages(
 
   function save(): void {
     if (name === null) return;
+    if (task.conversation !== null && attempt.states.get(name) !== continued) attempt.warn(memoryConflict(name));
     const state: SavedMemory = { upto: task.id, ...withPlaceholders(attachments, withResults(allMessages), files) };
     task.keep(limitDepth(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }

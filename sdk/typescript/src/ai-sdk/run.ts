@@ -7,9 +7,11 @@ import type { ModelMessage, ToolSet } from "ai";
 import type { Part } from "../client/values.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
-import { step, type StepOptions } from "../worker/operations/steps.js";
+import { recordsNamed, step, type StepOptions } from "../worker/operations/steps.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, ToolCallTracker } from "./calls.js";
+import type { Roots } from "./context/changes.js";
+import { TrackedStep } from "./context/steps.js";
 import type { Cost } from "./usage.js";
 
 /**
@@ -30,6 +32,10 @@ export class AgentRun {
   readonly calls = new ToolCallTracker();
   /** The user's unwrapped tools for the AI SDK's current call. An agent's `prepareCall` may change them. */
   tools: ToolSet = {};
+  /** The `toolsContext` and `runtimeContext` that the AI SDK currently passes to tools and callbacks. */
+  contexts: Roots = {};
+  /** How many steps with each name and id have run the application's code. */
+  readonly #stepCounts = new Map<string, number>();
   readonly #running = new Set<Promise<unknown>>();
   #id = "";
   #failure: { error: unknown } | undefined;
@@ -78,6 +84,22 @@ export class AgentRun {
       throw error;
     } finally {
       this.#running.delete(running);
+    }
+  }
+
+  /** Like `step`, for a tool or a callback. A replay restores its changes to the contexts. */
+  async trackedStep<Result>(options: { name: string; id: string }, work: () => Promise<Result>): Promise<Result> {
+    const operationName = `step:${options.name}@${this.#id}:${options.id}`;
+    const position = (this.#stepCounts.get(operationName) ?? 0) + 1;
+    this.#stepCounts.set(operationName, position);
+    const record = recordsNamed(this.attempt, operationName).find(({ key }) => key.endsWith(`#${position}`));
+    const tracked = new TrackedStep(this.attempt, options.name, this.contexts);
+
+    this.throwIfFailed();
+    try {
+      return await this.step(options, () => tracked.track(work));
+    } finally {
+      tracked.restore(record);
     }
   }
 

@@ -98,6 +98,7 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
   const repair = userRepair && recordedRepair(run, userRepair);
   const changesCalls = Boolean(repair ?? experimental_refineToolInput);
   run.tools = tools ?? {};
+  run.contexts = { toolsContext: settings.toolsContext, runtimeContext: settings.runtimeContext };
 
   return {
     ...settings,
@@ -113,6 +114,10 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
       const message = steering && (await steering.take(options.responseMessages));
       const messages = message ? [...options.messages, message] : options.messages;
       const prepared = await prepareStep?.({ ...options, messages });
+      run.contexts = {
+        toolsContext: prepared?.toolsContext ?? run.contexts.toolsContext,
+        runtimeContext: prepared?.runtimeContext ?? run.contexts.runtimeContext,
+      };
       const model = recordedModel(run, prepared?.model ?? options.model, { maxRetries, changesCalls });
       // If a steering message was added, return the extended `messages`. The AI SDK then uses them in its later steps
       // too.
@@ -126,7 +131,7 @@ type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;
 function recordedRepair(run: AgentRun, repair: Repair): Repair {
   return async (options) => {
     const step = { name: "repairToolCall", id: options.toolCall.toolCallId };
-    return valueOf(await run.step(step, () => outcomeOf(() => repair(options))));
+    return valueOf(await run.trackedStep(step, () => outcomeOf(() => repair(options))));
   };
 }
 
@@ -139,7 +144,7 @@ function withRecordedCallbacks(run: AgentRun, settings: Fields): Settings {
     if (!CALLBACK.test(name) || typeof callback !== "function") return [name, callback];
     const notify = callback as (event: unknown) => unknown;
     const inStep = (event: { toolCall?: { toolCallId: string } }): Promise<void> =>
-      run.step({ name, id: event.toolCall?.toolCallId ?? "" }, async () => {
+      run.trackedStep({ name, id: event.toolCall?.toolCallId ?? "" }, async () => {
         await outcomeOf(() => notify(event));
       });
     return [name, inStep];

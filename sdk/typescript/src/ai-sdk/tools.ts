@@ -6,6 +6,7 @@
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
+import { watchCurrentStep, watchForOtherWork } from "../worker/attempt/step-restarts.js";
 import { encodeResult } from "../worker/replay/encoding.js";
 import { asJson, displayable } from "./calls.js";
 import { asFatal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
@@ -27,7 +28,7 @@ export const recordedTools = (run: AgentRun, tools: ToolSet): ToolSet =>
 export function recordedApproval(run: AgentRun, approval: Approval): Approval {
   if (typeof approval === "function") {
     return (options) =>
-      run.step({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
+      run.trackedStep({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
   }
   const entries = Object.entries(approval).map(([name, rule]) => [name, recordedRule(run, "toolApproval", rule)]);
   return Object.fromEntries(entries) as Approval;
@@ -36,14 +37,14 @@ export function recordedApproval(run: AgentRun, approval: Approval): Approval {
 function recordedRule(run: AgentRun, name: string, rule: unknown): unknown {
   if (typeof rule !== "function") return rule;
   const decide: Decide = (input, options) =>
-    run.step({ name, id: options.toolCallId }, async () => await (rule as Decide)(input, options));
+    run.trackedStep({ name, id: options.toolCallId }, async () => await (rule as Decide)(input, options));
   return decide;
 }
 
 function recordedCallback(run: AgentRun, name: string, callback: unknown): unknown {
   if (typeof callback !== "function") return callback;
   return (event: { toolCallId: string }) =>
-    run.step({ name, id: event.toolCallId }, async () => {
+    run.trackedStep({ name, id: event.toolCallId }, async () => {
       await (callback as (event: unknown) => unknown)(event);
     });
 }
@@ -65,7 +66,7 @@ function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
     // Get the part that marks the call's arguments as complete, unless the stream already has that part.
     const call = run.calls.complete(id, name, input);
     run.calls.markResult(id);
-    const recorded = await run.step({ name, id }, async () => {
+    const recorded = await run.trackedStep({ name, id }, async () => {
       await run.write(call);
       return executeAndWrite(run, name, tool, input, options);
     });
@@ -93,6 +94,7 @@ async function executeAndWrite(
   const dynamic = tool.type === "dynamic" || undefined;
 
   const outcome = await outcomeOf(async () => {
+    watchForOtherWork(watchCurrentStep());
     const returned = execute.call(tool, input, options);
     if (!isAsyncIterable(returned)) return returned;
     let last: unknown;

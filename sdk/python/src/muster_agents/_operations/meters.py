@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, current_context
 from .._replay.scope import Scope, UsageReports, Wait
 from .._shared import warnings
 from .._shared.documents import UsageReport
@@ -125,6 +125,9 @@ async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None
         if now_ms() < end_ms:
             await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
         else:
+            context = current_context.get()
+            if context and context.scope.parent:
+                attempt.warn(warnings.step_restarted(context.scope.operation.label, stops=False))
             attempt.park_for(ms)
         attempt.raise_if_ended()
 

@@ -17,6 +17,7 @@ from typing import Any
 from langchain_core.runnables import RunnableConfig
 from langgraph.errors import GraphInterrupt
 from langgraph.pregel import Pregel
+from langgraph.pregel.main import _coerce_context
 from langgraph.types import Command
 
 from .._attempt.attempt import node_output
@@ -27,6 +28,7 @@ from .._shared import warnings
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
+from ._context import NodeContexts
 from ._invocation import GraphRun, Invocation
 from ._memory import Graph, Memory
 from ._questions import Questions
@@ -89,15 +91,29 @@ async def run(
             return await _run_as_subgraph(task, graph, input, config, options)
 
     conversation = task._attempt.task.get("conversation_id")
-    thread = str(_configurable(graph, config).get("thread_id") or conversation or task.id)
+    chosen_thread = _configurable(graph, config).get("thread_id")
+    thread = str(chosen_thread or conversation or task.id)
     config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": thread}}
     saver = Saver(thread, getattr(graph.checkpointer, "serde", None))
     graph = copy.copy(graph)
     graph.checkpointer = saver
 
-    graph_memory = Memory(task, graph, input, memory)
+    # LangGraph would convert a dict to the graph's context class, and the nodes would then change that copy.
+    if "context" in options:
+        options["context"] = _coerce_context(graph.context_schema, options["context"])
+    contexts = NodeContexts(task._attempt, config, options)
+
+    graph_memory = Memory(task, graph, input, memory, thread if chosen_thread else None)
     graph_run = GraphRun(
-        task, graph, config, options, saver, View(stream), graph_memory, SteeringInbox(task._attempt)
+        task,
+        graph,
+        config,
+        options,
+        saver,
+        View(stream),
+        graph_memory,
+        SteeringInbox(task._attempt),
+        contexts,
     )
     questions = Questions(task, graph_run.view, chosen_approver, approvals)
 

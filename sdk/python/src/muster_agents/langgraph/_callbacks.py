@@ -24,11 +24,15 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
 from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from langgraph.pregel import Pregel
 
 from .._frameworks.model_usage import current_meter
+from .._shared import warnings
 from .._shared.threads import result_of
+from ._context import NodeContexts
 from ._journal import Journal, Node
 from ._limits import counters_in
+from ._memory import Graph
 from ._replies import ModelFailures, finish_reason_of
 from ._usage import GraphUsage, ModelRequest
 from ._view import View
@@ -89,7 +93,11 @@ class Callbacks(BaseCallbackHandler):
     run_inline = True
     raise_error = True
 
-    def __init__(self, journal: Journal, view: View, usage: GraphUsage) -> None:
+    def __init__(
+        self, graph: Graph, journal: Journal, view: View, usage: GraphUsage, contexts: NodeContexts
+    ) -> None:
+        self._graph = graph
+        self._contexts = contexts
         self._journal = journal
         self._view = view
         self._usage = usage
@@ -126,6 +134,7 @@ class Callbacks(BaseCallbackHandler):
         run = self._runs.pop(run_id, _TrackedRun())
         if run.node and run.is_node:
             run.node.counters = counters_in(outputs)
+            self._contexts.end(run.node.id, has_failed=False)
             self._journal.end_node(run.node, has_failed=False)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -134,7 +143,11 @@ class Callbacks(BaseCallbackHandler):
         if run.node and run.is_node:
             if isinstance(error, GraphInterrupt) and not any(error.args):
                 self._journal.stop_subgraph(run.node)
-            self._journal.end_node(run.node, has_failed=not isinstance(error, GraphBubbleUp))
+            if isinstance(error, GraphInterrupt) and run.node.has_finished_work:
+                self._meter.attempt.warn(warnings.step_restarted(run.node.name, stops=False))
+            has_failed = not isinstance(error, GraphBubbleUp)
+            self._contexts.end(run.node.id, has_failed)
+            self._journal.end_node(run.node, has_failed)
 
     def on_tool_start(
         self, *args: Any, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
@@ -149,10 +162,13 @@ class Callbacks(BaseCallbackHandler):
     def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         if node := self._runs.pop(run_id, _TrackedRun()).node:
             node.has_effects = True
+            node.has_finished_work = True
 
     def on_tool_error(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
-        self._runs.get(run_id, _TrackedRun()).forget_requests()
-        self.on_tool_end(run_id=run_id)
+        run = self._runs.pop(run_id, _TrackedRun())
+        run.forget_requests()
+        if run.node:
+            run.node.has_effects = True
 
     on_retriever_end = on_tool_end
     on_retriever_error = on_tool_error
@@ -215,6 +231,7 @@ class Callbacks(BaseCallbackHandler):
         outer = parent.node.lineage if parent.node else frozenset()
         node = Node(id, name, ns, outer | {id}, _hides_children(parent))
         node.is_agent_node = metadata.get("ls_integration") == "langchain_create_agent"
+        self._place(node, parent.node, metadata)
         self._runs[run_id] = _TrackedRun(node, True, node.is_private or bool(_MIDDLEWARE_NODE.search(name)))
         if not node.is_private:
             # A node may return messages from its own input. Mark them as known, so that they are not streamed
@@ -223,8 +240,22 @@ class Callbacks(BaseCallbackHandler):
 
         stored = self._journal.start_node(node)
         if name != START:
+            self._contexts.begin(id, name, parent.node.id if parent.node else None)
             self._wait(run_id, functools.partial(self._admit, node, stored))
         self._raise_if_closed()
+
+    def _place(self, node: Node, parent: Node | None, metadata: Mapping[str, Any]) -> None:
+        """Finds out whether the application's own code has started the subgraph that contains the node."""
+        graph = parent.subgraph if parent else self._graph
+        definition = graph.nodes.get(node.name) if graph else None
+        if definition and isinstance(definition.bound, Pregel):
+            node.subgraph = definition.bound
+
+        if parent:
+            # Code that calls a `@task` is meant to run again. Only a task's path contains its caller's path.
+            is_task = any(isinstance(part, tuple | list) for part in metadata.get("langgraph_path", ()))
+            is_started_by_code = not parent.subgraph and not is_task
+            node.calling_node = parent.calling_node or (parent.name if is_started_by_code else None)
 
     async def _admit(self, node: Node, stored: concurrent.futures.Future[None] | None) -> None:
         try:
@@ -234,12 +265,14 @@ class Callbacks(BaseCallbackHandler):
         except asyncio.CancelledError:
             # The node was cancelled before it began. LangChain does not report the end of such a node, so end
             # it here.
+            self._contexts.end(node.id, has_failed=True)
             self._journal.end_node(node, has_failed=True)
             raise
 
     def _start_request(self, run_id: UUID, metadata: Mapping[str, Any] | None) -> None:
         if node := self._runs[run_id].node:
             node.has_effects = True
+            node.has_finished_work = True
         request = ModelRequest(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"))
         self._requests[run_id] = request
         self._wait(run_id, request.acquire)

@@ -21,20 +21,23 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.config import get_config
-from langgraph.types import Command, Send
+from langgraph.types import Command
 
 from .._attempt.attempt import node_key, node_output, node_started
 from .._operations.background import node_count_request
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
+from .._shared import warnings
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
 from .._shared.notifier import Notifier
 from .._shared.values import Object
 from .._worker.task import Task
 from ._callbacks import Callbacks, node_id_in
+from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
 from ._limits import UsedLimits
 from ._memory import Graph, Memory
+from ._next_nodes import check_loading_subgraph, check_next_nodes
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
 from ._steering import SteeringInbox, node_steering
@@ -47,9 +50,6 @@ _STEP_NAME = "graph"
 _BATCH_SECONDS = 0.02
 # The config key that tells a subgraph that its parent is resuming.
 _RESUMING = "__pregel_resuming"
-# The channels that say which nodes run next, because of an edge or of a `Send`.
-_EDGE_TO = "branch:to:"
-_SENDS = "__pregel_tasks"
 
 
 @dataclass
@@ -64,6 +64,7 @@ class GraphRun:
     view: View
     memory: Memory
     inbox: SteeringInbox
+    contexts: NodeContexts
     # The id of this graph run. The run's first step generates it, and the later steps use it as their step
     # id.
     id: str | None = None
@@ -141,6 +142,9 @@ class Invocation:
             # subgraph afresh.
             configurable[_RESUMING] = False
             self._limits.forget(configurable["checkpoint_ns"])
+        if configurable.get(_RESUMING) and configurable.get("checkpoint_ns"):
+            self._check_subgraph(saved)
+
         self._run.view.mark_known(saved.checkpoint["channel_values"])
         for _, channel, value in saved.pending_writes or ():
             self._run.view.mark_known({channel: value})
@@ -152,7 +156,7 @@ class Invocation:
 
     def on_writes(self, row: Row, writes: Writes) -> None:
         if self._journal:
-            self._journal.add_writes(row, writes)
+            self._journal.add_writes(self._run.contexts.with_changes(row), writes)
 
     def _replay(self, record: StepResult) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
@@ -166,6 +170,7 @@ class Invocation:
         self._run.saver.load(record)
         for row in record.get("rows", ()):
             self._limits.count(row)
+            self._run.contexts.replay(row)
 
         # The recorded rows already contain the graph's input, so do not pass it again. The exception is an
         # input that answers an interrupt. An answer is recorded only after its node has finished, so it may
@@ -174,27 +179,18 @@ class Invocation:
             self._input = None
 
     def _check_next_nodes_exist(self) -> None:
-        """Fails if a node that must run next no longer exists.
-
-        Without this check, LangGraph would skip the missing node and end as if the graph had finished.
-        """
         run = self._run
-        if not (saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}})):
-            return
-        writes = [write[1:] for write in saved.pending_writes or ()]
+        if saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}}):
+            check_next_nodes(saved, run.graph.nodes, run.graph.channels)
 
-        for channel, value in [*saved.checkpoint["channel_values"].items(), *writes]:
-            next_nodes = []
-            if channel.startswith(_EDGE_TO):
-                next_nodes = [channel.removeprefix(_EDGE_TO)]
-            elif channel == _SENDS:
-                sends = value if isinstance(value, list) else [value]
-                next_nodes = [send.node for send in sends if isinstance(send, Send)]
-            if missing := [name for name in next_nodes if name not in run.graph.nodes]:
-                raise ReplayDiverged(
-                    f"the graph no longer has the node {missing[0]!r}, which this task must run next: "
-                    "restore that node"
-                )
+    def _check_subgraph(self, saved: CheckpointTuple) -> None:
+        try:
+            check_loading_subgraph(saved)
+        except ReplayDiverged as error:
+            # The node or the tool that runs the subgraph might catch the error.
+            attempt = self._run.task._attempt
+            attempt.loop.call_soon_threadsafe(attempt.fail_with, error)
+            raise
 
     async def _step(self, *_: Any) -> Any:
         """The function that each step runs. It streams the graph's output, and returns the new checkpoint
@@ -239,11 +235,14 @@ class Invocation:
             await self._usage.until_ready(journal)
             await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
             entry, self._rows_stored = journal.take()
+            for node_name, withdrawn in entry.withdrawn:
+                was_unsent = entry.output.remove(withdrawn)
+                was_sent_by_this_step = recorded.output.remove(withdrawn)
+                needs_correction |= was_sent_by_this_step
+                if not was_unsent and not was_sent_by_this_step:
+                    self._run.task._attempt.warn(warnings.output_not_taken_back(node_name))
             if entry.error:
                 raise entry.error
-            for withdrawn in entry.withdrawn:
-                entry.output.remove(withdrawn)
-                needs_correction |= recorded.output.remove(withdrawn)
             if not needs_correction:
                 for part in entry.output.parts:
                     await self._run.task.part(part)
@@ -277,7 +276,9 @@ class Invocation:
         self._journal = Journal(
             self._run.view, self._run.inbox, lambda: loop.call_soon_threadsafe(self._changed.notify)
         )
-        self._callbacks = Callbacks(self._journal, self._run.view, self._usage)
+        self._callbacks = Callbacks(
+            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts
+        )
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
         return self._journal

@@ -34,6 +34,7 @@ from .._messages.history import text_of
 from .._shared.documents import TaskRequest
 from .._shared.parts import WorkerPart
 from .._shared.values import Object
+from ._memory import Graph
 from ._messages import messages_in
 from ._records import Row, Stop
 from ._saver import Writes
@@ -67,11 +68,17 @@ class Node:
     # The node's own id, and the ids of the nodes that it runs inside.
     lineage: frozenset[str]
     is_private: bool
+    # The graph that this node consists of, if it was added as a subgraph.
+    subgraph: Graph | None = None
+    # The name of the outermost node whose own code has called a subgraph that contains this node.
+    calling_node: str | None = None
     counters: Object = field(default_factory=dict)
     # Whether running the node again would repeat work. This becomes true when the node calls a model,
     # finishes a tool call, or begins a second tool call.
     has_effects: bool = False
     has_called_tool: bool = False
+    # Like `has_effects`, but false for a tool call that has only been interrupted.
+    has_finished_work: bool = False
     # Identifies the requests that this run has made, such as posts and messages, oldest first.
     requests: list[str] = field(default_factory=list)
     # Whether the node belongs to `create_agent`. Such a node may discard a model's reply, so a reply is part
@@ -87,8 +94,8 @@ class JournalEntry:
 
     output: Output = field(default_factory=Output)
     rows: list[Row] = field(default_factory=list)
-    # The replies in earlier entries that turned out not to be part of the answer.
-    withdrawn: list[Output] = field(default_factory=list)
+    # The replies in earlier entries that turned out not to be part of the answer, each with its node's name.
+    withdrawn: list[tuple[str, Output]] = field(default_factory=list)
     # The reason why the graph stopped, or the error with which it failed.
     stop: Stop | None = None
     error: BaseException | None = None
@@ -185,6 +192,11 @@ class Journal:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
             has_effects = any(node.has_effects for node in self._running.values())
             return is_recorded and not has_effects and self.is_idle_except(ids)
+
+    def calling_nodes_of(self, ids: Set[str]) -> list[str]:
+        """Returns the names of the nodes whose code would run again if the task were parked before these nodes."""
+        with self._lock:
+            return sorted({name for id in ids if (name := self._nodes[id].calling_node)})
 
     def stop_subgraph(self, node: Node) -> None:
         """Handles a node that was stopped by an `interrupt_before` or `interrupt_after` in a subgraph.
@@ -358,11 +370,11 @@ class Journal:
             output = node.replies.pop(call).output
             remaining_keys = (reply.output.keys for reply in node.replies.values())
             self._view.forget(set(output.keys).difference(*remaining_keys))
-            self._buffered.pop(call, None)
-            if output.parts:
+            was_buffered = self._buffered.pop(call, None) is not None
+            if output.parts and not was_buffered:
                 # Queue the withdrawal of the reply ahead of the deferred entries. If a step recorded those
                 # entries first, it would make the reply permanent in the stream.
-                self._ready.append(JournalEntry(withdrawn=[output]))
+                self._ready.append(JournalEntry(withdrawn=[(node.name, output)]))
                 self._on_change()
             if self._streaming == call:
                 self._end_streaming()

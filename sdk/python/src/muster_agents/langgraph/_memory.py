@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import AnyValue, EphemeralValue, LastValue
+from langgraph.constants import START
 from langgraph.pregel import Pregel
 
 from .._attempt.attempt import Attempt
@@ -42,11 +43,18 @@ _names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
 
 class Memory:
-    """The saved state of one graph run. `name` is `...` if the caller has not chosen a name."""
+    """The saved state of one graph run. `name` is `...` if the caller has not chosen a name.
 
-    def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
+    `thread` is the `thread_id` that the caller has passed, if any.
+    """
+
+    def __init__(self, task: Task, graph: Graph, input: Any, name: Any, thread: str | None) -> None:
         self._task = task
         self._graph = graph
+        self._thread = thread
+        self._has_default_name = name is ...
+        # Why the state is not saved, although the caller has not turned memory off.
+        self._unsaved_reason: str | None = None
         self._saved_state: GraphState = {}
         self._is_loaded = False
         self._reads_conversation = input is None
@@ -60,10 +68,19 @@ class Memory:
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
             if isinstance(name, str) and attempt.task.get("conversation_id"):
                 attempt.warn(warnings.nested_memory_ignored())
+            if thread not in (None, task.id) and not attempt.task.get("conversation_id"):
+                attempt.warn(warnings.thread_ignored())
             name = None
         elif name is ...:
-            default_name = f"langgraph:{graph.get_name()}"
-            name = None if default_name in self._names_in_use or _has_answers(input) else default_name
+            name = f"langgraph:{graph.get_name()}"
+            if name in self._names_in_use:
+                self._unsaved_reason = (
+                    "an earlier call to run() in this turn has the same default `memory` name"
+                )
+            elif _has_answers(input):
+                self._unsaved_reason = "its input contains assistant messages"
+            if self._unsaved_reason:
+                name = None
         elif name in self._names_in_use:
             raise Fatal(
                 f"two calls to run() in one turn cannot both have memory={name!r}, because they would overwrite "
@@ -79,6 +96,7 @@ class Memory:
             return
         if self._name is not None:
             self._saved_state = await self._task.state(self._name)
+            self._warn_of_foreign_state(self._name)
 
         # Read the conversation's turns even in a replay. The records contain only placeholders for files, so
         # the files must be loaded from the turns.
@@ -90,6 +108,18 @@ class Memory:
         saver.values.files = self._files
         saver.load(self._saved_state)
         self._is_loaded = True
+
+    def _warn_of_foreign_state(self, name: str) -> None:
+        attempt = self._task._attempt
+        if self._thread and self._saved_state.get("thread", self._thread) != self._thread:
+            attempt.warn(warnings.thread_ignored())
+        saved_nodes = self._saved_state.get("nodes")
+        if self._has_default_name and saved_nodes and set(saved_nodes).isdisjoint(self._node_names):
+            attempt.warn(warnings.memory_of_other_graph(name))
+
+    @property
+    def _node_names(self) -> list[str]:
+        return [name for name in self._graph.nodes if name != START]
 
     @property
     def _has_earlier_messages(self) -> bool:
@@ -140,9 +170,21 @@ class Memory:
         ] in self._saved_state.get("blocked", ())
 
     def save(self, saver: Saver, state: Any) -> None:
-        if self._name is not None:
-            saved_state: GraphState = {"upto": self._task.id, "open": _open_calls(state)}
-            self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
+        if self._name is None:
+            # If the state has only messages, the next turn can pass them again.
+            has_other_values = not isinstance(state, Mapping) or any(name != "messages" for name in state)
+            if self._unsaved_reason and has_other_values:
+                self._task._attempt.warn(warnings.graph_state_not_saved(self._unsaved_reason))
+            return
+
+        saved_state: GraphState = {
+            "upto": self._task.id,
+            "open": _open_calls(state),
+            "nodes": self._node_names,
+        }
+        if self._thread:
+            saved_state["thread"] = self._thread
+        self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
 
     async def release_after_error(self, error: Exception) -> None:
         """Frees the memory name after an error, so the handler may run the graph again or finish without it."""

@@ -32,6 +32,8 @@ class Row(TypedDict, total=False):
     # The node's model and tool call counts, and the requests of the child tasks that it started.
     counters: Object
     started: list[TaskRequest]
+    # The node's changes to the run's context, as JSON text.
+    context: str
 
 
 class SavedRows(TypedDict, total=False):
@@ -64,3 +66,6 @@ class GraphState(SavedRows, SavedState, total=False):
     # messages a middleware has blocked.
     open: list[str | None]
     blocked: list[str]
+    # The names of the graph's nodes, and the `thread_id` that the application has passed, if any.
+    nodes: list[str]
+    thread: str

@@ -24,6 +24,7 @@ from .._frameworks.model_usage import (
 )
 from .._operations.handover import block_if_draining
 from .._operations.meters import has_budget_capacity, wait_for_budget
+from .._shared import warnings
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
 from ._replies import ReplyCheck, is_from_cache
@@ -148,6 +149,8 @@ class GraphUsage:
             if not self._blocked_nodes:
                 await self._changed.wait()
             elif journal.can_resume_at(self._blocked_nodes):
+                for name in journal.calling_nodes_of(self._blocked_nodes):
+                    attempt.warn(warnings.step_restarted(name, stops=False))
                 await block_if_draining(attempt, attempt.scope())
                 await wait_for_budget(attempt, attempt.scope())
                 self._release()

@@ -129,7 +129,7 @@ async def _run_with_memory(
     use_last_agent: bool,
     options: dict[str, Any],
 ) -> Any:
-    await memory.read()
+    await memory.read(has_own_input=input is not None)
     first_agent = memory.last_agent() if use_last_agent else agent
     if first_agent is not agent:
         # A handoff in an earlier turn must not bypass the input guardrails of the agent that the caller passed.

@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 from agents import Agent
 from agents.lifecycle import AgentHooksBase, RunHooksBase
 
+from .._frameworks.context.members import Members, data_members
+from .._frameworks.context.snapshot import Snapshot
 from .._shared.errors import Fatal
-from ._context_changes import Snapshot
 from ._steps import Steps, as_json, call_maybe_async, is_recordable
 
 Guardrail = TypeVar("Guardrail")
@@ -64,24 +65,26 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
         method = getattr(original, name)
         if getattr(method, "__func__", None) is not default:
             label = f"{'run' if is_run_hooks else 'agent'} hook {name}"
-            vars(hooks)[name] = steps.callback(label, functools.partial(_call_hook, label, method), _call_id)
+            call = functools.partial(_call_hook, label, method)
+            vars(hooks)[name] = steps.callback(label, call, _call_id, hooks=original)
     return hooks
 
 
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    before = Snapshot(
-        [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list)]
-    )
+    before = Snapshot(_members_outside_hooks)
+    before.add(argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list))
     await call_maybe_async(hook, *args, **kwargs)
-    # Fail if the hook changed its arguments. Changes inside an agent's `hooks` attribute are allowed, because
-    # a hooks object may update its own fields. The snapshot sees those fields if the hooks object is a
-    # dataclass.
-    if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
+    if before.take_edits():
         raise Fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "
             "the change would be lost. To vary tools, use `is_enabled`. To vary instructions, pass a "
             "function as `instructions`. To edit the model's input, use `call_model_input_filter`"
         )
+
+
+def _members_outside_hooks(value: Any) -> Members | None:
+    """Leaves out an agent's hooks, because a hooks object may update its own fields."""
+    return None if isinstance(value, RunHooksBase | AgentHooksBase) else data_members(value)
 
 
 def _call_id(context: Any, *_: Any, **__: Any) -> str | None:

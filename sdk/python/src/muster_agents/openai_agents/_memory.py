@@ -12,6 +12,7 @@ from typing import Any
 
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
+from .._frameworks.memories import SavedMemory
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
@@ -41,7 +42,7 @@ class Memory:
 
     def __init__(self, task: Task, name: str | None, agent: Agent[Any]) -> None:
         self._task = task
-        self._name = name
+        self._saved = None if name is None else SavedMemory(task, name)
         self._agent = agent
         self._state: _State = {}
         self._items: list[Any] = []
@@ -56,9 +57,9 @@ class Memory:
     def _files(self) -> StateFiles:
         return StateFiles(self._task._attempt, _file_item, lambda text: {"type": "input_text", "text": text})
 
-    async def read(self) -> None:
-        if self._name is not None:
-            self._state = await self._task.state(self._name)
+    async def read(self, *, has_own_input: bool) -> None:
+        if self._saved:
+            self._state = await self._saved.read(has_own_input=has_own_input)
             self._items = self._state.get("items", [])
 
     def last_agent(self) -> Agent[Any]:
@@ -98,13 +99,13 @@ class Memory:
         await self._files.load(self._state)
         return self._files.restored(self._items[self._sent_count :])
 
-    def _save_items(self, state: _State, items: list[Any], name: str) -> None:
-        self._task.keep({**state, "items": self._files.stripped(items), **self._files.state_fields()}, name)
+    def _save_items(self, state: _State, items: list[Any], saved: SavedMemory) -> None:
+        saved.save({**state, "items": self._files.stripped(items), **self._files.state_fields()})
 
     def save(
         self, result: RunResult, run_items: list[Any], last_agent: Agent[Any], has_response_ids: bool
     ) -> None:
-        if self._name is None:
+        if not self._saved:
             return
         items = [*self._items[: self._sent_count], *run_items]
         indexes = (
@@ -113,18 +114,18 @@ class Memory:
         state: _State = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(indexes, None)}
         if has_response_ids and result.last_response_id and _ends_with_response(result):
             state |= {"response_id": result.last_response_id, "sent": len(items)}
-        self._save_items(state, items, self._name)
+        self._save_items(state, items, self._saved)
 
     def save_without_message(self) -> None:
         """Saves the memory, but leaves out the user message that an input guardrail has just rejected.
 
         This matters if the handler catches the guardrail's error and completes the turn.
         """
-        if self._name is not None:
+        if self._saved:
             added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
                 added.pop()
-            self._save_items({**self._state, "upto": self._task.id}, [*self._items, *added], self._name)
+            self._save_items({**self._state, "upto": self._task.id}, [*self._items, *added], self._saved)
 
     def _agents_named(self, name: str) -> list[Agent[Any]]:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]

@@ -13,18 +13,16 @@ from typing import Any
 from agents import RunContextWrapper
 from pydantic_core import to_jsonable_python
 
-from .._replay.records import is_finished
+from .._frameworks.context.changes import Root
+from .._frameworks.context.steps import TrackedStep, begin_tracking
 from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task
-from ._context_changes import Change, Snapshot, apply
+from ._context_changes import Change, apply
 
 # If a step records more than its result, the result is stored under this key.
 _RESULT_KEY = "$result"
-# The longest wait for recorded steps to be replayed. The limit is needed because a new version of the code
-# may no longer run a recorded step.
-_REPLAY_SECONDS_MAX = 1
 
 
 def as_json(value: Any) -> Any:
@@ -79,8 +77,7 @@ class Steps:
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
         self._run_key = replay.next_key(self._scope, f"run:{digest(as_json(subject))}")
         self._counts: Counter[tuple[str, object]] = Counter()
-        finished = filter(is_finished, replay.records.children_of(self._scope.key))
-        self._last_recorded_order = max((record.get("order", 0) for record in finished), default=0)
+        begin_tracking(task._attempt)
 
     def fatal(self, message: str) -> Fatal:
         error = Fatal(message)
@@ -92,31 +89,35 @@ class Steps:
             raise self._fatal_errors[0]
 
     async def run(
-        self, name: str, work: Callable[[], Awaitable[Any]], id: object = None, extras: Object | None = None
+        self,
+        name: str,
+        work: Callable[[], Awaitable[Any]],
+        id: object = None,
+        extras: Object | None = None,
+        hooks: object = None,
     ) -> Any:
         """Runs `work` as a step. `id` distinguishes parallel steps with the same name.
 
-        Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay.
+        Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay. So are the
+        changes to `hooks`, the object whose method `work` calls.
         """
         extras = {} if extras is None else extras
-        has_run = False
+        roots = {"context": Root(self._context, "overwrite"), "self": Root(hooks, "warn")}
+        # A model does not receive the context.
+        tracked = TrackedStep(self.task._attempt, f"the step {name!r}", {} if name == "model" else roots)
 
         async def perform(*_identity: object) -> Object:
-            nonlocal has_run
-            has_run = True
-            await self._await_recorded_changes()
-            before = Snapshot(self._context)
-            result = await work()
+            result = await tracked.track(work)
             self.raise_if_fatal()
-            if changes := list(before.changes()):
-                extras["changes"] = self._checked_changes(name, changes)
+            _check_changes(name, tracked)
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
             return recorded
 
         self.raise_if_fatal()
         self._counts[name, id] += 1
         try:
-            recorded = await self.task.step(name, perform, self._run_key, id, self._counts[name, id])
+            with tracked.restoring():
+                recorded = await self.task.step(name, perform, self._run_key, id, self._counts[name, id])
         except Exception as error:
             self.last_error = error
             if isinstance(error, Fatal):
@@ -125,12 +126,14 @@ class Steps:
 
         if not _has_extras(recorded):
             return recorded
-        if not has_run:
+        if not tracked.has_run:
             self._apply(name, recorded.get("changes", []))
         extras.update(recorded)
         return extras.pop(_RESULT_KEY)
 
-    def callback(self, name: str, function: Any, id_of: Callable[..., object] | None = None) -> Any:
+    def callback(
+        self, name: str, function: Any, id_of: Callable[..., object] | None = None, hooks: object = None
+    ) -> Any:
         """Wraps a function so that each call is a step. A value that is not a function is returned unchanged."""
         if not callable(function) or self.began_in_checkpoint:
             return function
@@ -138,31 +141,9 @@ class Steps:
         @functools.wraps(function, updated=())
         async def recorded(*args: Any, **kwargs: Any) -> Any:
             work = functools.partial(call_maybe_async, function, *args, **kwargs)
-            return await self.run(name, work, id_of and id_of(*args, **kwargs))
+            return await self.run(name, work, id_of and id_of(*args, **kwargs), hooks=hooks)
 
         return recorded
-
-    async def _await_recorded_changes(self) -> None:
-        """Makes a new step wait until the recorded steps that ran in parallel have been replayed.
-
-        Replaying a step applies its recorded changes to the context object. If the new step ran first, those
-        changes could overwrite the new step's changes.
-        """
-        if self._context is not None:
-            await self.task._attempt.changed.until(
-                lambda: self._scope.last_order >= self._last_recorded_order, _REPLAY_SECONDS_MAX
-            )
-            self._last_recorded_order = 0
-
-    def _checked_changes(self, name: str, changes: list[Change]) -> list[Change]:
-        for _, path, value in changes:
-            if not is_recordable([path, value]):
-                raise Fatal(
-                    f"step {name!r} stored a value in the context's {_dotted(path)}, but the value cannot be "
-                    "serialized for a replay. Store serializable data instead. To make Muster ignore the "
-                    "attribute, start its name with an underscore"
-                )
-        return changes
 
     def _apply(self, name: str, changes: list[Change]) -> None:
         for change in changes:
@@ -175,6 +156,16 @@ class Steps:
                     "with the same structure in every attempt"
                 )
                 raise self.fatal(message) from error
+
+
+def _check_changes(name: str, tracked: TrackedStep) -> None:
+    for change in tracked.changes:
+        if change.get("is_lost") and change["is_data"]:
+            raise Fatal(
+                f"step {name!r} stored a value in the context's {change['label'].partition('.')[2]}, but the value "
+                "cannot be serialized for a replay. Store serializable data instead. If the value is a "
+                "connection, start the attribute's name with an underscore"
+            )
 
 
 def _has_extras(recorded: Any) -> bool:

@@ -31,6 +31,7 @@ from agents.tool_context import ToolContext
 from agents.usage import deserialize_usage, serialize_usage
 from agents.util._approvals import evaluate_function_tool_approval
 
+from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._shared.values import Object
 from ._callbacks import recorded_guardrails
 from ._steps import Steps, as_json, call_maybe_async, is_recordable
@@ -130,6 +131,9 @@ class Tools:
             # of parallel calls.
             before = _copy_of(shared_usage)
             context.usage = _copy_of(shared_usage)
+            if not tool._is_agent_tool:
+                watch_current_step()
+                watch_for_other_work(self._steps.task._attempt)
             try:
                 output = await self._invoke(tool, context, arguments)
             finally:

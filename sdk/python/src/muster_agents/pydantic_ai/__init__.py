@@ -30,6 +30,8 @@ from pydantic_ai.exceptions import (
 )
 
 from .._frameworks.approvals import approving, current_approver
+from .._frameworks.context.steps import begin_tracking
+from .._frameworks.memories import SavedMemory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
@@ -120,11 +122,13 @@ async def run(
     # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
+    begin_tracking(task._attempt)
     files = new_state_files(task)
+    saved_memory = None if memory is None else SavedMemory(task, memory)
     if not has_own_input:
-        await _add_conversation(task, memory, options, files)
-    elif memory is not None:
-        saved_messages = await read_saved_messages(task, memory, files)
+        await _add_conversation(task, saved_memory, options, files)
+    elif saved_memory:
+        saved_messages = await read_saved_messages(saved_memory, files)
         has_results = bool(options.get("deferred_tool_results"))
         options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
@@ -164,12 +168,14 @@ async def run(
 
     output: Output = result.output
     await view.show_answer(output)
-    if memory is not None:
-        save_messages(task, memory, result.all_messages(), files)
+    if saved_memory:
+        save_messages(task, saved_memory, result.all_messages(), files)
     return output
 
 
-async def _add_conversation(task: Task, memory: str | None, options: Object, files: StateFiles) -> None:
+async def _add_conversation(
+    task: Task, memory: SavedMemory | None, options: Object, files: StateFiles
+) -> None:
     saved_messages, exchanges = await read_conversation(task, memory, files)
     messages, options["user_prompt"] = input_of(
         saved_messages,

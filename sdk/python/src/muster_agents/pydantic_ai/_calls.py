@@ -3,8 +3,7 @@
 A replay skips the function, but the run must still end up in the same state. The step therefore records the
 function's token usage and the side effects that pydantic-ai tracks, and a replay applies them again.
 
-If the function changes the run's `deps`, metadata or tools, a replay cannot apply that change again. A
-`ChangeDetector` reports such changes.
+A `ChangeDetector` does the same for the function's changes to `deps` and other objects of the run.
 """
 
 from collections.abc import Awaitable, Callable
@@ -52,15 +51,15 @@ class RecordedCall:
             recorded, _ = await self.execute()
             return recorded
 
-        return await self.finish(await self._changes.steps.run(name, record, *identity))
+        with self._changes.tracked.restoring():
+            recorded = await self._changes.steps.run(name, record, *identity)
+        return await self.finish(recorded)
 
-    async def execute(
-        self, is_watched: Callable[[], bool] = lambda: True
-    ) -> tuple[StepResult, CallToolResult]:
+    async def execute(self) -> tuple[StepResult, CallToolResult]:
         """Calls the function inside the step. Returns the step's result, and the function's unserialized result."""
         self._has_run = True
         ctx = self._ctx
-        before = self._changes.digests()
+        before = self._changes.toolset_digest()
         usage = copy(ctx.usage)
         # Give the function its own copy of the usage counter. The usage of any agents that it runs can then
         # be told apart from that of parallel tools.
@@ -71,7 +70,9 @@ class RecordedCall:
                 # `guard_run_context` above does not stop the function from calling `submit_output`, so this
                 # second guard is needed.
                 with guarding_run_context(step_context, **_NOUNS):
-                    result = await record_tool_call_result(self._work(step_context))
+                    result = await record_tool_call_result(
+                        self._changes.tracked.track(lambda: self._work(step_context))
+                    )
         except Exception:
             ctx.usage.incr(step_context.usage - usage)
             raise
@@ -79,9 +80,7 @@ class RecordedCall:
         recorded: StepResult = {"result": CALL_RESULT.dump(result)}
         if (used := step_context.usage - usage) != RunUsage():
             recorded["usage"] = USAGE.dump(used)
-        if is_watched():
-            recorded |= self._changes.since(before)
-        return recorded, result
+        return recorded | self._changes.since(before), result
 
     async def finish(
         self, recorded: StepResult, on_result: Callable[[CallToolResult], None] = lambda _: None

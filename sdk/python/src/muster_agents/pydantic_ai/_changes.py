@@ -1,18 +1,36 @@
-"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools.
+"""Tracks what a step changes in a pydantic-ai run, because a replay skips the step.
 
-A replay skips the step, so the change would be lost.
+Changes to `deps`, to the metadata and to the application's capabilities (plugins) are recorded and restored. A
+new tool cannot be recorded, so that change is only detected.
 """
 
 import dataclasses
 import enum
 import hashlib
+from collections import Counter
 from typing import Any
 
 from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
+from pydantic_ai.capabilities.abstract import leaf_capabilities
 
+from .._frameworks.context.changes import Root, Roots
+from .._frameworks.context.steps import TrackedStep
 from .._shared import warnings
 from .._shared.encoding import SCALARS, is_model
 from ._steps import StepResult, Steps
+
+_TOOLSET = "a toolset"
+
+
+def roots_of(ctx: RunContext[Any]) -> Roots:
+    roots = {"deps": Root(ctx.deps, "fail"), "metadata": Root(ctx.metadata, "fail")}
+    counts: Counter[str] = Counter()
+    for capability in leaf_capabilities(ctx.root_capability) if ctx.root_capability else ():
+        cls = type(capability)
+        if cls.__module__.partition(".")[0] not in ("pydantic_ai", "muster_agents"):
+            counts[cls.__name__] += 1
+            roots[f"{cls.__name__} {counts[cls.__name__]}"] = Root(capability, "warn")
+    return roots
 
 
 @dataclasses.dataclass
@@ -24,7 +42,10 @@ class ChangeDetector:
     subject: str
     advice: str
 
-    def digests(self) -> dict[str, str]:
+    def __post_init__(self) -> None:
+        self.tracked = TrackedStep(self.steps.task._attempt, self.subject, roots_of(self.ctx))
+
+    def toolset_digest(self) -> str:
         names: list[str] = []
 
         def add_names(toolset: AbstractToolset[Any]) -> None:
@@ -33,26 +54,29 @@ class ChangeDetector:
 
         if self.ctx.tool_manager:
             self.ctx.tool_manager.toolset.apply(add_names)
-        watched = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata, "a toolset": names}
-        return {
-            what: hashlib.sha256(_describe(value, set()).encode()).hexdigest()[:24]
-            for what, value in watched.items()
-        }
+        return _digest(names)
 
-    def since(self, before: dict[str, str]) -> StepResult:
-        """Warns of each change since `before`, and returns the fields for the step's result."""
-        changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
-        for what in changed:
-            self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, what, self.advice))
-        return {"changed": changed} if changed else {}
+    def since(self, toolset_digest: str) -> StepResult:
+        """Warns if the tools have changed, and returns the fields for the step's result."""
+        if (digest := self.toolset_digest()) == toolset_digest:
+            return {}
+        self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
+        return {"changed": {_TOOLSET: digest}}
 
     def check_replay(self, recorded: StepResult) -> None:
+        # Of changes to `deps` and the metadata, an older release recorded only a digest.
+        values = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata}
         for what, digest in recorded.get("changed", {}).items():
-            if digest != self.digests()[what]:
+            present = self.toolset_digest() if what == _TOOLSET else _digest(values[what])
+            if digest != present:
                 self.steps.diverge(self._message_about(what))
 
     def _message_about(self, what: str) -> str:
         return f"{self.subject} changed {what}, and a replay would not repeat that change: {self.advice}"
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(_describe(value, set()).encode()).hexdigest()[:24]
 
 
 def _describe(value: Any, ancestors: set[int]) -> str:

@@ -12,13 +12,13 @@ from typing import Any
 
 from pydantic_ai import messages as ai
 
+from .._frameworks.memories import SavedMemory
 from .._frameworks.response_parts import displayable
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History
 from .._operations.task_files import read_turns
-from .._shared import warnings
 from .._worker.task import Task
 
 Prompt = str | Sequence[ai.UserContent]
@@ -39,32 +39,30 @@ def new_state_files(task: Task) -> StateFiles:
     return StateFiles(task._attempt, _file_content, str)
 
 
-def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: StateFiles) -> None:
-    if name in task._attempt.states:
-        # Two runs in this turn use the same memory name, so clear the memory. Saving either run's messages
-        # would be wrong: they cover only part of the turn, and they would give one agent's system prompt to
-        # the other agent.
-        task._attempt.warn(warnings.memory_conflict(name))
-        task.keep({}, name)
-    else:
-        # Use the fields' aliases as names. The model received tool results with those names, so the saved
-        # copy must match.
-        text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
-        task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.state_fields()}, name)
+def save_messages(
+    task: Task, memory: SavedMemory, messages: list[ai.ModelMessage], files: StateFiles
+) -> None:
+    # Use the fields' aliases as names. The model received tool results with those names, so the saved copy must
+    # match.
+    text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
+    state = {"upto": task.id, "messages": displayable(json.loads(text)), **files.state_fields()}
+    # If two runs conflict, the memory is cleared. Either run's messages cover only part of the turn, and would
+    # give one agent's system prompt to the other agent.
+    memory.save(state, on_conflict={})
 
 
-async def read_saved_messages(task: Task, name: str, files: StateFiles) -> list[ai.ModelMessage]:
+async def read_saved_messages(memory: SavedMemory, files: StateFiles) -> list[ai.ModelMessage]:
     """Returns the messages that were saved under a name, without the conversation's other turns."""
-    state: _State = await task.state(name)
+    state: _State = await memory.read(has_own_input=True)
     await files.load(state)
     return files.restored(ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", [])))
 
 
 async def read_conversation(
-    task: Task, name: str | None, files: StateFiles
+    task: Task, memory: SavedMemory | None, files: StateFiles
 ) -> tuple[list[ai.ModelMessage], list[Exchange]]:
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
-    state: _State = {} if name is None else await task.state(name)
+    state: _State = await memory.read(has_own_input=False) if memory else {}
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
     # If an older release began this task, format the history as that release did, so that the replay matches.
     history = History.of(turns, bool(task._attempt.replay.records.legacy_keys))

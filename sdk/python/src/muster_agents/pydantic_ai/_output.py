@@ -57,13 +57,13 @@ class RecordOutput(AbstractCapability[Any]):
         values: list[Any] = []
 
         async def run_handler() -> None:
-            values.append(await handler(output))
+            values.append(await changes.tracked.track(lambda: handler(output)))
 
         async def process() -> StepResult:
             nonlocal has_run
             has_run = True
             usage = copy(ctx.usage)
-            before = changes.digests()
+            before = changes.toolset_digest()
             recorded: StepResult = {}
 
             try:
@@ -76,12 +76,15 @@ class RecordOutput(AbstractCapability[Any]):
                     # value. A replay then computes the output again.
                     with suppress(Fatal):
                         recorded["value"] = encode_result("an output", values[0], declared)
+                    if "value" not in recorded:
+                        changes.tracked.discard_changes()
                 else:
                     recorded["error"] = CALL_RESULT.dump(result)
             recorded["usage"] = USAGE.dump(ctx.usage - usage)
             return recorded | changes.since(before)
 
-        recorded: StepResult = await self.steps.run("output", process)
+        with changes.tracked.restoring():
+            recorded: StepResult = await self.steps.run("output", process)
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.mark_unrepeatable()
             return values[0] if values else await handler(output)

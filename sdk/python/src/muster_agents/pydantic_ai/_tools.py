@@ -27,6 +27,7 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_ai.durable_exec._toolset import run_args_validator, unwrap_tool_call_result
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed
 
+from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._frameworks.approvals import ask_approval, denial_message
 from .._shared.values import Object
 from .._worker.task import Respondent
@@ -52,7 +53,7 @@ class RecordTools(AbstractCapability[Any]):
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        return _RecordedToolset(toolset, self.steps, self.view, set())
+        return _RecordedToolset(toolset, self.steps, self.view)
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         # Show the model's response only if its tool calls have no results yet. If they have results, the
@@ -92,15 +93,16 @@ class RecordTools(AbstractCapability[Any]):
 class _RecordedToolset(WrapperToolset[Any]):
     steps: Steps
     view: View
-    # The `ctx.run_step` values at which the agent called a tool that has `durable=False`. Such a tool is not
-    # recorded. If `deps` changes while a recorded tool is running, the unrecorded tool may be the cause.
-    with_plain_calls: set[int]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         tools = dict(await self.wrapped.get_tools(ctx))
         for name, tool in tools.items():
             if tool.args_validator_func and tool.tool_def.durable is not False:
                 tools[name] = replace(tool, args_validator_func=partial(self._validate, tool))
+            elif tool.tool_def.durable is False:
+                # A replay runs this tool again. If it ran beside a recorded tool, its changes to `deps` or to the
+                # toolsets could be taken for the recorded tool's.
+                tools[name] = replace(tool, tool_def=replace(tool.tool_def, sequential=True))
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
@@ -118,21 +120,25 @@ class _RecordedToolset(WrapperToolset[Any]):
         self, name: str, tool_args: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         if tool.tool_def.durable is False:
-            self.with_plain_calls.add(ctx.run_step)
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
         id = str(ctx.tool_call_id)
         changes = ChangeDetector(self.steps, ctx, f"the tool {name!r}", _ADVICE)
-        call = RecordedCall(
-            changes, lambda step_context: self.wrapped.call_tool(name, tool_args, step_context, tool)
-        )
+
+        async def call_watched(step_context: RunContext[Any]) -> Any:
+            watch_current_step()
+            watch_for_other_work(self.steps.task._attempt)
+            return await self.wrapped.call_tool(name, tool_args, step_context, tool)
+
+        call = RecordedCall(changes, call_watched)
 
         async def execute() -> StepResult:
-            recorded, result = await call.execute(lambda: ctx.run_step not in self.with_plain_calls)
+            recorded, result = await call.execute()
             outcome = _outcome_of(_value_or_error(result))
             return recorded | {"shown": bool(outcome) and await self.view.write_from_tool(id, outcome)}
 
-        recorded = await self.steps.run(f"tool {id}", execute)
+        with changes.tracked.restoring():
+            recorded = await self.steps.run(f"tool {id}", execute)
         if recorded.get("shown", True):
             self.view.mark_result_shown(id)
         # An older release recorded this step in a different format.

@@ -1,0 +1,12 @@
+"""Records what an agent's tools change in their context, and makes the same changes in a replay.
+
+The *context* is what a framework passes to every tool, such as pydantic-ai's `deps`. A replay creates a new
+context and skips the finished tools, so their changes would be missing.
+
+    members     which objects are tracked, and how they are read and written
+    snapshot    finds the edits since it last looked
+    slots       separates the edits that parallel calls make to one value
+    changes     the recorded form of a change, and the paths that lead to it
+    tracker     attributes edits to calls, and restores recorded changes
+    steps       connects the tracker to a step
+"""

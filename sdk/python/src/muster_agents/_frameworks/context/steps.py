@@ -1,0 +1,191 @@
+"""Stores a call's changes to its context in the record of the call's step, and restores them in a replay."""
+
+import asyncio
+import json
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from ..._attempt.attempt import Attempt
+from ..._replay.records import is_finished, state_of
+from ..._replay.scope import Scope
+from ..._shared.errors import ReplayDiverged
+from .changes import Change, Roots
+from .tracker import Call, RecordedChanges, Tracker
+
+T = TypeVar("T")
+
+# The longest wait for recorded steps to be replayed. The limit is needed because a new version of the code
+# may no longer run a recorded step.
+_REPLAY_SECONDS_MAX = 1
+# A coroutine that is inside one of these functions of asyncio or AnyIO waits for a thread or for other tasks.
+_DELEGATING_FUNCTIONS = ("to_thread", "run_sync_in_worker_thread", "_wait", "wait_for", "__aexit__")
+
+
+@dataclass
+class _AttemptState:
+    tracker: Tracker = field(default_factory=Tracker)
+    # The call whose coroutine is executing.
+    active: Call | None = None
+    # For each scope's key, the `order` of the last finished record inside it that new calls still wait for.
+    awaited_orders: dict[str, int] = field(default_factory=dict)
+
+
+_states: WeakKeyDictionary[Attempt, _AttemptState] = WeakKeyDictionary()
+_current_call: ContextVar[Call | None] = ContextVar("muster_context_call", default=None)
+
+
+def begin_tracking(attempt: Attempt) -> None:
+    """An adapter calls this at once, while the application's code is still on the stack."""
+    if attempt not in _states:
+        _states[attempt] = _AttemptState()
+
+
+def tracks(attempt: Attempt, roots: Roots) -> bool:
+    return _states[attempt].tracker.tracks(roots)
+
+
+def restore(attempt: Attempt, tracker: Tracker, call: Call, recorded: RecordedChanges) -> None:
+    try:
+        found_warnings = tracker.restore(call, recorded)
+    except ReplayDiverged as error:
+        # The task must fail even if one of the agent's hooks handles errors.
+        attempt.fail_with(error)
+        raise
+    for warning in found_warnings:
+        attempt.warn(warning)
+    attempt.raise_if_ended()
+
+
+class TrackedStep:
+    """Put `restoring` around the step, and run the step's function through `track`."""
+
+    def __init__(self, attempt: Attempt, subject: str, roots: Roots) -> None:
+        self._attempt = attempt
+        self._state = _states[attempt]
+        self._call = Call("", subject, roots, _current_call.get())
+        self.has_run = False
+        self.changes: list[Change] = []
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        failures = self._attempt.replay.failures
+        ended_before = failures.last_ended
+        try:
+            yield
+        finally:
+            # A step that has failed or was cancelled has changes too.
+            scope = failures.last_ended
+            if scope and scope is not ended_before and not self.has_run and not self._attempt.has_ended:
+                self._restore(scope)
+
+    async def track(self, work: Callable[[], Awaitable[T]]) -> T:
+        self.has_run = True
+        tracker = self._state.tracker
+        call = self._call
+        if not tracker.tracks(call.roots):
+            return await work()
+
+        scope = self._attempt.scope()
+        call.key = scope.key
+        scope.state.pop("context_changes", None)
+        await self._await_recorded_changes(scope.path[-2])
+
+        async def work_until_committable() -> T:
+            result = await work()
+            # Later records will include this call's changes, so this call must be recorded before them.
+            await self._attempt.changed.until(lambda: self._attempt.replay.may_commit(scope))
+            return result
+
+        tracker.begin(call, self._state.active)
+        token = _current_call.set(call)
+        has_failed = True
+        try:
+            result: T = await self._observe(work_until_committable())
+            has_failed = False
+            return result
+        finally:
+            # `reset` fails if the garbage collector closes this coroutine in another context.
+            with suppress(ValueError):
+                _current_call.reset(token)
+            self._record(scope, has_failed)
+
+    def discard_changes(self) -> None:
+        """Call this inside the step if a replay will run the function again, and so make the changes itself."""
+        self._attempt.scope().state.pop("context_changes", None)
+
+    def _record(self, scope: Scope, has_failed: bool) -> None:
+        try:
+            recorded = self._state.tracker.end(
+                self._call, self._attempt.replay.records.last_order, has_failed
+            )
+        except ReplayDiverged as error:
+            self._attempt.fail_with(error)
+            raise
+        if recorded:
+            self.changes = recorded["changes"]
+            scope.state["context_changes"] = json.dumps(recorded)
+
+    def _restore(self, scope: Scope) -> None:
+        record = self._attempt.replay.records.get(scope.key)
+        has_ended = is_finished(record) or record.get("status") == "withdrawn"
+        if has_ended and (text := state_of(record).get("context_changes")):
+            self._call.key = scope.key
+            restore(self._attempt, self._state.tracker, self._call, json.loads(text))
+
+    async def _await_recorded_changes(self, parent: Scope) -> None:
+        """Makes a new step wait until the recorded steps that ran in parallel have restored their changes."""
+        orders = self._state.awaited_orders
+        if parent.key not in orders:
+            finished = filter(is_finished, self._attempt.replay.records.children_of(parent.key))
+            orders[parent.key] = max((record.get("order", 0) for record in finished), default=0)
+        await self._attempt.changed.until(
+            lambda: parent.last_order >= orders[parent.key], _REPLAY_SECONDS_MAX
+        )
+        orders[parent.key] = 0
+
+    @types.coroutine
+    def _observe(self, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+        """Awaits a coroutine, and looks for edits whenever it resumes or pauses. Those in between are its own."""
+        state = self._state
+        call = self._call
+        error: BaseException | None = None
+        while True:
+            outer = state.active
+            state.tracker.look_if_parallel(outer)
+            state.active = call
+            try:
+                awaited = coroutine.throw(error) if error else coroutine.send(None)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            finally:
+                state.tracker.look_if_parallel(call)
+                state.active = outer
+
+            call.is_unobserved = _is_delegating(coroutine, awaited)
+            error = None
+            try:
+                yield awaited
+            except BaseException as thrown:
+                error = thrown
+
+
+def _is_delegating(coroutine: Any, awaited: Any) -> bool:
+    """Returns whether a paused coroutine waits for code that runs in a thread or in another asyncio task."""
+    # Tasks and the results of `gather` are subclasses of `Future`.
+    if awaited is not None and type(awaited) is not asyncio.Future:
+        return True
+    # `run_in_executor` and `shield` return a plain future, but attach a callback to it.
+    if getattr(awaited, "_callbacks", None):
+        return True
+
+    while code := getattr(coroutine, "cr_code", None):
+        if code.co_name in _DELEGATING_FUNCTIONS:
+            return True
+        coroutine = coroutine.cr_await
+    return False

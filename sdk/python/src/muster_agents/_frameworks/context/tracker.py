@@ -1,0 +1,281 @@
+"""Attributes the edits of contexts to the calls that made them, and restores the changes of recorded calls.
+
+A *call* is one run of a tool, a hook or a graph node. All calls of an attempt share one tracker, because
+several agents may share a context. This module does no I/O.
+"""
+
+import itertools
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypedDict
+
+from ..._shared import warnings
+from ..._shared.errors import Fatal, ReplayDiverged
+from .changes import Change, Codec, Root, Roots, Route, outline, routes_from
+from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
+from .slots import Slot
+from .snapshot import Edit, Snapshot
+
+# A look costs time in proportion to the size of the contexts. Above this size, the tracker does not look
+# whenever a call pauses, and so cannot tell the edits of parallel calls apart.
+_FREQUENT_LOOK_SIZE_MAX = 20_000
+
+_NO_SUCH_OBJECT = "the replay has no such object"
+
+# The `id()` of an object, and the key of one of its members.
+_Address = tuple[int, Any]
+
+
+class RecordedChanges(TypedDict):
+    # A higher rank means a later state. A change includes the earlier changes of parallel calls to that value.
+    rank: list[int]
+    changes: list[Change]
+
+
+@dataclass(eq=False)
+class Call:
+    # Identifies the call in every attempt.
+    key: str
+    # Names the call in messages, as in "the tool 'search'".
+    subject: str
+    roots: Roots
+    parent: "Call | None" = None
+    # Whether the call's code may run at any time, because it is in a thread or in another asyncio task.
+    is_unobserved: bool = True
+    # The values that the call has changed, directly or through the calls inside it. The dict is an ordered set.
+    addresses: dict[_Address, None] = field(default_factory=dict)
+
+    @property
+    def lineage(self) -> "list[Call]":
+        return [self, *self.parent.lineage] if self.parent else [self]
+
+
+class Tracker:
+    def __init__(self) -> None:
+        self._inspector = Inspector()
+        self._codec = Codec(self._inspector)
+        self._sequence = itertools.count()
+        self._running: list[Call] = []
+        # The snapshot and the slots are discarded whenever no call is running.
+        self._snapshot = Snapshot(self._inspector.members)
+        self._slots: dict[_Address, Slot] = {}
+        # For each value that this attempt has changed or restored, its owner and the rank of its state.
+        self._ranks: dict[_Address, tuple[Any, list[int]]] = {}
+        # For each restored value, the calls whose edits it may already include.
+        self._included_calls: dict[_Address, set[str]] = {}
+
+    def tracks(self, roots: Roots) -> bool:
+        self._adopt(roots)
+        return any(self._inspector.members(root.value) is not None for root in roots.values())
+
+    def _adopt(self, roots: Roots) -> None:
+        for root in roots.values():
+            if root.on_mismatch == "overwrite":
+                self._inspector.treat_as_data(root.value)
+
+    # Recording
+
+    def begin(self, call: Call, active: Call | None = None) -> None:
+        self.look(active)
+        self._snapshot.add(root.value for root in call.roots.values())
+        self._running.append(call)
+
+    def look_if_parallel(self, active: Call | None) -> None:
+        """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
+        if len(self._innermost_calls()) > 1 and self._snapshot.size <= _FREQUENT_LOOK_SIZE_MAX:
+            self.look(active)
+
+    def look(self, active: Call | None = None) -> None:
+        """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
+        if not (edits := self._snapshot.take_edits()):
+            return
+
+        innermost = self._innermost_calls()
+        authors = [call for call in innermost if call is active or call.is_unobserved]
+        if not authors or self._snapshot.size > _FREQUENT_LOOK_SIZE_MAX:
+            authors = innermost
+        for edit in edits:
+            self._slot_for(edit, authors).add(edit, {author.key for author in authors})
+
+    def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
+        """Returns the call's changes. `last_order` is the `order` of the task's latest record."""
+        self.look()
+        self._running.remove(call)
+        try:
+            return self._settle(call, [last_order, next(self._sequence)], has_failed)
+        finally:
+            if not self._running:
+                self._snapshot = Snapshot(self._inspector.members)
+                self._slots = {}
+
+    def _innermost_calls(self) -> list[Call]:
+        parents = {call.parent for call in self._running}
+        return [call for call in self._running if call not in parents]
+
+    def _slot_for(self, edit: Edit, authors: Iterable[Call]) -> Slot:
+        address = (id(edit.owner), edit.key)
+        for author in authors:
+            for call in author.lineage:
+                call.addresses[address] = None
+        if address not in self._slots:
+            self._slots[address] = Slot(edit.owner, edit.key, edit.before, edit.before, edit.before)
+        return self._slots[address]
+
+    def _settle(self, call: Call, rank: list[int], has_failed: bool) -> RecordedChanges | None:
+        slots_by_owner: dict[int, list[Slot]] = {}
+        repeated: set[_Address] = set()
+        for address in call.addresses:
+            if not (slot := self._slots.get(address)):
+                continue
+            is_author = call.key in slot.authors() | slot.included_calls
+            if is_author and call.key in self._included_calls.get(address, ()):
+                repeated.add(address)
+            slot.settle({outer.key for outer in call.lineage})
+            # A failed call may run again in the task's next try.
+            if not has_failed:
+                slot.included_calls.discard(call.key)
+            self._ranks[address] = (slot.owner, rank)
+            self._inspector.note_change(slot.owner)
+            slots_by_owner.setdefault(id(slot.owner), []).append(slot)
+        if not slots_by_owner:
+            return None
+
+        changes: list[Change] = []
+        for name, root in call.roots.items():
+            for route in routes_from(name, root, self._inspector, self._settled_members):
+                slots = slots_by_owner.get(id(route.value), [])
+                for slot in slots:
+                    if (id(slot.owner), slot.key) in repeated:
+                        raise _repeated_change(call, route.to(slot.key, None, self._inspector).label)
+                changes += self._changes_at(route, slots)
+        return {"rank": rank, "changes": changes} if changes else None
+
+    def _settled_members(self, owner: Any) -> Members | None:
+        """Returns an object's members as a replay would have them, without the edits of running calls."""
+        if (members := self._snapshot.members_of(owner)) is None:
+            return None
+        slots = ((key, self._slots.get((id(owner), key))) for key in members)
+        return members | {key: slot.settled for key, slot in slots if slot}
+
+    def _changes_at(self, route: Route, slots: list[Slot]) -> list[Change]:
+        changes: list[tuple[Slot, Change]] = []
+        has_new_resource = False
+        for slot in slots:
+            target = route.to(slot.key, None, self._inspector)
+            change: Change = {
+                "label": target.label,
+                "is_data": target.is_data,
+                "is_private": target.is_private,
+            }
+            try:
+                change |= self._codec.describe(slot, route)
+            except Fatal:
+                if not target.is_data and is_resource(slot.settled):
+                    has_new_resource = True
+                    continue
+                change["is_lost"] = True
+                # The path itself may be what cannot be stored, so only its root is certain.
+                change["path"] = self._codec.encode(list(route.path[:1]))
+                with suppress(Fatal):
+                    change["path"] = self._codec.encode(list(route.path))
+            if slot.included_calls:
+                change["includes"] = sorted(slot.included_calls)
+            changes.append((slot, change))
+
+        # An object that has opened a connection will open another one in a replay, unless a restored flag
+        # tells it that it is connected already.
+        return [
+            change
+            for slot, change in changes
+            if change["is_data"] or not (has_new_resource and isinstance(slot.settled, bool))
+        ]
+
+    # Restoring
+
+    def restore(self, call: Call, recorded: RecordedChanges) -> list[warnings.WorkerWarning]:
+        """Repeats the changes of a call that a replay has skipped. Raises `ReplayDiverged` if that is impossible."""
+        self._adopt(call.roots)
+        self.look(call.parent)
+        found_warnings = []
+        for change in recorded["changes"]:
+            if reason := self._restore_change(call, change, recorded["rank"]):
+                # A private attribute often holds a cache, and the inside of an object may be a client's own
+                # business. A correct program can do without those.
+                is_needed = change["is_data"] or (change.get("is_lost") and not change["is_private"])
+                warning = warnings.context_not_restored(call.subject, change["label"], reason)
+                if is_needed:
+                    raise ReplayDiverged(f"{warning.message} {warning.remedy}")
+                found_warnings.append(warning)
+
+        outer_calls = call.lineage[1:]
+        for edit in self._snapshot.take_edits():
+            slot = self._slot_for(edit, outer_calls)
+            slot.add(edit, {call.key})
+            slot.settle({outer.key for outer in call.lineage})
+            slot.included_calls.discard(call.key)
+        return found_warnings
+
+    def _restore_change(self, call: Call, change: Change, rank: list[int]) -> str | None:
+        """Returns the reason if the change cannot be restored."""
+        name, *path = self._codec.decode(change["path"])
+        if not (root := call.roots.get(name)):
+            return _NO_SUCH_OBJECT
+
+        owners = [root.value]
+        for key in path:
+            owners.append(children_in(self._inspector.members(owners[-1]) or {}).get(key))
+        # An object that outlives the attempt still has the change, and maybe those of other tasks.
+        if not change["is_data"] and any(map(self._inspector.is_shared, owners)):
+            return None
+        if change.get("is_lost"):
+            return "the new value cannot be stored"
+
+        members = self._inspector.members(owners[-1])
+        key = self._codec.decode(change["key"]) if "key" in change else CONTENT
+        if members is None or (key is CONTENT) != (CONTENT in members):
+            return _NO_SUCH_OBJECT
+        return self._write(call, change, rank, root, owners[-1], key, members.get(key, MISSING))
+
+    def _write(
+        self, call: Call, change: Change, rank: list[int], root: Root, owner: Any, key: Any, present: Any
+    ) -> str | None:
+        address = (id(owner), key)
+        outer_keys = {outer.key for outer in call.lineage}
+        known = self._ranks.get(address)
+        if (slot := self._slots.get(address)) and slot.authors() - outer_keys:
+            return "a parallel call has changed it first"
+        if known and known[1] > rank:
+            return None
+
+        value = self._codec.decode(change["value"]) if "value" in change else MISSING
+        if "start" in change:
+            value = [*present[: change["start"]], *value]
+        may_overwrite = change["is_data"] and root.on_mismatch == "overwrite"
+        is_expected = known or slot or outline(present) == change["before"]
+        if not (is_expected or may_overwrite):
+            return None if _has_already(present, value) else "the replay began with a different value"
+
+        write_member(owner, key, value)
+        self._inspector.note_change(owner)
+        self._ranks[address] = (owner, rank)
+        self._included_calls[address] = set(change.get("includes", ())) - outer_keys
+        return None
+
+
+def _has_already(present: Any, value: Any) -> bool:
+    """Returns whether a value shows the change, as it does if the handler loads it from where the call saved it."""
+    if isinstance(present, list) and isinstance(value, list) and value:
+        present = present[: len(value)]
+    try:
+        return present is value or bool(present == value)
+    except (TypeError, ValueError):
+        return False
+
+
+def _repeated_change(call: Call, label: str) -> ReplayDiverged:
+    return ReplayDiverged(
+        f"{call.subject} ran again and changed `{label}`, which may already include the same change from its "
+        "first run, because a parallel call recorded that value. Retry the task from the start. To prevent this, "
+        "let parallel calls change different values, or run them one at a time"
+    )

@@ -1,0 +1,117 @@
+// Decides which objects in a context are tracked, and reads and writes their members.
+//
+// Data means plain objects, arrays, maps, sets and dates. The properties of class instances are tracked too, except
+// for resources, such as connections, which only make sense in one process.
+
+import { EventEmitter } from "node:events";
+import { types } from "node:util";
+
+export type Members = Map<unknown, unknown>;
+
+/** The value of a member that does not exist. */
+export const MISSING = Symbol("missing");
+/** The key of the only member of an array, set or date. That member is an array with all its items. */
+export const CONTENT = Symbol("content");
+
+const DATA_PROTOTYPES: unknown[] = [
+  null,
+  ...[Object, Array, Map, Set, Date].map(({ prototype }): unknown => prototype),
+];
+const RESOURCE_CLASSES = [EventEmitter, EventTarget, Promise, ReadableStream, WritableStream];
+/** How deeply a new object is searched for resources. */
+const RESOURCE_LEVELS_MAX = 3;
+
+/** For each object, the only attempt's inspector that has seen it, or `null` if several have. */
+const viewers = new WeakMap<object, symbol | null>();
+
+export const isObject = (value: unknown): value is object => typeof value === "object" && value !== null;
+
+export const isData = (value: unknown): boolean =>
+  isObject(value) && !types.isProxy(value) && DATA_PROTOTYPES.includes(Object.getPrototypeOf(value));
+
+function isResource(value: unknown): boolean {
+  if (!isObject(value)) return typeof value === "function";
+  if (types.isProxy(value)) return true;
+  const isTimer = "hasRef" in value;
+  return isTimer || RESOURCE_CLASSES.some((Class) => value instanceof Class);
+}
+
+/** Whether a value is a resource, or a client that holds one. */
+export function isClient(value: unknown): boolean {
+  function holdsResource(inner: unknown, levels: number): boolean {
+    if (isResource(inner)) return true;
+    if (!isObject(inner) || levels === 0) return false;
+    return [...childrenIn(membersOf(inner)).values()].some((child) => holdsResource(child, levels - 1));
+  }
+  return !isData(value) && holdsResource(value, RESOURCE_LEVELS_MAX);
+}
+
+/** Reads the objects in the contexts of one attempt. */
+export class Inspector {
+  readonly #token = Symbol();
+
+  /** Whether another attempt has seen the object, which therefore outlives a replay. */
+  isShared(value: unknown): boolean {
+    if (!isObject(value)) return false;
+    const isOwn = !viewers.has(value) || viewers.get(value) === this.#token;
+    viewers.set(value, isOwn ? this.#token : null);
+    return !isOwn;
+  }
+
+  /** Returns a copy of a value's members, or `undefined` if the value is not tracked. */
+  members(value: unknown): Members | undefined {
+    if (!isObject(value) || isResource(value) || ArrayBuffer.isView(value) || this.isShared(value)) return undefined;
+    return membersOf(value);
+  }
+}
+
+function membersOf(value: object): Members {
+  if (Array.isArray(value) || value instanceof Set) return new Map([[CONTENT, [...(value as Iterable<unknown>)]]]);
+  if (value instanceof Date) return new Map([[CONTENT, [value.getTime()]]]);
+  if (value instanceof Map) return new Map(value as Members);
+
+  // Getters are not called, because they may have effects.
+  const members: Members = new Map();
+  for (const name of Object.keys(value)) {
+    const descriptor = Object.getOwnPropertyDescriptor(value, name);
+    if (descriptor && "value" in descriptor) members.set(name, descriptor.value);
+  }
+  return members;
+}
+
+/** Returns the values that a path can lead to. For an array or a set, the keys are the indexes. */
+export function childrenIn(members: Members | undefined): Members {
+  const content = members?.get(CONTENT) as unknown[] | undefined;
+  return content ? new Map(content.entries()) : (members ?? new Map<unknown, unknown>());
+}
+
+export const memberIn = (members: Members, key: unknown): unknown => (members.has(key) ? members.get(key) : MISSING);
+
+export function writeMember(owner: object, key: unknown, value: unknown): void {
+  if (key === CONTENT) {
+    writeContent(owner, value as unknown[]);
+  } else if (owner instanceof Map) {
+    if (value === MISSING) owner.delete(key);
+    else owner.set(key, value);
+  } else if (value === MISSING) {
+    Reflect.deleteProperty(owner, key as string);
+  } else {
+    // An assignment could run a setter, such as that of `__proto__`.
+    const attributes = Object.hasOwn(owner, key as string)
+      ? {}
+      : { writable: true, enumerable: true, configurable: true };
+    Object.defineProperty(owner, key as string, { value, ...attributes });
+  }
+}
+
+function writeContent(owner: object, items: unknown[]): void {
+  if (owner instanceof Date) {
+    owner.setTime(items[0] as number);
+  } else if (owner instanceof Set) {
+    owner.clear();
+    for (const item of items) owner.add(item);
+  } else if (Array.isArray(owner)) {
+    owner.length = 0;
+    for (const item of items) owner.push(item);
+  }
+}

@@ -1,0 +1,267 @@
+// Attributes the edits of contexts to the calls that made them, and restores the changes of recorded calls.
+//
+// A call is one run of a tool or a callback. All calls of an attempt share one tracker, because several agents may
+// share a context. This module does no I/O.
+
+import { isDeepStrictEqual } from "node:util";
+import { contextNotRestored, type Warning } from "../../worker/attempt/warnings.js";
+import { ReplayDiverged } from "../../worker/errors.js";
+import {
+  type Change,
+  decodeUpdate,
+  encodeUpdate,
+  extend,
+  labelOf,
+  outline,
+  type Roots,
+  type Route,
+  routesFrom,
+  storableKey,
+  type Update,
+} from "./changes.js";
+import { childrenIn, CONTENT, Inspector, isClient, memberIn, type Members, MISSING, writeMember } from "./members.js";
+import { Slot } from "./slots.js";
+import { type Edit, Snapshot } from "./snapshot.js";
+
+/**
+ * How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the edits
+ * of those calls apart.
+ */
+const COMPARISONS_MAX = 2_000_000;
+const SHARED = Symbol("shared");
+
+export interface RecordedChanges {
+  /** A higher rank means a later state. A change includes the earlier changes of parallel calls to that value. */
+  rank: [number, number];
+  changes: Change[];
+}
+
+export interface Call {
+  /** Identifies the call in every attempt. */
+  key: string;
+  name: string;
+  roots: Roots;
+  parent: Call | undefined;
+  /** The values that the call has changed, directly or through the calls inside it. */
+  slots: Set<Slot>;
+}
+
+/** What is known of a value that this attempt has changed or restored. */
+interface KnownState {
+  rank: RecordedChanges["rank"];
+  /** The calls whose edits the restored value may already include. */
+  includedCalls: string[];
+}
+
+/** A map whose keys are an object and the key of one of its members. */
+class MemberMap<Value> {
+  readonly #byOwner = new Map<unknown, Map<unknown, Value>>();
+
+  of(owner: unknown): ReadonlyMap<unknown, Value> {
+    return this.#byOwner.get(owner) ?? new Map<unknown, Value>();
+  }
+
+  set(owner: unknown, key: unknown, value: Value): void {
+    const values = this.#byOwner.get(owner) ?? new Map<unknown, Value>();
+    this.#byOwner.set(owner, values.set(key, value));
+  }
+}
+
+const lineageOf = (call: Call | undefined): Call[] => (call ? [call, ...lineageOf(call.parent)] : []);
+const lineageKeysOf = (call: Call): string[] => lineageOf(call).map(({ key }) => key);
+
+export class Tracker {
+  readonly #inspector = new Inspector();
+  readonly #running = new Set<Call>();
+  readonly #known = new MemberMap<KnownState>();
+  #sequence = 0;
+  // These three start afresh whenever no call is running.
+  #snapshot = new Snapshot(this.#inspector);
+  #slots = new MemberMap<Slot>();
+  #comparisons = 0;
+
+  tracks(roots: Roots): boolean {
+    return Object.values(roots).some((root) => this.#inspector.members(root));
+  }
+
+  begin(call: Call, active: Call | undefined): void {
+    this.#look(active);
+    this.#snapshot.add(Object.values(call.roots));
+    this.#running.add(call);
+  }
+
+  /** Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable. */
+  lookIfParallel(active: Call | undefined): void {
+    if (this.#comparisons > COMPARISONS_MAX || this.#innermostCalls().length < 2) return;
+    this.#look(active);
+    this.#comparisons += this.#snapshot.size;
+  }
+
+  /** Returns the call's changes. `lastOrder` is the `order` of the task's latest record. */
+  end(call: Call, active: Call | undefined, lastOrder: number, hasFailed: boolean): RecordedChanges | undefined {
+    this.#look(active);
+    this.#running.delete(call);
+    this.#sequence += 1;
+    try {
+      return this.#settle(call, [lastOrder, this.#sequence], hasFailed);
+    } finally {
+      if (this.#running.size === 0) {
+        this.#snapshot = new Snapshot(this.#inspector);
+        this.#slots = new MemberMap();
+        this.#comparisons = 0;
+      }
+    }
+  }
+
+  /** Repeats the changes of a call that a replay has skipped. Throws `ReplayDiverged` if that is impossible. */
+  restore(call: Call, { rank, changes }: RecordedChanges): Warning[] {
+    this.#look(call.parent);
+    const warnings: Warning[] = [];
+    for (const change of changes) {
+      const reason = change.update
+        ? this.#restoreUpdate(call, change, decodeUpdate(change.update), rank)
+        : this.#reasonForLoss(call, change);
+      if (!reason) continue;
+
+      // A private property often holds a cache, and the inside of an instance may be a client's own business. A correct
+      // program can do without those.
+      const warning = contextNotRestored(call.name, change.label, reason);
+      const isNeeded = change.isData || (!change.update && !change.isPrivate);
+      if (isNeeded) throw new ReplayDiverged(`${warning.message} ${warning.remedy}`);
+      warnings.push(warning);
+    }
+
+    for (const edit of this.#snapshot.takeEdits()) {
+      const slot = this.#slotFor(edit, call.parent ? [call.parent] : []);
+      slot.add(edit, [call.key]);
+      slot.settle(lineageKeysOf(call));
+      slot.includedCalls.delete(call.key);
+    }
+    return warnings;
+  }
+
+  /** Attributes the edits since the last look. `active` is the call whose code has run since then, if that is known. */
+  #look(active: Call | undefined): void {
+    const edits = this.#snapshot.takeEdits();
+    if (edits.length === 0) return;
+
+    const isKnown = active && this.#running.has(active) && this.#comparisons <= COMPARISONS_MAX;
+    const authors = isKnown ? [active] : this.#innermostCalls();
+    const keys = authors.map(({ key }) => key);
+    for (const edit of edits) this.#slotFor(edit, authors).add(edit, keys);
+  }
+
+  #innermostCalls(): Call[] {
+    const parents = new Set(Array.from(this.#running, ({ parent }) => parent));
+    return [...this.#running].filter((call) => !parents.has(call));
+  }
+
+  #slotFor(edit: Edit, authors: Call[]): Slot {
+    const slot = this.#slots.of(edit.owner).get(edit.key) ?? new Slot(edit);
+    this.#slots.set(edit.owner, edit.key, slot);
+    for (const call of authors.flatMap(lineageOf)) call.slots.add(slot);
+    return slot;
+  }
+
+  #settle(call: Call, rank: RecordedChanges["rank"], hasFailed: boolean): RecordedChanges | undefined {
+    const repeated = new Set<Slot>();
+    for (const slot of call.slots) {
+      const includedCalls = this.#known.of(slot.owner).get(slot.key)?.includedCalls ?? [];
+      const isAuthor = slot.authors().includes(call.key) || slot.includedCalls.has(call.key);
+      if (isAuthor && includedCalls.includes(call.key)) repeated.add(slot);
+      slot.settle(lineageKeysOf(call));
+      // A failed call may run again in the task's next try.
+      if (!hasFailed) slot.includedCalls.delete(call.key);
+      this.#known.set(slot.owner, slot.key, { rank, includedCalls });
+    }
+    if (call.slots.size === 0) return undefined;
+
+    const changes: Change[] = [];
+    for (const route of routesFrom(call.roots, (owner) => this.#settledMembers(owner))) {
+      const slots = [...this.#slots.of(route.value).values()].filter((slot) => call.slots.has(slot));
+      const repeatedSlot = slots.find((slot) => repeated.has(slot));
+      if (repeatedSlot) throw repeatedChange(call, labelOf(extend(route, repeatedSlot.key)));
+      for (const change of changesAt(route, slots)) changes.push(change);
+    }
+    return changes.length > 0 ? { rank, changes } : undefined;
+  }
+
+  /** Returns an object's members as a replay would have them, without the edits of running calls. */
+  #settledMembers(owner: unknown): Members | undefined {
+    const members = this.#snapshot.membersOf(owner);
+    const settled = Array.from(this.#slots.of(owner), ([key, slot]) => [key, slot.settled] as const);
+    return members && new Map([...members, ...settled]);
+  }
+
+  #reasonForLoss({ roots }: Call, { ownerPath }: Change): string | undefined {
+    return this.#ownerAt(roots, ownerPath ?? []) === SHARED ? undefined : "the new value cannot be stored";
+  }
+
+  /** Returns `SHARED` for an object that outlives the attempt. It still has its changes, and maybe those of others. */
+  #ownerAt(roots: Roots, [name, ...keys]: unknown[]): unknown {
+    let owner = roots[name as string];
+    for (const key of keys) {
+      if (this.#inspector.isShared(owner)) return SHARED;
+      owner = childrenIn(this.#inspector.members(owner)).get(key);
+    }
+    return this.#inspector.isShared(owner) ? SHARED : owner;
+  }
+
+  /** Returns the reason if the update cannot be restored. */
+  #restoreUpdate(call: Call, change: Change, update: Update, rank: RecordedChanges["rank"]): string | undefined {
+    const owner = this.#ownerAt(call.roots, update.path);
+    if (owner === SHARED) return undefined;
+    const members = this.#inspector.members(owner);
+    const key = update.start === undefined ? update.key : CONTENT;
+    if (!members || members.has(CONTENT) !== (key === CONTENT)) return "the replay has no such object";
+
+    const outerKeys = lineageKeysOf(call);
+    const slot = this.#slots.of(owner).get(key);
+    const known = this.#known.of(owner).get(key);
+    if (slot?.authors().some((author) => !outerKeys.includes(author))) return "a parallel call has changed it first";
+    if (known && (known.rank[0] - rank[0] || known.rank[1] - rank[1]) > 0) return undefined;
+
+    const present = memberIn(members, key);
+    let value = "value" in update ? update.value : MISSING;
+    if (key === CONTENT) value = [...(present as unknown[]).slice(0, update.start), ...(value as unknown[])];
+    if (!known && !slot && outline(present, key) !== update.before) {
+      return hasAlready(present, value) ? undefined : "the replay began with a different value";
+    }
+
+    writeMember(owner as object, key, value);
+    const includedCalls = change.includes.filter((included) => !outerKeys.includes(included));
+    this.#known.set(owner, key, { rank, includedCalls });
+    return undefined;
+  }
+}
+
+function changesAt(route: Route, slots: Slot[]): Change[] {
+  // An object that has opened a connection will open another one in a replay, unless a restored flag tells it that it
+  // is connected already.
+  const hasNewClient = slots.some(({ settled }) => isClient(settled));
+  const changes: Change[] = [];
+  for (const slot of slots) {
+    const target = extend(route, slot.key);
+    const isFlag = hasNewClient && !target.isData && typeof slot.settled === "boolean";
+    if (isFlag || isClient(slot.settled)) continue;
+
+    const { isData, isPrivate } = target;
+    const update = encodeUpdate(slot, route);
+    const details = update ? { update } : { ownerPath: route.path.map(storableKey) };
+    changes.push({ label: labelOf(target), isData, isPrivate, includes: [...slot.includedCalls], ...details });
+  }
+  return changes;
+}
+
+/** Whether a value shows the change, as it does if the handler loads it from where the call saved it. */
+function hasAlready(present: unknown, value: unknown): boolean {
+  const isList = Array.isArray(present) && Array.isArray(value) && value.length > 0;
+  return isDeepStrictEqual(isList ? present.slice(0, value.length) : present, value);
+}
+
+const repeatedChange = ({ name }: Call, label: string): ReplayDiverged =>
+  new ReplayDiverged(
+    `the step '${name}' ran again and changed \`${label}\`, which may already include the same change from its first ` +
+      "run, because a parallel call recorded that value. Retry the task from the start. To prevent this, let " +
+      "parallel calls change different values, or run them one at a time",
+  );

@@ -1,0 +1,155 @@
+"""What tools do to their context, and what a replay must make of it, for every adapter.
+
+Each check gets `call_tools`, an `async (world, task, context, tools)` that runs the tools in parallel with a framework.
+"""
+
+import asyncio
+import sqlite3
+import threading
+import uuid
+
+from comparison import Pattern
+from scripted_model import Reply, say
+
+from muster_agents import TaskFailed
+
+
+class Item:
+    __slots__ = ("name",)
+
+    def __init__(self, name):
+        self.name = name
+
+
+class Cart:
+    def __init__(self):
+        self.items = []
+        self._total = 0
+
+
+class Database:
+    def __init__(self):
+        self.is_connected = False
+        self.connection = None
+
+    def query(self):
+        if not self.is_connected:
+            self.connection = sqlite3.connect(":memory:", check_same_thread=False)
+            self.is_connected = True
+        return self.connection.execute("SELECT 1").fetchone()[0]
+
+
+async def until(condition):
+    for _ in range(6000):
+        if condition():
+            return
+        await asyncio.sleep(0.01)
+
+
+def call_all_tools(request):
+    if request.results:
+        return say("Done.")
+    return Reply(calls=[(tool["function"]["name"], {}) for tool in request.body["tools"]])
+
+
+def outcome_of(comparison, handler):
+    name = uuid.uuid4().hex
+    comparison._worlds[name] = comparison.world_type(Pattern("context", call_all_tools, None, handler))
+    try:
+        return comparison.server.run("agent", "one", conversation=name, answers=lambda _: True)
+    except TaskFailed as error:
+        return error
+
+
+def check_restored_changes(comparison, call_tools):
+    shared = Cart()
+
+    async def add(context):
+        context["cart"].items.append(Item("tea"))
+        context["cart"]._total += 3
+        context["database"].query()
+        context["shared"].items.append("this task")
+
+    async def handler(world, task):
+        context = {"cart": Cart(), "database": Database(), "shared": shared}
+        await call_tools(world, task, context, [add])
+        if task.attempt == 1:
+            shared.items[:] = ["another task"]
+        await task.approve("Pay?")
+        cart = context["cart"]
+        return [task.attempt, [item.name for item in cart.items], cart._total, context["database"].query()]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"], 3, 1]
+    assert shared.items == ["another task"]
+    assert "run_state_changed" not in [warning["code"] for warning in outcome.warnings]
+
+
+def check_unstorable_change(comparison, call_tools):
+    async def add(context):
+        context["cart"].discount = lambda price: price / 2
+
+    async def handler(world, task):
+        await call_tools(world, task, {"cart": Cart()}, [add])
+        await task.approve("Pay?")
+
+    failure = outcome_of(comparison, handler)
+    assert failure.code == "replay_diverged"
+    assert "cart.discount" in str(failure)
+
+
+def crash_between_parallel_tools(comparison, call_tools, in_threads=False):
+    """Both tools change the same values, and the worker stops when only the fast one is recorded."""
+
+    async def handler(world, task):
+        attempt = task._attempt
+        has_slow_changed = threading.Event()
+
+        def change(context, name, amount):
+            context["cart"].items.append(name)
+            context["cart"]._total += amount
+
+        async def crash_after_fast_tool():
+            await until(lambda: "cart.items" in str(list(attempt.replay.records.all())))
+            await attempt.flush()
+            attempt.park_for(1)
+
+        async def slow(context):
+            change(context, "slow", 5)
+            has_slow_changed.set()
+            await until(lambda: task.attempt > 1)
+
+        async def fast(context):
+            await until(has_slow_changed.is_set)
+            change(context, "fast", 3)
+
+        def in_thread(tool):
+            async def delegate(context):
+                work = asyncio.wait_for(tool(context), 1 if tool is slow else None)
+                await asyncio.to_thread(asyncio.run, work)
+
+            delegate.__name__ = tool.__name__
+            return delegate
+
+        if task.attempt == 1:
+            attempt.spawn(crash_after_fast_tool())
+        context = {"cart": Cart()}
+        tools = [slow, fast]
+        await call_tools(world, task, context, list(map(in_thread, tools)) if in_threads else tools)
+        await task.approve("Pay?")
+        return [context["cart"].items, context["cart"]._total]
+
+    return outcome_of(comparison, handler)
+
+
+def check_parallel_changes(comparison, call_tools):
+    assert crash_between_parallel_tools(comparison, call_tools).result == [["fast", "slow"], 8]
+
+
+def check_inseparable_changes(comparison, call_tools):
+    failure = crash_between_parallel_tools(comparison, call_tools, in_threads=True)
+    assert failure.code == "replay_diverged"
+    assert "may already include the same change" in str(failure)
+
+
+CHECKS = [check_restored_changes, check_unstorable_change, check_parallel_changes, check_inseparable_changes]
