@@ -5,9 +5,10 @@ import { randomBytes } from "node:crypto";
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import { describe, test } from "node:test";
 import { muster, scratch } from "../harness/cli.mjs";
-import { act, appFor, Chat, delegate, write } from "../harness/conversations.mjs";
+import { act, answers, appFor, Chat, DAY_MS, delegate, write } from "../harness/conversations.mjs";
 import { dataUrl, Files, KIB, partFor, rowCount } from "../harness/files.mjs";
 import { onQueues } from "../harness/queues.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 import { until } from "../harness/server.mjs";
 import { idIn, query } from "../harness/stored.mjs";
 
@@ -196,5 +197,92 @@ describe("a task's files", () => {
     assert.equal(code, 0, stderr);
     assert.deepEqual(await readdir(folder.file("out")), ["_loud.txt"]);
     assert.equal(await readFile(folder.file("out/_loud.txt"), "utf8"), "HELLO");
+  });
+
+  const passDays = (days) => world.server.advanceClock(days * DAY_MS + 60_000, { purge: true });
+  const exists = async (file) => (await rowCount(world.server, `files WHERE id = ${idIn(world.server, file)}`)) === 1;
+
+  test("stay while a schedule or a message refers to them", async () => {
+    const { fleet, as } = await working();
+    const [schedules, recipient, mine] = [new Schedules(fleet), await fleet.agent(), as(fleet.client)];
+    const [replaced, scheduled, sent] = [await mine.upload("a"), await mine.upload("b"), await mine.upload("c")];
+    const monthly = (input) => ({ every_ms: 30 * DAY_MS, task: { input } });
+    await schedules.set("report", monthly(replaced));
+    await schedules.set("report", monthly(scheduled));
+    const foreign = await schedules.ask("PUT", "/other", schedules.body(monthly(await as(recipient).upload("d"))));
+    assert.equal(foreign.error.code, "VALIDATION_ERROR");
+    const body = { to_agent_id: recipient.id, type: "invoice", payload: { sent } };
+    await world.server.ok("POST", "/api/v1/messages", { key: fleet.client.key, body });
+
+    await passDays(2);
+    assert.deepEqual([await exists(replaced), await mine.status(scheduled)], [false, 200]);
+    assert.deepEqual([await as(recipient).status(sent), await as(recipient).status(scheduled)], [200, 404]);
+    await schedules.ok("DELETE", "/report");
+    await passDays(6);
+    assert.deepEqual([await exists(scheduled), await exists(sent)], [false, false]);
+  });
+
+  test("that an event, an answer or a step refers to reach the worker and a retry, and go with the task", async () => {
+    const { fleet, worker, as } = await working();
+    const [mine, workers] = [as(fleet.client), as(worker.agent)];
+    const [sent, answered, named] = [await mine.upload("a"), await mine.upload("b"), await mine.upload("c")];
+    const [draft, foreign] = [await workers.upload("d"), await as(await fleet.agent()).upload("e")];
+    const task = await fleet.give();
+    const record = { number: 1, revision: 1, key: "/a", kind: "step", name: "a", status: "completed", result: draft };
+    await act(worker, "release", await worker.next(), { records: [record], questions: [{ id: "q", kind: "input" }] });
+    await fleet.ok(fleet.client, `POST /${task.id}/events`, { name: "scan", body: { sent, foreign, text: named.url } });
+    await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("q", answered));
+    await act(worker, "fail", await worker.next(), { error: "Lost.", retry: false });
+    assert.equal(await mine.status(draft), 404, "a step shares nothing with the client");
+
+    await passDays(2);
+    const { id: task_id } = await fleet.ok(fleet.client, `POST /${task.id}/retry`);
+    await fleet.ok(fleet.client, `DELETE /${task.id}`);
+    const claim = await worker.next();
+    const statuses = await Promise.all([sent, answered, draft, named].map((file) => workers.status(file, { task_id })));
+    assert.deepEqual(statuses, [200, 200, 200, 404]);
+    assert.deepEqual([await exists(named), await exists(foreign)], [true, false]);
+
+    await act(worker, "complete", claim);
+    await fleet.ok(fleet.client, `DELETE /${task_id}`);
+    assert.deepEqual([await exists(sent), await exists(answered), await exists(named)], [false, false, false]);
+  });
+
+  test("stay for the state of a conversation, which does not keep the file of a deleted turn", async () => {
+    const { fleet, worker, as } = await working();
+    const chat = new Chat(fleet);
+    const [contract, notes] = [await as(fleet.client).upload("a"), await as(worker.agent).upload("b")];
+    const first = await chat.send(saying(contract));
+    await act(worker, "complete", await worker.next());
+    await chat.send("And now?");
+    const claim = await worker.next();
+    await fleet.ok(worker.agent, `PUT /${claim.task.id}/state`, { state: { contract, notes: notes.url } });
+    await act(worker, "complete", claim);
+
+    await passDays(2);
+    await fleet.ok(fleet.client, `DELETE /${first.id}`);
+    assert.deepEqual([await exists(contract), await exists(notes)], [false, true]);
+  });
+
+  test("reach a cleanup, which keeps its input and its files after an erasure until it has completed", async () => {
+    const { fleet, worker, as } = await working();
+    const task = await fleet.give();
+    const claim = await worker.next();
+    const upload = (text) => as(worker.agent).upload(text, { task_id: task.id });
+    const [file, report] = [await upload("a"), await upload("b")];
+    const cleanup = { attempt: claim.attempt, step: "/a", capability: fleet.capability, input: { file } };
+    await fleet.ok(worker.agent, `POST /${task.id}/cleanups`, cleanup);
+    await act(worker, "complete", claim, { output: report });
+    const cleaning = await worker.next();
+    const status = (one) => as(worker.agent).status(one, { task_id: cleaning.task.id });
+    assert.deepEqual([await status(file), await status(report)], [200, 200]);
+
+    await fleet.ok(fleet.client, `DELETE /${task.id}`);
+    await passDays(0);
+    assert.deepEqual([await status(file), await exists(report)], [200, false]);
+    await act(worker, "complete", cleaning);
+    await passDays(0);
+    const { status: ending, input } = await fleet.ok(worker.agent, `GET /${cleaning.task.id}`);
+    assert.deepEqual([ending, input, await exists(file)], ["completed", null, false]);
   });
 });

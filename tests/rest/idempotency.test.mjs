@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { before, test } from "node:test";
 import { onNodeWith } from "../harness/node.mjs";
 import { REPLAYED } from "../harness/rest.mjs";
+import { query } from "../harness/stored.mjs";
 import { range, rate } from "../harness/streams.mjs";
 
 const key = (name) => ({ "x-idempotency-key": name });
@@ -213,6 +214,21 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
       assert.equal((await world.create(name, { name })).status, 201, `${name} is free after its lease`);
     const made = (await world.count()) - before;
     assert.equal(made, 40, "also what was stored and not answered");
+  });
+
+  test("a request whose response a crash has lost is not done again", async () => {
+    const { server, client, provider } = world;
+    const body = { to_agent_id: provider.id, type: "order", payload: {} };
+    const send = () => server.request("POST", "/api/v1/messages", { key: client.key, body, headers: key("lost") });
+    assert.equal((await send()).status, 201);
+    const task = await world.create("lost", { n: 1 });
+    // This is what a node leaves behind if it dies between a request's commit and storing its response.
+    await query(server, "UPDATE keyed_requests SET state = 'pending', status = NULL, body = NULL, lease_until = 0");
+
+    const { status, error } = await send();
+    assert.deepEqual([status, error.code], [409, "IDEMPOTENCY_OUTCOME_UNKNOWN"]);
+    assert.equal((await server.ok("GET", "/api/v1/messages", { key: provider.key })).length, 1);
+    assert.equal((await world.create("lost", { n: 1 })).data.id, task.data.id, "a task has its key in its own row");
   });
 
   test("a key is forgotten after 24 hours", async () => {

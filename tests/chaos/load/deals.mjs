@@ -28,6 +28,8 @@ class Sender extends Maker {
     const { status, data, text } = await this.rest("POST", "/api/v1/messages", this.plan.key, body, {
       "x-idempotency-key": m,
     });
+    // A node died while it handled the first try, so the message may or may not arrive.
+    if (!once && status === 409 && text.includes("outcome_unknown")) return;
     if (status !== 201 && status !== 200) {
       this.failed(`message ${m}: ${status} ${text}`);
       return;
