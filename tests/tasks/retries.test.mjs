@@ -55,6 +55,15 @@ describe("retries", () => {
     assert.equal((await fleet.show(task)).latest_retry, second.id);
   });
 
+  test("a second retry with `from` is warned that the first is still open", async () => {
+    const { cancel, retry } = await claimed();
+    await cancel();
+    const { data: first } = await retry({ from: 0 });
+    const { data: second } = await retry({ from: 0 });
+    assert.deepEqual([first.warnings ?? [], second.warnings.map(({ code }) => code)], [[], ["retry_overlaps"]]);
+    assert.ok(second.warnings[0].message.includes(first.id));
+  });
+
   test("an approval inside a finished step or race needs `from`, and the number in the error asks again", async () => {
     for (const kind of ["step", "race"]) {
       const { worker, claim, cancel, retry } = await claimed();

@@ -255,6 +255,11 @@ impl TaskRetries {
             };
         }
 
+        if request.from.is_some() {
+            let overlap = self.checks.overlap_warning(&original, now).await?;
+            record.warnings.extend(overlap);
+        }
+
         self.factory.set_queue_record(&mut task, record).await?;
         if let Some(named_provider) = &named_provider {
             self.admission.require_price(named_provider, &task)?;

@@ -15,8 +15,10 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::callback_name;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::approvals;
 use muster_protocol::tasks::steps::retry::{InheritedRecords, RetryRequest};
@@ -177,6 +179,32 @@ impl RetryChecks {
                 }))
             }
         }
+    }
+
+    /// Returns a warning if an earlier retry of the task is still open. A request with `from` may
+    /// want two retries at once, but it may also be the second click on a button.
+    pub(super) async fn overlap_warning(
+        &self,
+        original: &Task,
+        now: Timestamp,
+    ) -> Result<Option<TaskWarning>, Refusal> {
+        let Some(earlier_retry) = self.context.store.current_retry(original.id).await? else {
+            return Ok(None);
+        };
+        if !self.is_open(earlier_retry).await? {
+            return Ok(None);
+        }
+
+        let message = format!(
+            "The earlier retry {earlier_retry} of the same task was still open, so both may do the same work."
+        );
+        let remedy = "Unless you want both retries, cancel one of them.";
+        Ok(Some(TaskWarning::from_server(
+            "retry_overlaps",
+            message,
+            remedy,
+            now,
+        )))
     }
 
     /// Rejects a retry that would share a callback URL with an earlier retry that is still open.

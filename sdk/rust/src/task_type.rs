@@ -108,7 +108,10 @@ impl Worker {
         F: Future<Output = Result<Output>> + Send + 'static,
     {
         self.task_with(task_type.capability, options, move |task| {
-            let running = decode_input(task.input()).map(|input| handler(task, input));
+            let running = decode_input(task.input()).and_then(|(input, mismatch)| {
+                task.0.warn_of_ignored_fields(&mismatch)?;
+                Ok(handler(task, input))
+            });
             async move { running?.await }
         })
     }

@@ -80,6 +80,21 @@ export const WARNING_CASES = {
     for (const how of ["call", "start", "map"]) await check(how);
   },
 
+  async "a step that parking restarts is reported, and stops a strict worker if it has awaited other work"(projects) {
+    const project = await projects.withWorker(STRICT);
+    const sleep = ["sleep", 3_600_000];
+    async function warningsWhenParked(instruction) {
+      const task = await project.submit([instruction]);
+      await project.parked(task);
+      return warningsOf(task);
+    }
+
+    assert.deepEqual(await warningsWhenParked(noting("mail", sleep)), ["step_restarted"]);
+    const timed = ["stepWith", { name: "outer", timeoutMs: 60_000 }, [noting("mail"), sleep]];
+    assert.deepEqual(await warningsWhenParked(timed), ["option_ignored"]);
+    await assertStopped(await project.submit([step("mail", ["pause", 5], sleep)]), "step_restarted");
+  },
+
   async "a strict worker stops before a renamed step repeats its work"(projects) {
     const project = await projects.withWorker(STRICT);
     const task = await replayed(project, [["first", [noting("charge")], [noting("pay")]]]);

@@ -22,7 +22,7 @@ struct Note {
 }
 
 fn found<T: DeserializeOwned + Serialize>(given: &Value) -> Result<Value> {
-    decode_input::<T>(given).map(|input| json!(input))
+    decode_input::<T>(given).map(|(input, _)| json!(input))
 }
 
 #[test]

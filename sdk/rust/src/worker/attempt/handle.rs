@@ -37,6 +37,7 @@ use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::legacy_lists::LEGACY_LISTS;
 use crate::time::{now_ms, parse_timestamp_ms};
+use crate::typed_values::FieldMismatch;
 use crate::worker::replay::engine::GoingOn;
 use crate::worker::replay::outbox::Part;
 use crate::worker::replay::race_clocks::StepBackoff;
@@ -356,6 +357,17 @@ impl Attempt {
         Ok(())
     }
 
+    /// Warns if an unknown field of the input may be a misspelt optional field.
+    pub fn warn_of_ignored_fields(
+        &self,
+        FieldMismatch { unknown, absent }: &FieldMismatch,
+    ) -> Result {
+        if unknown.is_empty() || absent.is_empty() {
+            return Ok(());
+        }
+        self.warn(&Warning::input_field_ignored(unknown, absent))
+    }
+
     /// Stops the handler, and parks the task for `ms` milliseconds. The task is not woken earlier,
     /// even if an answer, an event or a child's result arrives.
     pub fn park_for(&self, ms: u64) -> Error {
@@ -387,9 +399,13 @@ impl Attempt {
     /// Returns the key of the scope (the handler or a step) in which the caller runs.
     pub fn scope(&self) -> Result<String> {
         self.check_running()?;
-        Ok(CURRENT_SCOPE
+        let key = CURRENT_SCOPE
             .try_with(|(_, key)| key.clone())
-            .unwrap_or_else(|_| ROOT.into()))
+            .unwrap_or_else(|_| ROOT.into());
+        if let Some(step_try) = &mut self.state.lock().replay.scope_mut(&key).step_try {
+            step_try.has_used_task = true;
+        }
+        Ok(key)
     }
 
     /// Runs the handler, or one try of a step's function.

@@ -10,5 +10,6 @@ pub mod language;
 pub mod outcomes;
 pub mod signing;
 pub mod state;
+pub mod step_restarts;
 pub mod stop_reason;
 pub mod warnings;

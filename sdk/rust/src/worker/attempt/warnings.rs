@@ -80,9 +80,9 @@ impl Warning {
     }
 
     pub fn step_not_replayed(names: &[String], stops: bool) -> Self {
-        let listed = names[..names.len().min(NAMES_MAX)].join("', '");
+        let listed = listed(names);
         let message = format!(
-            "The replay did not reach the recorded operations '{listed}', so their work may be repeated or \
+            "The replay did not reach the recorded operations {listed}, so their work may be repeated or \
              missing."
         );
         let remedy = "If you renamed a step, set `formerly` to its former name. For other changes, give the \
@@ -91,6 +91,45 @@ impl Warning {
             stops,
             ..Self::new("step_not_replayed", message, remedy)
         }
+    }
+
+    pub fn step_restarted(name: &str, stops: bool) -> Self {
+        let message = format!(
+            "The task is parked inside '{name}', which will run again from its first line and repeat any \
+             work before the wait."
+        );
+        let remedy = "Move the wait out of the step, or put the work before the wait into a step of its own.";
+        Self {
+            stops,
+            ..Self::new("step_restarted", message, remedy)
+        }
+    }
+
+    pub fn timeout_restarted(name: &str) -> Self {
+        let message = format!(
+            "The timeout of the step '{name}' does not limit the wait inside it, because the task is parked."
+        );
+        let remedy = "To limit a wait, race it against a sleep.";
+        Self::new("option_ignored", message, remedy)
+    }
+
+    pub fn race_uncertain(branch: &str) -> Self {
+        let message = format!(
+            "The branch '{branch}' lost its race, but may have awaited a wait that began outside the race \
+             and ended first."
+        );
+        let remedy = "Start each wait inside the branch that needs its result.";
+        Self::new("race_uncertain", message, remedy)
+    }
+
+    pub fn input_field_ignored(unknown: &[String], absent: &[String]) -> Self {
+        let message = format!(
+            "The input has the unknown fields {}, and lacks the optional fields {}.",
+            listed(unknown),
+            listed(absent)
+        );
+        let remedy = "Check the spelling of the fields that the client sends.";
+        Self::new("input_field_ignored", message, remedy)
     }
 
     pub fn cleanup_withdrawn(capability: &str) -> Self {
@@ -146,6 +185,10 @@ impl Warning {
         }
         Error::strict_stop(message, details)
     }
+}
+
+fn listed(names: &[String]) -> String {
+    format!("'{}'", names[..names.len().min(NAMES_MAX)].join("', '"))
 }
 
 impl fmt::Display for Warning {

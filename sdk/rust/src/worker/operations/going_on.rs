@@ -13,6 +13,7 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::failures::{Blame, flag_cleanups};
+use crate::worker::replay::matching::RecordMatcher;
 use crate::worker::replay::recorded_path::RecordedPath;
 use crate::worker::replay::records::RecordKind;
 
@@ -90,11 +91,35 @@ pub async fn check_new_record(
         }
     }
 
+    if is_strict {
+        Box::pin(check_duplicate_effect(attempt, key, &parent)).await?;
+    }
+
     // An operation with the name of a recorded one may be the next item of a reordered loop.
     let skips_effects =
         |path: &RecordedPath| path.has_skipped_effects() && !path.has_name(kind, name);
     if is_strict && persists(attempt, &parent, true, &skips_effects).await? {
         let names = read_path(attempt, &parent, RecordedPath::skipped_effects);
+        attempt.warn(&Warning::step_not_replayed(&names, true))?;
+    }
+    Ok(())
+}
+
+/// A charge or a message that stays unmatched fails the task later anyway, so a strict attempt stops
+/// before the duplicate.
+async fn check_duplicate_effect(attempt: &Attempt, key: &str, parent: &str) -> Result {
+    let may_duplicate = || {
+        let replay = &attempt.state.lock().replay;
+        let name = &replay.scope(key).identity.name;
+        let matcher = replay.scope(parent).matchers.get(name);
+        matcher.is_some_and(RecordMatcher::may_duplicate_effect)
+    };
+
+    if may_duplicate()
+        && persists(attempt, parent, true, &RecordedPath::has_skipped_effects).await?
+        && may_duplicate()
+    {
+        let names = read_path(attempt, parent, RecordedPath::skipped_effects);
         attempt.warn(&Warning::step_not_replayed(&names, true))?;
     }
     Ok(())

@@ -18,6 +18,7 @@ use super::race_order::{RaceAction, await_race_order};
 use super::steps::{UNKNOWN_ARGUMENTS, complete, from_json, replay_outcome, to_json};
 use crate::error::{Error, Result};
 use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity};
 
@@ -178,6 +179,17 @@ async fn first_of<T: Serialize>(
     });
     let (outcome, winner_index, losers) = select_all(running).await;
     drop(losers);
+    for (index, branch) in operations.iter().enumerate() {
+        let may_have_won = attempt
+            .state
+            .lock()
+            .replay
+            .races
+            .may_await_outside(&branch.key);
+        if may_have_won && index != winner_index {
+            attempt.warn(&Warning::race_uncertain(&names[index]))?;
+        }
+    }
 
     let winner = operations.swap_remove(winner_index);
     drop(operations);

@@ -31,6 +31,7 @@ use crate::error::{Error, Result};
 use crate::time::milliseconds;
 use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
 use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
+use crate::worker::attempt::step_restarts::watch_for_other_work;
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
@@ -365,6 +366,7 @@ impl Step {
         };
         let work = attempt.run_in(key, work);
         let work = if self.runs_user_code {
+            let work = watch_for_other_work(attempt, key, self.timeout.is_some(), Box::pin(work));
             Box::pin(watch_step(attempt, key, self.undo.is_some(), work)).left_future()
         } else {
             work.right_future()

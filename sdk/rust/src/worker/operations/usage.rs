@@ -92,9 +92,9 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
 /// Parking leads to a replay, and the replay must not repeat work that has already been paid for.
-/// So a task cannot be parked inside a step that has reported usage, because the step would run
-/// again. It also cannot be parked if the handler itself has reported usage since its last
-/// operation ended.
+/// So a task cannot be parked inside a step that has reported usage or awaited other work, because
+/// the step would run again. It also cannot be parked if the handler itself has reported usage
+/// since its last operation ended.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
     // `has_paid` is true if a replay would repeat work for which this scope has reported usage. An
@@ -107,7 +107,14 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
             .last_order
             .is_some_and(|order| key != ROOT || order == scope.last_order)
     };
-    (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
+    let has_worked = |key: &String| {
+        let step_try = replay.scope(key).step_try.as_ref();
+        step_try.is_some_and(|step_try| step_try.has_awaited_other_work)
+    };
+
+    let mut path = replay.scope(key).path.iter();
+    let would_repeat_work = path.any(|outer| has_paid(outer) || has_worked(outer));
+    (!would_repeat_work).then_some(key)
 }
 
 /// Returns whether the step or handler `key` is repeating code that has run before. The code may

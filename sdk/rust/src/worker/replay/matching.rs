@@ -224,11 +224,14 @@ impl RecordMatcher {
     /// the same charge or message, with arguments that changed between attempts.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
-            Some(name) if !self.completed.is_subset(&self.taken) => {
-                Err(repeated(name, "may have repeated"))
-            }
+            Some(name) if self.may_duplicate_effect() => Err(repeated(name, "may have repeated")),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether this attempt has a new charge or message, and a completed record is unused.
+    pub fn may_duplicate_effect(&self) -> bool {
+        self.new_effect.is_some() && !self.completed.is_subset(&self.taken)
     }
 
     pub fn key_of_step(&mut self, name: &str) -> Result<String> {

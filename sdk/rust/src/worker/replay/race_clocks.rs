@@ -464,6 +464,12 @@ impl RaceOperations {
         }
     }
 
+    /// Returns whether the branch may be awaiting a wait that began outside the race and has ended.
+    pub fn may_await_outside(&self, key: &str) -> bool {
+        self.get(key)
+            .is_some_and(|branch| branch.clock.outside_end.is_some())
+    }
+
     /// Records the end of an operation, and returns the time on its clock, which is stored in its
     /// record.
     pub fn finish(&mut self, key: &str, now: u64) -> Option<u64> {

@@ -117,6 +117,14 @@ pub struct UsageReports {
     pub counts: HashMap<String, u32>,
 }
 
+/// What is known of the user's code in the current try of a step. See `attempt::step_restarts`.
+#[derive(Default)]
+pub struct StepTry {
+    pub has_timeout: bool,
+    pub has_used_task: bool,
+    pub has_awaited_other_work: bool,
+}
+
 #[derive(Default)]
 pub struct Scope {
     pub identity: OperationIdentity,
@@ -153,6 +161,7 @@ pub struct Scope {
     pub stored_end: Option<u64>,
 
     pub reports: UsageReports,
+    pub step_try: Option<StepTry>,
 
     /// The records that this try of the scope should reach. It is set on first use.
     pub recorded_path: Option<Box<RecordedPath>>,

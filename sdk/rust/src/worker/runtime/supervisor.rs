@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::step_restarts::restart_warnings;
 use crate::worker::attempt::stop_reason::StopReason;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
@@ -241,10 +242,14 @@ impl Supervisor<'_> {
                     .check_waits()
                     .inspect_err(|_| attempt.stop(StopReason::Lost))?;
                 attempt.stop(StopReason::Parked);
-                return Ok(HandlerOutcome::Waiting(parking_request(
-                    &state,
-                    attempt.number,
-                )));
+                let request = parking_request(&state, attempt.number);
+                let warnings = restart_warnings(&state);
+                drop(state);
+
+                for warning in &warnings {
+                    attempt.warn(warning)?;
+                }
+                return Ok(HandlerOutcome::Waiting(request));
             }
         }
     }

@@ -19,6 +19,10 @@ pub fn log_to_task(level: Level, line: &str) {
 }
 
 /// Wraps your logger, so that the log lines of a handler are also stored with its task.
+///
+/// The stored line is the message that reaches this wrapper. To keep secrets out of the task's log,
+/// put your redacting logger around `TaskLogger`, and not inside it. If you redact in a formatter,
+/// call [`log_to_task`] from that formatter instead of using this wrapper.
 pub struct TaskLogger<L>(pub L);
 
 impl<L: Log> Log for TaskLogger<L> {
