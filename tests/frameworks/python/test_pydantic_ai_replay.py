@@ -120,6 +120,19 @@ def test_a_replay_restores_the_changes_of_a_failed_tool_and_of_a_validator(compa
     assert outcome_of(comparison, handler).result == [2, ["tea"], [["Done.", 1]]]
 
 
+def test_a_validator_whose_output_cannot_be_stored_is_reported_and_changes_deps_once(comparison):
+    async def handler(world, task):
+        outputs = []
+        agent = Agent(model(world))
+        agent.output_validator(lambda ctx, output: ctx.deps.append(output) or object())
+        await run(task, agent, deps=outputs)
+        await task.approve("Done?")
+        return len(outputs)
+
+    outcome = Chat(comparison, replies(), handler).send("one")
+    assert (outcome.result, [warning["code"] for warning in outcome.warnings]) == (1, ["step_restarted"])
+
+
 def test_a_replay_stops_at_a_tool_that_has_changed_a_toolset(comparison):
     def handler(world, task):
         def add():

@@ -265,6 +265,14 @@ def thread_ignored() -> WorkerWarning:
     )
 
 
+def output_function_repeated() -> WorkerWarning:
+    return WorkerWarning(
+        "step_restarted",
+        "The agent's output could not be stored, so this replay runs its output function and validators again.",
+        "Return a value that a step can store, such as a dataclass or a model.",
+    )
+
+
 def context_not_restored(subject: str, label: str, reason: str) -> WorkerWarning:
     return WorkerWarning(
         "run_state_changed",

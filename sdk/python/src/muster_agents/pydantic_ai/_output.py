@@ -16,6 +16,7 @@ from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
 from .._replay.results import DeclaredType, decode_result, encode_result
+from .._shared import warnings
 from .._shared.errors import Fatal
 from ._changes import ChangeDetector
 from ._steps import CALL_RESULT, USAGE, Codec, StepResult, Steps
@@ -87,6 +88,8 @@ class RecordOutput(AbstractCapability[Any]):
             recorded: StepResult = await self.steps.run("output", process)
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.mark_unrepeatable()
+            if not has_run:
+                self.steps.task._attempt.warn(warnings.output_function_repeated())
             return values[0] if values else await handler(output)
 
         if not has_run:
