@@ -66,6 +66,43 @@ describe("clients", () => {
     }
   });
 
+  test("a turn has a warning if its request had other new messages", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    const codes = async () => ((await fleet.show(worker.claims.at(-1).task)).warnings ?? []).map(({ code }) => code);
+    const agent = doors.agent();
+    for (const expected of [[], ["message_ignored"]]) {
+      // The first turn takes the earlier messages as its history.
+      agent.addMessage({ id: crypto.randomUUID(), role: "user", content: "one" });
+      await say(agent, "two");
+      assert.deepEqual(await codes(), expected);
+    }
+
+    // A message that has no answer is not a new message.
+    const chat = doors.chat();
+    await chat.sendMessage({ text: "one" });
+    chat.messages = chat.messages.slice(0, 1);
+    await chat.sendMessage({ text: "two" });
+    assert.deepEqual(await codes(), []);
+  });
+
+  test("a new message after a repeated history cancels the task whose tool call or approval it ignores", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    const { chat, responses } = doors.openai();
+    const model = doors.target;
+    const user = (content) => ({ role: "user", content });
+    const statusOfPrevious = async () => (await fleet.show(worker.claims.at(-2).task)).status;
+
+    for (const text of ["tool", "approve"]) {
+      const { output } = await responses.create({ model, input: [user(text)], store: false });
+      await responses.create({ model, input: [user(text), ...output, user("no")], store: false });
+      assert.equal(await statusOfPrevious(), "cancelled", text);
+    }
+
+    const { message } = (await chat.completions.create(doors.completion("tool"))).choices[0];
+    await chat.completions.create({ model, messages: [user("tool"), message, user("no")] });
+    assert.equal(await statusOfPrevious(), "cancelled");
+  });
+
   test("MCP reads a task's output to name the call of an approval without a prompt", async () => {
     const { doors } = await setUp();
     const chat = doors.chat();

@@ -5,9 +5,10 @@ import { test } from "node:test";
 import { Chat, textOf } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
-import { contents, say, uiText } from "./lib/doors.mjs";
+import { a2aMessage, contents, say, uiText } from "./lib/doors.mjs";
 import { recording, sse } from "./lib/http.mjs";
 import { connect, doorsOf } from "./lib/world.mjs";
+import { a2aServer } from "./servers/a2a.mjs";
 import { delta, openAiServer } from "./servers/openai.mjs";
 
 const world = onQueues();
@@ -16,6 +17,12 @@ async function behind(protocol, server, ...args) {
   const fleet = await world.fleet();
   await connect(fleet, protocol, server.url, ...args);
   return { fleet, server, doors: await doorsOf(fleet) };
+}
+
+/** The warnings of the task that made the server's newest request. */
+async function warningsOf({ fleet, server }) {
+  const { warnings = [] } = await fleet.show({ id: server.requests.at(-1).headers["muster-task"] });
+  return warnings.map(({ code, message }) => `${code}: ${message}`);
 }
 
 test("a server that falls silent or breaks off fails the attempt, and the error names the cause", async () => {
@@ -42,7 +49,8 @@ test("an A2A server's last version of an artifact is the answer at every door", 
   });
   const completed = { result: { statusUpdate: { taskId: "t", status: { state: "TASK_STATE_COMPLETED" } } } };
   const events = sse(update("Let me look. ", false), update("Sunny.", true), update("Sunny.", false), completed);
-  const { doors, fleet } = await behind("a2a", await recording(world.open, (response) => response.end(events)));
+  const site = await behind("a2a", await recording(world.open, (response) => response.end(events)));
+  const { doors, fleet } = site;
 
   const chat = doors.chat();
   await chat.sendMessage({ text: "weather" });
@@ -56,6 +64,48 @@ test("an A2A server's last version of an artifact is the answer at every door", 
   const { completions } = doors.openai().chat;
   assert.equal((await completions.create(doors.completion("weather"))).choices[0].message.content, "Sunny.");
   assert.match(await completions.stream(doors.completion("weather")).finalContent(), /^(Let me look\. )?Sunny\.$/);
+  assert.match(String(await warningsOf(site)), /^output_not_taken_back: The A2A server replaced/);
+});
+
+test("an A2A task whose question the next turn has interrupted is cancelled", async () => {
+  const { doors, server } = await behind("a2a", await a2aServer(world.open));
+  const chat = doors.chat();
+  for (const text of ["ask", "hi", "hi"]) await chat.sendMessage({ text });
+  assert.deepEqual(server.methods, [
+    "SendStreamingMessage",
+    "CancelTask",
+    "SendStreamingMessage",
+    "SendStreamingMessage",
+  ]);
+});
+
+test("the task has a warning for dropped request fields, a truncated answer and missing usage", async () => {
+  const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
+  const endings = { whole: [delta({}, "stop"), usage], cut: [delta({}, "length"), usage], free: [delta({}, "stop")] };
+  const server = await recording(world.open, (response, { body }) =>
+    response.end(sse(delta({ content: "a" }), ...endings[body.messages.at(-1).content], "[DONE]")),
+  );
+  const site = await behind("openai", server);
+  const { doors, fleet } = site;
+  const ada = await doorsOf(fleet, { user: "ada" });
+  const complete = (caller, text, fields) =>
+    caller.openai().chat.completions.create({ ...caller.completion(text), ...fields });
+  const respond = (fields) => doors.openai().responses.create({ model: doors.target, input: "whole", ...fields });
+
+  for (const [request, expected] of [
+    [() => complete(doors, "whole", { max_tokens: 9 }), /^$/],
+    [() => doors.chat().sendMessage({ text: "whole" }), /^$/],
+    [() => say(doors.agent(), "whole"), /^$/],
+    [async () => (await doors.a2a()).sendMessage(a2aMessage("whole")), /^$/],
+    [() => respond({ store: false, instructions: "Be brief.", max_output_tokens: 9 }), /^$/],
+    [() => respond({ temperature: 0, truncation: "auto" }), /^option_ignored: .*server: truncation\.$/],
+    [() => complete(ada, "whole", { max_tokens: 9, seed: 1, user: "bob" }), /^option_ignored: .*: max_tokens, user\.$/],
+    [() => complete(doors, "cut"), /^answer_truncated: /],
+    [() => complete(doors, "free"), /^usage_missing: /],
+  ]) {
+    await request();
+    assert.match(String(await warningsOf(site)), expected, String(request));
+  }
 });
 
 test("a model gets the messages that a backend changes in a tool round, and only an end user's allowed fields", async () => {

@@ -406,6 +406,11 @@ impl Conversations {
             if is_instruction { "" } else { &input.text },
         );
 
+        let mut job = Job::new_task(Arc::new(task));
+        if request.has_ignored_messages {
+            job.warn_of_ignored_messages();
+        }
+
         let if_busy = request.busy_policy();
         let turn = NewTurn {
             previous: request.previous_task_id,
@@ -417,7 +422,7 @@ impl Conversations {
                 .map_or(0, fingerprint),
             key: request.key.map(|key| hash_turn_key(id, &key)),
             message_id,
-            ..NewTurn::new(Job::new_task(Arc::new(task)), conversation, if_busy)
+            ..NewTurn::new(job, conversation, if_busy)
         };
         Ok((turn, admitted.ok().flatten()))
     }

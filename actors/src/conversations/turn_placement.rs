@@ -54,13 +54,22 @@ impl Conversations {
         // Only the first turn of a conversation carries the context, such as the system prompt. The
         // new turn is the first if the conversation does not exist yet, or if it replaces the first
         // turn (`previous` is then `Some(None)`).
-        let context = if conversation.is_none() || previous == Some(None) {
+        let is_first_turn = conversation.is_none() || previous == Some(None);
+        let context = if is_first_turn {
             message.context()?
         } else {
             None
         };
 
+        // Several new messages are not joined, because a backend that forwards the request may have
+        // checked only the last one. A page also keeps sending a message that was rejected.
+        let has_ignored_messages = match message.preceding_user_turn() {
+            Some(turn) if !is_first_turn => self.find_turn(id, [turn]).await?.is_none(),
+            _ => false,
+        };
+
         let mut request = message.request;
+        request.has_ignored_messages = has_ignored_messages;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
         request.context = context;

@@ -375,6 +375,28 @@ impl EndpointClient {
         }
     }
 
+    /// Cancels the task if it is waiting for this client, which has sent a new message instead of
+    /// an answer. The id comes from the client's history, so the task may not exist.
+    pub async fn cancel_if_waiting(&self, id: TaskId) -> Result<(), Refusal> {
+        let task = match self.get_task(id).await {
+            Err(refusal) if refusal.code == ErrorCode::NotFound => return Ok(()),
+            task => task?,
+        };
+
+        let respondent = self.respondent();
+        let is_waiting = task
+            .open_questions()
+            .any(|question| question.is_answerable_by(respondent));
+        if !is_waiting {
+            return Ok(());
+        }
+
+        match self.cancel(id).await {
+            Err(refusal) if !is_too_late(&refusal) => Err(refusal),
+            _ => Ok(()),
+        }
+    }
+
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {
         Box::pin(
             self.app

@@ -177,9 +177,12 @@ async fn find_or_create_task(
         }
     }
 
-    let start = client
-        .send_standalone(&target, request.to_turn_request(is_trusted)?)
-        .await?;
+    let turn = request.to_turn_request(is_trusted)?;
+    if let Some(task) = request.interrupted_task_id() {
+        Box::pin(client.cancel_if_waiting(task)).await?;
+    }
+
+    let start = client.send_standalone(&target, turn).await?;
     Ok((start, 0))
 }
 

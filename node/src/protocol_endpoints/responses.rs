@@ -454,6 +454,8 @@ async fn handle_full_history(
     let turn = request.first_turn(client.is_trusted())?;
     if let Some(task) = abandoned_task {
         client.cancel_if_open(&task).await?;
+    } else if let Some(task) = request.interrupted_task_id() {
+        Box::pin(client.cancel_if_waiting(task)).await?;
     }
 
     let start = match request.begins_conversation() {

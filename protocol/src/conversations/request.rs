@@ -85,6 +85,10 @@ macro_rules! turn_request {
             #[serde(skip)]
             #[schema(ignore)]
             pub is_forwarded: bool,
+            /// Whether a protocol endpoint's client sent other new messages before `message`.
+            #[serde(skip)]
+            #[schema(ignore)]
+            pub has_ignored_messages: bool,
             /// This field is parsed only so that it can be rejected with a helpful error.
             #[schema(ignore)]
             input: Option<Json>,

@@ -103,6 +103,19 @@ pub(super) fn merge_tool_results(messages: Vec<ChatMessage>) -> Vec<ChatMessage>
     joined
 }
 
+/// Returns the messages between the user's new message and the user's previous one, newest first.
+/// Returns none if the list does not end with a user message.
+pub(super) fn answer_before_new_message(
+    messages: &[ChatMessage],
+) -> impl Iterator<Item = &ChatMessage> {
+    let is_from_user = |message: &&ChatMessage| message.role == "user";
+    let has_new_message = messages.last().is_some_and(|last| is_from_user(&last));
+    let searched = if has_new_message { messages } else { &[] };
+
+    let before_new_message = searched.iter().rev().skip_while(is_from_user);
+    before_new_message.take_while(move |message| !is_from_user(message))
+}
+
 /// A user's message and the assistant's output. A task outside a conversation is treated as a
 /// conversation with a single turn.
 #[derive(Clone, Debug, Deserialize)]
@@ -310,6 +323,21 @@ impl NewUserMessage {
             earlier_messages: raw_messages,
             parse_message,
         })
+    }
+
+    /// If another user message directly precedes the new one, returns the turn that it refers to.
+    /// If no such turn exists, the client has sent several new messages at once.
+    #[must_use]
+    pub fn preceding_user_turn(&self) -> Option<TurnSelector> {
+        let previous = self.earlier_messages.last()?;
+        // An id such as `<task id>-4` belongs to a steering message, which is part of an answer.
+        let is_steering =
+            split_task_id(&previous.text("id")).is_some_and(|(_, rest)| !matches!(rest, "" | "-0"));
+        if previous.text("role") != "user" || is_steering {
+            return None;
+        }
+
+        turn_name(previous)
     }
 
     /// Parses the earlier messages into the context for the first turn of a conversation.

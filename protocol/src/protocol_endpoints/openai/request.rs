@@ -18,7 +18,9 @@ use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::conversations::request::{TurnInput, TurnRequest};
-use crate::protocol_endpoints::history::{ChatMessage, parse_messages, seq_of};
+use crate::protocol_endpoints::history::{
+    ChatMessage, answer_before_new_message, parse_messages, seq_of,
+};
 use crate::protocol_endpoints::object::{Object, invalid_field_error, object};
 use crate::protocol_endpoints::questions::{questions_in, result_text, value_answer};
 use crate::protocol_endpoints::target::TaskTarget;
@@ -80,6 +82,15 @@ impl CompletionRequest {
     #[must_use]
     pub fn continued_task_id(&self) -> Option<TaskId> {
         Some(parse_call_id(self.last_results().next()?)?.0)
+    }
+
+    /// If the request ends with a new user message, returns the id of the task whose tool calls
+    /// precede that message.
+    #[must_use]
+    pub fn interrupted_task_id(&self) -> Option<TaskId> {
+        let mut parts =
+            answer_before_new_message(&self.messages).flat_map(|message| &message.parts);
+        Some(parts.find_map(parse_call_id)?.0)
     }
 
     /// Returns whether the request differs from the task that it continues, either in its `model`

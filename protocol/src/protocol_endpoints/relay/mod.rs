@@ -15,10 +15,12 @@
 //! # Layout
 //! * `messages` prepares the history for a request, and `files` prepares the files in that history.
 //! * [`response`] splits a response into events.
+//! * [`warnings`] reports what a request or a response has lost on the way.
 
 pub(super) mod files;
 pub(super) mod messages;
 pub mod response;
+pub mod warnings;
 
 use std::collections::HashSet;
 

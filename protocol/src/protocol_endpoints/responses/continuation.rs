@@ -22,7 +22,7 @@ use super::request::{ResponsesRequest, previous_response_not_found};
 use super::rounds::{QuestionFormat, QuestionRound, RoundQuestion, respondent_of, rounds_in};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
-use crate::protocol_endpoints::history::{ChatMessage, seq_of};
+use crate::protocol_endpoints::history::{ChatMessage, answer_before_new_message, seq_of};
 use crate::protocol_endpoints::object::invalid_field_error;
 use crate::protocol_endpoints::openai::client_calls::{
     digest_of, normalized_content, text_without_whitespace,
@@ -265,6 +265,18 @@ impl ResponsesRequest {
             [.., last] => Some(answered_question(last)?.task_id),
             [] => None,
         }
+    }
+
+    /// If the request ends with a new user message, returns the id of the task whose tool call or
+    /// approval request precedes that message.
+    #[must_use]
+    pub fn interrupted_task_id(&self) -> Option<TaskId> {
+        answer_before_new_message(&self.messages).find_map(|message| {
+            message.task.or_else(|| {
+                let call_id = message.parts.first()?.string("id")?;
+                Some(CALL_ID.parse(&call_id)?.0)
+            })
+        })
     }
 
     /// Continues a task from a request that repeats the whole history. `task` must have been loaded

@@ -113,7 +113,10 @@ fn parse_item(item: &Object) -> Result<ChatMessage, Refusal> {
                 (!text.is_empty()).then(|| StreamPart::new(PartKind::Reasoning).with_text(text));
             new_message("assistant", part.into_iter().collect())
         }
-        "mcp_approval_request" => new_message("assistant", Vec::new()),
+        "mcp_approval_request" => ChatMessage {
+            task: APPROVAL_ID.parse(&item.text("id")).map(|(task, _)| task),
+            ..new_message("assistant", Vec::new())
+        },
         "mcp_approval_response" => {
             let request: String = item.required("approval_request_id")?;
             let answer = StreamPart::new(PartKind::Answer).with("question", &request);

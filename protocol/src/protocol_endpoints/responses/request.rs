@@ -24,7 +24,7 @@ use crate::tasks::record::Task;
 /// The name of an internal option, which lists the system messages that were merged into
 /// `instructions`. The list cannot be stored in the task's chat message, because an end user can
 /// read that message and must not see system messages.
-pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
+pub(in crate::protocol_endpoints) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
 pub(super) const REQUEST_FIELDS: &[&str] = &[

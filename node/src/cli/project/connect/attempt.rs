@@ -21,12 +21,16 @@ use muster_agents::Error;
 use muster_agents::connector::{ResponseBody, with_causes};
 use muster_agents::worker::RawClaim;
 use muster_protocol::base::json::Json;
-use muster_protocol::protocol_endpoints::a2a::decoder::{cancel_request, parse_remote_task_id};
+use muster_protocol::protocol_endpoints::a2a::card::ServerInterface;
+use muster_protocol::protocol_endpoints::a2a::decoder::{
+    abandoned_remote_task_id, cancel_request, parse_remote_task_id,
+};
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
+use muster_protocol::protocol_endpoints::relay::warnings::RelayWarning;
 use muster_protocol::protocol_endpoints::relay::{
-    RelayFailure, RelayOutcome, RelayedTask, merge_into_chunks,
+    RelayFailure, RelayOutcome, RelayRequest, RelayedTask, merge_into_chunks,
 };
 use muster_protocol::protocol_endpoints::responses::decoder::{
     rejects_encrypted_reasoning, without_encrypted_reasoning,
@@ -61,6 +65,9 @@ struct RelayAttempt {
     /// The id of the matching task on the upstream A2A (Agent2Agent protocol) server. If the Muster
     /// task is cancelled or fails, `drop` uses this id to cancel the upstream task too.
     remote_task_id: Option<String>,
+    /// The warnings that this attempt has stored. Their number is small, because their texts do not
+    /// depend on the response.
+    warnings: Vec<RelayWarning>,
 }
 
 /// Runs the attempt, and returns the task's output if the task completed.
@@ -69,6 +76,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
         relay,
         claim,
         remote_task_id: None,
+        warnings: Vec::new(),
     };
     let outcome = Box::pin(attempt.run_to_outcome())
         .await
@@ -137,6 +145,10 @@ impl RelayAttempt {
                 .iter()
                 .rev()
                 .find_map(parse_remote_task_id);
+            if request_count == 0 {
+                Box::pin(self.prepare_first_request(&claimed)).await?;
+            }
+
             let outcome = self.relay_request(&claimed, request_count == 0).await?;
             request_count = request_count.saturating_add(1);
 
@@ -152,6 +164,27 @@ impl RelayAttempt {
                 outcome => return Ok(outcome),
             }
         }
+    }
+
+    /// Warns of the client's options that will not reach the server, and cancels the A2A task that
+    /// the previous turn has left waiting.
+    async fn prepare_first_request(&mut self, claimed: &RelayedTask) -> Result<(), RelayFailure> {
+        let warning = RelayWarning::for_options(claimed, |probe| {
+            self.build_request(probe, &ServerInterface::WITHOUT_CARD, true)
+                .0
+        });
+        if let Some(warning) = warning {
+            self.warn(warning).await?;
+        }
+
+        if self.relay.protocol == UpstreamProtocol::A2a
+            && let Some(abandoned) = abandoned_remote_task_id(claimed)
+        {
+            let headers = self.request_headers(false);
+            cancel_remote_task(&self.relay, &abandoned, &headers).await;
+        }
+
+        Ok(())
     }
 
     /// Loads the task's input and the earlier turns of its conversation.
@@ -214,54 +247,61 @@ impl RelayAttempt {
             .collect()
     }
 
+    /// Builds the next request in the server's protocol. The last two arguments matter only for an
+    /// A2A server.
+    fn build_request(
+        &self,
+        claimed: &RelayedTask,
+        interface: &ServerInterface,
+        may_subscribe: bool,
+    ) -> RelayRequest {
+        let capability = self.claim.task()["capability"].as_str();
+        let model = self
+            .relay
+            .model
+            .as_deref()
+            .or(capability)
+            .unwrap_or_default();
+
+        match self.relay.protocol {
+            UpstreamProtocol::AiSdk => ai_sdk::decoder::build_request(claimed),
+            UpstreamProtocol::AgUi => ag_ui::decoder::build_request(claimed),
+            UpstreamProtocol::Openai => openai::decoder::build_request(claimed, model),
+            UpstreamProtocol::Responses => responses::decoder::build_request(claimed, model),
+            UpstreamProtocol::A2a => a2a::decoder::build_request(claimed, interface, may_subscribe),
+        }
+    }
+
     /// Sends one request upstream, and writes the response to the task's stream as it arrives.
     async fn relay_request(
         &mut self,
         claimed: &RelayedTask,
         is_first: bool,
     ) -> Result<RelayOutcome, RelayFailure> {
-        let UpstreamRelay {
-            server,
-            protocol,
-            model,
-            ..
-        } = &*self.relay;
-        let (url, (body, decoder)) = match protocol {
-            UpstreamProtocol::AiSdk => {
-                (server.url.clone(), ai_sdk::decoder::build_request(claimed))
-            }
-            UpstreamProtocol::AgUi => (server.url.clone(), ag_ui::decoder::build_request(claimed)),
-            UpstreamProtocol::Openai | UpstreamProtocol::Responses => {
-                // Wait until the owner's rate limits allow one more request to the model.
-                self.claim
-                    .acquire(serde_json::json!({ "requests": 1 }))
-                    .await
-                    .map_err(failure_from_node_error)?;
-                let model = model
-                    .as_deref()
-                    .or(self.claim.task()["capability"].as_str())
-                    .unwrap_or_default();
+        let is_model_server = matches!(
+            self.relay.protocol,
+            UpstreamProtocol::Openai | UpstreamProtocol::Responses
+        );
+        if is_model_server {
+            // Wait until the owner's rate limits allow one more request to the model.
+            self.claim
+                .acquire(serde_json::json!({ "requests": 1 }))
+                .await
+                .map_err(failure_from_node_error)?;
+        }
 
-                if *protocol == UpstreamProtocol::Openai {
-                    (
-                        server.model_url("/chat/completions"),
-                        openai::decoder::build_request(claimed, model),
-                    )
-                } else {
-                    (
-                        server.model_url("/responses"),
-                        responses::decoder::build_request(claimed, model),
-                    )
-                }
-            }
+        let server = &self.relay.server;
+        let without_card = ServerInterface::WITHOUT_CARD;
+        let (url, interface) = match self.relay.protocol {
+            UpstreamProtocol::AiSdk | UpstreamProtocol::AgUi => (server.url.clone(), &without_card),
+            UpstreamProtocol::Openai => (server.model_url("/chat/completions"), &without_card),
+            UpstreamProtocol::Responses => (server.model_url("/responses"), &without_card),
             UpstreamProtocol::A2a => {
                 let (url, interface) = Box::pin(server.a2a_endpoint()).await?;
-                (
-                    url.clone(),
-                    a2a::decoder::build_request(claimed, interface, is_first),
-                )
+                (url.clone(), interface)
             }
         };
+        let (body, decoder) = self.build_request(claimed, interface, is_first);
 
         let headers = self.request_headers(decoder.is_streamed());
         let idle_timeout = self.relay.idle_timeout;
@@ -272,7 +312,12 @@ impl RelayAttempt {
         let reading = async {
             Ok(read_response(response, ResponseReader::new(decoder), idle_timeout, sender).await)
         };
-        Ok(tokio::try_join!(reading, self.write_parts(receiver))?.0)
+        let (outcome, has_usage) = tokio::try_join!(reading, self.write_parts(receiver))?;
+
+        if is_model_server && !has_usage {
+            self.warn(RelayWarning::usage_missing()).await?;
+        }
+        Ok(outcome)
     }
 
     /// Posts the request. A request to the OpenAI Responses API asks for the model's reasoning in
@@ -306,11 +351,12 @@ impl RelayAttempt {
     }
 
     /// Writes the decoded parts to the task's stream. Only one chunk is in flight at a time, so
-    /// that a retry cannot reorder the chunks.
+    /// that a retry cannot reorder the chunks. Returns whether the parts had token counts.
     async fn write_parts(
         &mut self,
         mut receiver: mpsc::Receiver<Vec<StreamPart>>,
-    ) -> Result<(), RelayFailure> {
+    ) -> Result<bool, RelayFailure> {
+        let mut has_usage = false;
         let mut frames = Vec::new();
         while receiver.recv_many(&mut frames, BUFFERED_FRAMES_MAX).await > 0 {
             let batch_interval = tokio::time::sleep(DELTA_BATCH_INTERVAL);
@@ -323,11 +369,21 @@ impl RelayAttempt {
 
             // Report the model's token counts as the task's usage.
             let usage_reports: Vec<_> = frames.iter().flatten().filter_map(token_meters).collect();
+            has_usage |= !usage_reports.is_empty();
             for used in usage_reports {
                 self.claim
                     .report(used)
                     .await
                     .map_err(failure_from_node_error)?;
+            }
+
+            let warnings: Vec<_> = frames
+                .iter()
+                .flatten()
+                .filter_map(RelayWarning::for_part)
+                .collect();
+            for warning in warnings {
+                self.warn(warning).await?;
             }
 
             for chunk in merge_into_chunks(frames.drain(..).flatten()) {
@@ -343,7 +399,18 @@ impl RelayAttempt {
             }
         }
 
-        Ok(())
+        Ok(has_usage)
+    }
+
+    /// Stores a warning with the task, unless this attempt has already done so.
+    async fn warn(&mut self, warning: RelayWarning) -> Result<(), RelayFailure> {
+        if self.warnings.contains(&warning) {
+            return Ok(());
+        }
+
+        let fields = Object::default().with("warnings", &[&warning]);
+        self.warnings.push(warning);
+        self.send_action("renew", fields).await
     }
 
     /// Sends a worker action, such as `fail` or `stream_chunk`, to the Muster node.
@@ -403,6 +470,25 @@ async fn read_response(
     outcome
 }
 
+/// Asks the A2A server to cancel one of its tasks. A failure is only printed, because the Muster
+/// task to which that task belongs has already ended.
+async fn cancel_remote_task(relay: &UpstreamRelay, remote_task_id: &str, headers: &HeaderMap) {
+    let posting = async {
+        let (url, interface) = relay.server.a2a_endpoint().await?;
+        let request = cancel_request(remote_task_id, interface);
+        relay.server.post(url.clone(), headers, &request).await
+    };
+
+    let reason = match timeout(BACKGROUND_TIMEOUT, Box::pin(posting)).await {
+        Ok(Ok(_)) => return,
+        Ok(Err(failure)) => failure.message,
+        Err(_) => "the server did not respond".into(),
+    };
+    output::print_to_stderr(&output::escape_for_terminal(&format!(
+        "the server's task {remote_task_id} was not cancelled: {reason}"
+    )));
+}
+
 impl Drop for RelayAttempt {
     /// Cancels the upstream A2A task if the Muster task was cancelled or has failed. This is needed
     /// because closing the request does not stop an A2A task. If the Muster task is still open, the
@@ -421,22 +507,7 @@ impl Drop for RelayAttempt {
                 .await
                 .ok()
                 .filter(|task| task["status"] == "cancelled" || task["status"] == "failed")?;
-            let posting = async {
-                let (url, interface) = relay.server.a2a_endpoint().await?;
-                relay
-                    .server
-                    .post(
-                        url.clone(),
-                        &headers,
-                        &cancel_request(&remote_task_id, interface),
-                    )
-                    .await
-            };
-
-            let reason = posting.await.err()?.message;
-            output::print_to_stderr(&output::escape_for_terminal(&format!(
-                "the server's task {remote_task_id} was not cancelled: {reason}"
-            )));
+            cancel_remote_task(&relay, &remote_task_id, &headers).await;
             Some(())
         };
         tokio::spawn(timeout(BACKGROUND_TIMEOUT, Box::pin(cancel)));

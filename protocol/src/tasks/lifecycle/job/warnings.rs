@@ -1,5 +1,7 @@
 //! Stores warnings in the queue record of a job's task.
 
+use std::sync::Arc;
+
 use super::{Job, JobSubject};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
@@ -14,6 +16,24 @@ impl Job {
     pub fn warn(&mut self, warning: TaskWarning, now: Timestamp) {
         if self.store_warning(&warning) {
             self.update_task(&[], now);
+            self.effects.push(JobEffect::Warned(Box::new(warning)));
+        }
+    }
+
+    /// Warns a new turn that its request had other new messages, which no worker will see.
+    pub fn warn_of_ignored_messages(&mut self) {
+        let Some(created_at) = self.task().map(|task| task.created_at) else {
+            return;
+        };
+
+        let warning = TaskWarning::from_server(
+            "message_ignored",
+            "The request had several new user messages, and this turn received only the last one.",
+            "Send one request for each message, or send the texts as parts of one message.",
+            created_at,
+        );
+        if self.store_warning(&warning) {
+            self.as_created = self.task().cloned().map(Arc::new);
             self.effects.push(JobEffect::Warned(Box::new(warning)));
         }
     }
