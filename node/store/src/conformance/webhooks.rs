@@ -691,4 +691,23 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     let done = settled(&claims[0].delivery, WebhookAttemptOutcome::Delivered, None);
     store.settle_delivery(hook.id, 1, done).await.unwrap();
     store.queue_delivery(hook.id, extra).await.unwrap();
+
+    // A webhook with a long backlog is gone at once, and its deliveries are purged later.
+    let spread = |n: u128| WebhookDelivery {
+        id: DeliveryId::from_bytes(n.to_le_bytes()),
+        ..delivery(0, 1)
+    };
+    futures_util::stream::iter(0..2_100)
+        .map(|n| store.queue_delivery(hook.id, spread(n)))
+        .buffer_unordered(64)
+        .count()
+        .await;
+    store
+        .delete_webhook(WebhookScope::Everybody, hook.id)
+        .await
+        .unwrap();
+    assert_eq!(listed(store, WebhookScope::Everybody).await, []);
+    assert!(drain(store).await.is_empty());
+    assert!(store.purge_credentials(at(1), 10_000).await.unwrap() > 2_000);
+    assert_eq!(store.purge_credentials(at(1), 10_000).await, Ok(0));
 }

@@ -108,8 +108,9 @@ async fn troubled_accounts(
         ORDER BY id LIMIT ?3";
     let late_params = values![late_before, first_attempt_due_ms(late_before), limit];
 
+    // A `disabled_at` of 0 belongs to a webhook that is being removed.
     let lost_events = "SELECT agent, user_id FROM webhooks
-        WHERE lost_at IS NOT NULL AND (lost_at > ?1 OR disabled_at IS NOT NULL) ORDER BY lost_at DESC LIMIT ?2";
+        WHERE lost_at IS NOT NULL AND (disabled_at IS NULL AND lost_at > ?1 OR disabled_at > 0) ORDER BY lost_at DESC LIMIT ?2";
     let lost_messages = "SELECT owner FROM apps WHERE lost_at > ?1 ORDER BY lost_at DESC LIMIT ?2";
     let lost_params = values![lost_since, limit];
 

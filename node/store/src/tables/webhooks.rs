@@ -16,6 +16,8 @@
 //! A webhook is *paused* while its agent or user is suspended. Its events are queued but not sent,
 //! except that an agent's webhook is told about the agent's own status.
 
+pub mod removal;
+
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
@@ -36,6 +38,7 @@ use muster_protocol::webhooks::{
     first_attempt_due_ms, partition_range,
 };
 
+use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_webhooks};
 use super::losses;
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
@@ -138,8 +141,10 @@ pub async fn create(
 
     lock_issuer(sql, webhook.creator_credential).await?;
     let (agent, user) = owner_columns(webhook.owner);
-    let count = "SELECT count(*) FROM webhooks WHERE agent = ?1 OR user_id = ?2";
-    if sql.count(count, &values![agent, user]).await? >= webhooks_max as u64 {
+    let count = format!(
+        "SELECT count(*) FROM webhooks WHERE (agent = ?1 OR user_id = ?2) AND {IS_PRESENT}"
+    );
+    if sql.count(&count, &values![agent, user]).await? >= webhooks_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
@@ -167,11 +172,11 @@ pub async fn webhooks(
     request: &PageRequest,
 ) -> Result<ResultPage<Webhook>, SqlFailure> {
     let (condition, owner_id) = scope_condition(scope);
-    let count = format!("SELECT count(*) FROM webhooks WHERE {condition}");
+    let count = format!("SELECT count(*) FROM webhooks WHERE {condition} AND {IS_PRESENT}");
     let total = sql.count(&count, std::slice::from_ref(&owner_id)).await?;
 
     let list = format!(
-        "SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id > ?2 ORDER BY id LIMIT ?3"
+        "SELECT {COLUMNS} FROM webhooks WHERE {condition} AND {IS_PRESENT} AND id > ?2 ORDER BY id LIMIT ?3"
     );
     let after = request.after.unwrap_or_default();
     let items = sql
@@ -192,14 +197,15 @@ pub async fn webhook(
     id: WebhookId,
 ) -> Result<Webhook, SqlFailure> {
     let (condition, owner_id) = scope_condition(scope);
-    let query = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id = ?2");
+    let query =
+        format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND {IS_PRESENT} AND id = ?2");
     sql.one(&query, &[owner_id, id.into()], read_webhook).await
 }
 
 pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<(), SqlFailure> {
     let (condition, owner_id) = scope_condition(scope);
-    let delete = format!("DELETE FROM webhooks WHERE {condition} AND id = ?2");
-    let removed = sql.execute(&delete, &[owner_id, id.into()]).await?;
+    let condition = format!("{condition} AND id = ?2");
+    let removed = remove_webhooks(sql, &condition, &[owner_id, id.into()]).await?;
     if removed == 0 {
         Err(StoreError::NotFound.into())
     } else {
@@ -225,14 +231,13 @@ pub async fn can_pause(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
 /// Deletes the webhooks of a banned agent. Deletes the pending deliveries of a suspended agent if
 /// they cannot be kept.
 pub async fn apply_agent_status(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
-    let delete = match agent.status {
-        AgentStatus::Banned => "DELETE FROM webhooks WHERE agent = ?1",
-        AgentStatus::Suspended if !can_pause(sql).await? => {
-            "DELETE FROM deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE agent = ?1)"
-        }
-        _ => return Ok(()),
-    };
-    sql.execute(delete, &values![agent.id]).await?;
+    if agent.status == AgentStatus::Banned {
+        remove_webhooks(sql, "agent = ?1", &values![agent.id]).await?;
+    } else if agent.status == AgentStatus::Suspended && !can_pause(sql).await? {
+        let delete =
+            "DELETE FROM deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE agent = ?1)";
+        sql.execute(delete, &values![agent.id]).await?;
+    }
     Ok(())
 }
 
@@ -522,7 +527,10 @@ async fn give_up(
         losses::add_to_webhook(sql, webhook, lost, now).await?;
     }
 
-    let delete = format!("DELETE FROM deliveries WHERE {condition}");
+    // The rest of a long backlog is left to `removal::purge`.
+    let delete = format!(
+        "DELETE FROM deliveries WHERE id = ANY(ARRAY(SELECT id FROM deliveries WHERE {condition} LIMIT {DELETED_AT_ONCE_MAX}))"
+    );
     sql.execute(&delete, &values![id]).await?;
     Ok(())
 }

@@ -22,6 +22,7 @@ use crate::tables::agents::credential_rows::{
 };
 use crate::tables::owners::{self, lock_issuer, lock_user, owner_columns};
 use crate::tables::realtime::apps;
+use crate::tables::webhooks::removal;
 
 /// Locks the owner's row, so that only one transaction at a time adds to the owner's resources.
 async fn lock_owner(sql: &Sql<'_>, owner: CredentialOwner) -> Result<(), SqlFailure> {
@@ -83,7 +84,8 @@ pub async fn create_credential(
 }
 
 /// Deletes the credentials, app keys and staff tokens that were revoked or expired before
-/// `ended_before`. Returns the number of deleted credentials.
+/// `ended_before`. Also purges removed webhooks. Returns the number of deleted credentials and
+/// deliveries.
 ///
 /// An expired credential is kept while a webhook exists that it, or a credential that it issued,
 /// has created. Revoking the credential can then still delete that webhook.
@@ -92,11 +94,7 @@ pub async fn purge_credentials(
     ended_before: Timestamp,
     rows_max: usize,
 ) -> Result<usize, SqlFailure> {
-    // These webhooks expired under an older release, and the migration has disabled them.
-    let delete_webhooks = "DELETE FROM webhooks WHERE id IN (
-        SELECT id FROM webhooks WHERE ends_at < ?1 AND disabled_at = ends_at LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    sql.execute(delete_webhooks, &values![ended_before, rows_max])
-        .await?;
+    let deleted_deliveries = removal::purge(sql, ended_before, rows_max).await?;
 
     let delete_app_keys = "DELETE FROM app_keys WHERE id IN (
         SELECT id FROM app_keys WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
@@ -114,8 +112,10 @@ pub async fn purge_credentials(
         DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
         WHERE revoked_at < ?1 OR expires_at < ?1 AND (kind = 'session' OR id NOT IN (SELECT id FROM needed))
         LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    sql.execute(delete_credentials, &values![ended_before, rows_max])
-        .await
+    let deleted_credentials = sql
+        .execute(delete_credentials, &values![ended_before, rows_max])
+        .await?;
+    Ok(deleted_credentials + deleted_deliveries)
 }
 
 /// Returns the credential with this hash and, if an agent owns the credential, that agent.
@@ -222,11 +222,8 @@ pub async fn revoke_credential(
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = Value::ids(generation.iter().copied());
-        sql.execute(
-            "DELETE FROM webhooks WHERE made_by = ANY(?1)",
-            std::slice::from_ref(&issuer_ids),
-        )
-        .await?;
+        removal::remove_webhooks(sql, "made_by = ANY(?1)", std::slice::from_ref(&issuer_ids))
+            .await?;
 
         if !is_recursive {
             break;

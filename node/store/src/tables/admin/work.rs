@@ -36,6 +36,7 @@ use crate::tables::lists::{ListBuilder, ListQueries};
 use crate::tables::tasks::lists::TaskListBuilder;
 use crate::tables::tasks::{damaged, selection};
 use crate::tables::webhooks::MAY_SEND;
+use crate::tables::webhooks::removal::IS_PRESENT;
 
 const IS_OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const IS_QUEUED: &str = "w.phase = 'queued'";
@@ -482,6 +483,7 @@ async fn message_rows(
 
 pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = AdminSelect::from("webhooks h");
+    select.and(IS_PRESENT);
     select.restrict_to_owners(&query.filter, &["h.user_id"], &["h.agent"]);
     select.search(
         &query.filter,
