@@ -127,6 +127,8 @@ async def run(
     finally:
         _graph_approver.reset(token)
 
+    if graph_run.view.has_replaced_answer(result):
+        task._attempt.warn(warnings.answer_replaced())
     await _write_withheld_answer(task, graph_run.view, result)
     graph_run.memory.save(saver, state)
     return result

@@ -49,6 +49,7 @@ class SteeringInbox:
         A node may run again after an error or an interrupt. It then also gets the messages that its earlier
         run took.
         """
+        self._attempt.has_steered_agent = True
         if new := await reserve_messages(self._attempt):
             self._by_node.setdefault(node_id, []).extend(new)
         parts = self._by_node.get(node_id, [])

@@ -20,6 +20,7 @@ from .._frameworks.model_usage import (
     ModelUsage,
     normalized_usage,
     openai_usage,
+    warn_of_interruption,
     warn_of_missing_usage,
 )
 from .._operations.handover import block_if_draining
@@ -40,6 +41,7 @@ class ModelRequest:
     meter: ModelMeter
     model: str | None
     is_acquired: bool = False
+    has_chunks: bool = False
     # The usage that the streamed chunks have reported. It is kept here because LangChain reports no usage for
     # a stream that breaks off.
     streamed: UsageMetadata | None = None
@@ -50,6 +52,7 @@ class ModelRequest:
         self.is_acquired = True
 
     def add_chunk(self, chunk: Any) -> None:
+        self.has_chunks = True
         if reported := getattr(chunk, "usage_metadata", None):
             # Some servers repeat the running totals in each chunk, which LangChain would add up.
             is_total = self.streamed and reported["input_tokens"] == self.streamed["input_tokens"] > 0
@@ -57,6 +60,8 @@ class ModelRequest:
 
     async def report(self, result: LLMResult | None) -> None:
         """Reports the call's usage. `result` is None if the call failed."""
+        if not result and self.has_chunks:
+            warn_of_interruption(self.meter, self.model)
         usage = self._usage_in(result) if result else _usage_of(self.streamed)
         await self.meter.report(self.model, usage, requests=int(not self.is_acquired))
 

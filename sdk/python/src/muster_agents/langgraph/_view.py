@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, RemoveMessage, ToolMessage
 from langgraph.constants import END
 
 from .._frameworks.response_parts import (
@@ -84,6 +84,7 @@ class View:
         self.denied: set[str] = set()
         self._open_calls: dict[str, str] = {}
         self._shown_keys: set[str] = set()
+        self._has_removed_reply = False
         # The ids of the messages that the graph was given.
         self._known_ids: set[str] = set()
         # Known messages that have no message id are keyed by Python's `id()` instead. The message itself is
@@ -140,6 +141,7 @@ class View:
                 else:
                     is_new = id(item) not in self._known_objects
                 is_reply = f"reply {message.id}" in self._shown_keys
+                self._has_removed_reply |= is_reply and isinstance(message, RemoveMessage)
                 if isinstance(message, AIMessage):
                     invalid = {call["id"] for call in message.invalid_tool_calls}
                 if is_new and isinstance(message, ToolMessage) and message.tool_call_id not in invalid:
@@ -163,6 +165,18 @@ class View:
         ]
         text = "".join(answer.text for answer in answers)
         return text, [part for answer in answers for part in _parts_after_text(answer)]
+
+    def has_replaced_answer(self, result: Any) -> bool:
+        """Returns whether the graph's result has another text in place of a reply that was streamed."""
+        answers = [message for _, message in messages_in(result) if isinstance(message, AIMessage)]
+        if not self.streams or not answers:
+            return False
+
+        # A guardrail either changes the reply, or removes the reply and adds a message of its own.
+        last = answers[-1]
+        if f"reply {last.id}" in self._shown_keys:
+            return f"text {digest(str(last.text))}" not in self._shown_keys
+        return self._has_removed_reply
 
     def forget(self, keys: set[str]) -> None:
         """Forgets the keys of a reply that was withdrawn."""

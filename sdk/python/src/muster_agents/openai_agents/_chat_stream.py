@@ -22,6 +22,8 @@ class ObservedResponse:
     # This is reset to None once the usage has been reported.
     usage: ModelUsage | None = None
     finish_reason: str | None = None
+    # Whether the response has begun, but its last event has not arrived.
+    is_unfinished = False
 
     def update(self, usage: ModelUsage | None) -> None:
         self.usage = usage or self.usage

@@ -25,7 +25,7 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
-from .._frameworks.model_usage import current_meter, openai_usage
+from .._frameworks.model_usage import current_meter, openai_usage, warn_of_interruption
 from .._frameworks.provider_errors import NO_FINISH_REASON
 from .._frameworks.response_parts import TRUNCATED_ARGUMENTS, Phases, finish_parts
 from .._shared.parts import WorkerPart
@@ -108,7 +108,10 @@ class RecordedModel(Model):
                 return await send(request, observed)
         except (Exception, asyncio.CancelledError) as error:
             # The SDK's error has the usage of a response that failed or reached its token limit.
-            observed.update(openai_usage(getattr(error, "_terminal_usage", None)))
+            final_usage = openai_usage(getattr(error, "_terminal_usage", None))
+            observed.update(final_usage)
+            if observed.is_unfinished and not final_usage:
+                warn_of_interruption(meter, self._name)
             await meter.report(self._name, observed.usage)
             raise
 
@@ -171,6 +174,7 @@ class RecordedModel(Model):
         phases = Phases()
 
         async for event in self._open_stream(request):
+            observed.is_unfinished = response is None and event.type != "response.completed"
             # Use the event's usage only as a fallback. For a chat completion, the usage was already read from
             # the raw chunks, which have more details.
             if not (observed.finish_reason and observed.usage):

@@ -65,6 +65,7 @@ def _user_item(text: str) -> Any:
 
 class Steering:
     def __init__(self, steps: Steps, view: View) -> None:
+        steps.task._attempt.has_steered_agent = True
         self._steps = steps
         self._view = view
         self._messages: list[_Message] = []

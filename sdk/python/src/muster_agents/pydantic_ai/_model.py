@@ -33,6 +33,7 @@ _RESPONSE = Codec(ModelResponse)
 class RecordModel(AbstractCapability[Any]):
     steps: Steps
     view: View
+    counts_requests = True
 
     def get_ordering(self) -> CapabilityOrdering:
         # This puts the wrappers of all other capabilities inside the step.

@@ -17,6 +17,9 @@ from ._steps import Steps
 class Steering(AbstractCapability[Any]):
     steps: Steps
 
+    def __post_init__(self) -> None:
+        self.steps.task._attempt.has_steered_agent = True
+
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """This hook runs before history processors and request hooks, so that they see the message too."""
         if isinstance(node, ModelRequestNode):

@@ -10,8 +10,10 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass
+from functools import wraps
+from typing import Any
 
-from pydantic_ai import ModelResponse, RequestUsage, RunUsage
+from pydantic_ai import Agent, ModelResponse, RequestUsage, RunUsage
 from pydantic_ai._model_request_attempts import carried_attempts
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.models import Model
@@ -22,8 +24,10 @@ from .._frameworks.model_usage import (
     ModelUsage,
     current_meter,
     normalized_usage,
+    warn_of_interruption,
     warn_of_missing_usage,
 )
+from .._shared import warnings
 from .._shared.values import Object
 
 
@@ -36,6 +40,7 @@ class _DelegatedUsage:
 
 
 _delegated: ContextVar[_DelegatedUsage | None] = ContextVar("muster_delegated_usage", default=None)
+_original_iter = Agent.iter
 
 
 def _usage_of(reported: RequestUsage | RunUsage | None, total: int | None = None) -> ModelUsage | None:
@@ -77,7 +82,9 @@ async def report_request(
 
     if response:
         usage = _usage_of(response.usage, total_tokens)
-        if not usage and not error:
+        if error:
+            warn_of_interruption(meter, name)
+        elif not usage:
             warn_of_missing_usage(meter, name)
         await meter.report(response.model_name if name.startswith("fallback:") else name, usage)
 
@@ -115,3 +122,23 @@ def counted_by_steps(options: Object) -> Iterator[Object]:
     finally:
         delegated.usage.incr(run_usage - before)
         delegated.counted.incr(run_usage - before)
+
+
+@wraps(_original_iter)
+def _watched_iter(agent: Agent[Any, Any], *args: Any, **options: Any) -> Any:
+    """Warns of an agent that starts inside Muster's `run`, but whose tokens nothing counts.
+
+    Every way to run an agent calls `Agent.iter`, and pydantic-ai has no hook for all agents. The tokens are not
+    counted here, because the application may already report them with `task.use`.
+    """
+    if meter := current_meter.get(None):
+        delegated = _delegated.get()
+        is_counted_by_tool = delegated is not None and options.get("usage") is delegated.usage
+        capabilities = options.get("capabilities") or ()
+        is_recorded = any(getattr(capability, "counts_requests", False) for capability in capabilities)
+        if not is_counted_by_tool and not is_recorded:
+            meter.attempt.warn(warnings.agent_not_metered())
+    return _original_iter(agent, *args, **options)
+
+
+Agent.iter = _watched_iter  # type: ignore[method-assign]
