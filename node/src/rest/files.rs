@@ -63,7 +63,7 @@ fn require_plain_body(headers: &HeaderMap, content_type: &str) -> Result<(), Ref
 /// Stores the request body as a file.
 ///
 /// `Content-Type` sets the file's type. Uploading the same bytes, name and type returns the same file, so the request is
-/// safe to repeat. A file that is not attached to a task is deleted after a day.
+/// safe to repeat. A file that nothing refers to is deleted after a day.
 #[utoipa::path(post, path = "/api/v1/files", params(UploadParams),
     request_body(content = String, content_type = "application/octet-stream", description = "The file's bytes."),
     responses((status = 201, body = Envelope<FileView>), ErrorResponses))]
