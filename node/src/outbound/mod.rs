@@ -3,4 +3,5 @@
 
 pub mod bucket;
 pub mod otlp;
+pub(crate) mod url_encoding;
 pub mod webhook;

@@ -5,13 +5,13 @@ use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::WebhookSettings;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::SignInError;
 use crate::auth::jwks::{Jwks, SignatureError};
 use crate::config::{ClientSecret, is_secure_url};
+use crate::outbound::url_encoding::encode_component;
 use crate::outbound::webhook::{JsonRequest, WebhookClient};
 
 const REQUEST_TIMEOUT_MS: u64 = 5_000;
@@ -19,11 +19,6 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 /// How long the result of discovery is reused. It is short, because discovery also finds out that
 /// the provider is down before a browser is sent there.
 const DISCOVERY_TTL_MS: i64 = 10_000;
-const ENCODED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 /// The errors of a token endpoint, from RFC 6749. Any other text is not shown, because it might
 /// repeat the request, which contains the client's secret.
 const TOKEN_ERRORS: [&str; 6] = [
@@ -164,7 +159,11 @@ impl ProviderClient {
         let mut authorization = None;
         let secret = self.client_secret.reveal();
         if metadata.accepts_basic_authentication() {
-            let credentials = format!("{}:{}", encode(&self.client_id), encode(secret));
+            let credentials = format!(
+                "{}:{}",
+                encode_component(&self.client_id),
+                encode_component(secret)
+            );
             authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
         } else {
             form.push(("client_id", self.client_id.as_str()));
@@ -252,16 +251,12 @@ fn request_failed(url: &str, problem: &str) -> SignInError {
     ))
 }
 
-fn encode(text: &str) -> String {
-    utf8_percent_encode(text, ENCODED_IN_QUERY).to_string()
-}
-
 /// Encodes a query string or the body of a form.
 #[must_use]
 pub fn encode_query(parameters: &[(&str, &str)]) -> String {
     let pairs: Vec<String> = parameters
         .iter()
-        .map(|(name, value)| format!("{name}={}", encode(value)))
+        .map(|(name, value)| format!("{name}={}", encode_component(value)))
         .collect();
     pairs.join("&")
 }

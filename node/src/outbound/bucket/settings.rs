@@ -4,17 +4,11 @@ use http::Uri;
 use muster_agents::connector::is_http;
 use muster_platform::error::ConfigError;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{self, FilesConfig};
+use crate::outbound::url_encoding::encode_component;
 
 type EnvVars = [(String, String)];
-
-const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 
 /// The variables that each source of credentials requires, in order of precedence.
 const CREDENTIAL_SOURCES: [&[(&str, Key)]; 4] = [
@@ -145,7 +139,7 @@ fn folder_path(prefix: &str) -> String {
             path.truncate(path.rfind('/').unwrap_or(0));
         } else {
             path.push('/');
-            path.extend(utf8_percent_encode(segment, ENCODED_IN_PATH));
+            path.push_str(&encode_component(segment));
         }
     }
 

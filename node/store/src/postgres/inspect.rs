@@ -8,14 +8,13 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
+use super::command_pool::{self, CommandPool};
 use super::{PostgresSettings, clocks, direct, error_advice, grants, requirements, was_copied};
 use crate::damage::Damage;
 use crate::migrations;
 use crate::sql::Sql;
 use crate::sql::postgres::connect::ConnectionTarget;
-use crate::sql::postgres::pool::{PooledConnection, PostgresPool, SharedPoolState, SqlFailure};
-use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::PlanningMode;
+use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
 use crate::verify::verify;
 
 /// The properties of a server that a node depends on.
@@ -64,21 +63,12 @@ pub async fn inspect(
     clock: fn() -> Timestamp,
 ) -> StoreResult<Inspection> {
     let mut target = ConnectionTarget::new(settings, limits)?;
-    let probed = Box::pin(probe(&target, Duration::ZERO))
-        .await
-        .map_err(|error| error_advice::with_advice(error, &target))?;
-    target.schema = probed.schema;
-    target.is_pooled = probed.is_pooled;
+    let CommandPool {
+        pool,
+        connections_max,
+    } = command_pool::open(&mut target, limits, Duration::ZERO).await?;
 
     let schema = target.schema.as_deref();
-    let connections_max = probed.connections_max;
-    let pool = PostgresPool::new(
-        &target,
-        1,
-        SharedPoolState::default(),
-        limits,
-        PlanningMode::ByStatistics,
-    )?;
     let found = pool
         .read(|connection| async move {
             read_properties(&connection, schema, settings, connections_max, clock).await

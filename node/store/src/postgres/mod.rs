@@ -16,6 +16,7 @@ mod append_plan;
 mod append_transaction;
 pub mod appends;
 pub(crate) mod clocks;
+mod command_pool;
 pub(crate) mod contention;
 pub(crate) mod direct;
 pub mod distribute;

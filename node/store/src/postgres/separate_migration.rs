@@ -8,13 +8,11 @@ use std::time::Duration;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 
-use super::{PostgresSettings, error_advice, grants, indexes, migrate, requirements};
+use super::{PostgresSettings, command_pool, error_advice, grants, indexes, migrate, requirements};
 use crate::migrations::node_roles::{self, SchemaObjects};
 use crate::migrations::{self, filter_indexes, rollback, stored_version};
 use crate::sql::postgres::connect::ConnectionTarget;
-use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
-use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::{PlanningMode, quote_identifier};
+use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Sql, SqlFailure, values};
 
 /// How often to check whether another process has finished building the indexes.
@@ -35,18 +33,7 @@ pub async fn run(
     let mut target = ConnectionTarget::new(settings, limits)?;
     target.config.application_name("muster migrate");
     let timeout = Duration::from_millis(limits.store_call_timeout_ms);
-    let probed = Box::pin(probe(&target, timeout)).await;
-    let probed = probed.map_err(|error| error_advice::with_advice(error, &target))?;
-    target.schema = probed.schema;
-    target.is_pooled = probed.is_pooled;
-
-    let pool = PostgresPool::new(
-        &target,
-        1,
-        SharedPoolState::default(),
-        limits,
-        PlanningMode::ByStatistics,
-    )?;
+    let pool = command_pool::open(&mut target, limits, timeout).await?.pool;
     let schema = target.schema.as_deref();
     let migrated = Box::pin(pool.run_once(|connection| async move {
         let sql = Sql::Postgres(&connection);

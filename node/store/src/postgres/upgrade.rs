@@ -7,12 +7,10 @@ use std::time::Duration;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 
-use super::{PostgresSettings, clocks, error_advice};
+use super::{PostgresSettings, clocks, command_pool};
 use crate::migrations::{newest_version, rollback, stored_version};
 use crate::sql::postgres::connect::ConnectionTarget;
-use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
-use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::PlanningMode;
+use crate::sql::postgres::pool::PostgresPool;
 use crate::sql::{Dialect, Sql, SqlFailure};
 
 /// Fails if this release may no longer run on the store. Otherwise, returns whether the upgrade to
@@ -45,17 +43,9 @@ pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
 /// older node.
 pub async fn finalize(settings: &PostgresSettings<'_>, limits: &Limits) -> StoreResult<()> {
     let mut target = ConnectionTarget::new(settings, limits)?;
-    let probed = Box::pin(probe(&target, Duration::ZERO)).await;
-    let probed = probed.map_err(|error| error_advice::with_advice(error, &target))?;
-    target.schema = probed.schema;
-    target.is_pooled = probed.is_pooled;
-    let pool = PostgresPool::new(
-        &target,
-        1,
-        SharedPoolState::default(),
-        limits,
-        PlanningMode::ByStatistics,
-    )?;
+    let pool = command_pool::open(&mut target, limits, Duration::ZERO)
+        .await?
+        .pool;
     let finalized = Box::pin(pool.run_idempotent(|connection| async move {
         finalize_if_upgraded(&Sql::Postgres(&connection)).await
     }))
