@@ -352,7 +352,8 @@ async fn resolve_operator_token(
             tracing::warn!(
                 "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
                  token. Until you do, too many failed logins will temporarily disable the token for your IP \
-                 address"
+                 address, and a request that carries the token to a hosted agent reveals it to that \
+                 agent's code"
             );
         }
 

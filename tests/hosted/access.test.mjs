@@ -9,7 +9,8 @@ import { frames, messages } from "../harness/hosting.mjs";
 import { until } from "../harness/server.mjs";
 
 describe("access to hosted agents", { concurrency: true }, () => {
-  const world = World.ofSuite(() => world.host("access.mjs"));
+  let hosting;
+  const world = World.ofSuite(async () => (hosting = await world.host("access.mjs")));
 
   test("a credential in a header or the query tells the code who calls, and is itself kept from the code", async () => {
     const [user, agent] = [await world.server.user(), await world.server.agent()];
@@ -48,7 +49,7 @@ describe("access to hosted agents", { concurrency: true }, () => {
 
   test("a connection's caller outlasts the instance's sleep", async () => {
     const member = await world.ready("members", "dozing", { query: { token: world.owner.token } });
-    await world.logged("dozing sleeps");
+    await until("it sleeps", () => hosting.logs.includes("dozing sleeps"));
     assert.equal((await member.call("whoAmI")).user_id, world.owner.id);
   });
 
@@ -71,6 +72,24 @@ describe("access to hosted agents", { concurrency: true }, () => {
     const refused = await world.fetch("guarded/cave");
     assert.deepEqual([refused.status, await refused.text()], [403, "Wrong password"]);
     assert.deepEqual([thief.heard, guest.state], [[], { region: "north" }]);
+  });
+
+  test("the checks in a default export and in routeAgentRequest's options run, however the path is spelt", async () => {
+    await world.host("routed.mjs");
+    const post = async (route) => {
+      const response = await world.fetch(route, { method: "POST", body: "hello" });
+      return `${response.status} ${await response.text()}`;
+    };
+    assert.equal(await post("diary/a%2Fb ü?pass=open"), "200 a/b ü hello");
+    assert.equal(await post("diary/ada"), "403 wrong password");
+    for (const route of ["diary/admin", "Diary/%61dmin"]) assert.equal(await post(`${route}?pass=open`), "401 no");
+    assert.match(await post("diary/me?pass=open"), /^500/);
+
+    const [thief, intruder] = [world.connect("diary", "ada"), world.connect("diary", "admin")];
+    await becomes(() => [thief.closes[0]?.[0], intruder.closes[0]?.[0]], [4403, 4401]);
+    assert.deepEqual([thief.heard, intruder.heard], [[], []]);
+    const writer = await world.ready("diary", "ada", { query: { pass: "open" } });
+    await becomes(() => [writer.state, writer.closes], [{ secret: 1 }, []]);
   });
 
   test("a raw class gets the SDK's frames as messages, and its clients get none of Muster's", async () => {

@@ -50,6 +50,18 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.deepEqual((await customer.outcome(task, "completed")).output, { capability: "code" });
   });
 
+  test("an addressed task that a rule cannot delay gets a warning", async () => {
+    const { server, owner, agent } = world;
+    const rule = { match: { kind: "paused" }, running: 0 };
+    await server.ok("PUT", "/api/v1/rules/pause", { token: owner.token, body: rule });
+    const order = { provider_agent_id: agent.id, capability: "code", input: {}, tags: { kind: "paused" } };
+    const { warnings } = await customer.outcome(await customer.ask("POST", "/tasks", order), "completed");
+    assert.deepEqual(
+      warnings.map(({ code }) => code),
+      ["rule_not_enforced"],
+    );
+  });
+
   test("an async generator streams what it yields, in order", async () => {
     const count = sized(100, 500);
     const task = await customer.order({ how: "generate", count });

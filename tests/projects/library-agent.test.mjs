@@ -78,9 +78,18 @@ describe("the library's Agent", () => {
     );
   });
 
-  test("output after the instance has stopped is logged", async () => {
+  test("what a sleeping instance loses is logged, and `hibernate: false` keeps one awake", async () => {
+    const insomniac = await world.ready("insomniac", "a");
+    assert.equal(await exchange(insomniac, "go"), "message 1");
     (await world.ready("sleeper", "a")).send("go");
-    await world.logged("was dropped");
+    for (const text of ["was dropped", "changed this.state without", "changed connection.state without"])
+      await world.logged(text);
+    assert.equal(await exchange(insomniac, "go"), "message 2");
+  });
+
+  test("classes that are public by default and options without effect are named", async () => {
+    for (const text of ["instances of Probe, Sleeper.", "hungScheduleTimeoutSeconds has no", "`jurisdiction` has no"])
+      await world.logged(text);
   });
 
   test("stubs clone, turns are not depth, and a missing payload is undefined", async () => {
@@ -110,6 +119,7 @@ describe("the library's Agent", () => {
       const [before, got, after] = [expected(), await probe.call("nextRun", [cron]), expected()];
       assert.ok(got === before || got === after, `${cron}: ${got} for ${before}`);
     }
+    await world.logged("0/15 means only 0");
   });
 
   test("a message of 16 MiB passes, and the next is read while its handler runs", async () => {

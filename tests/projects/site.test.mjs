@@ -42,6 +42,9 @@ const call = ({ url }, route, ...body) =>
   );
 const open = ({ url }, route) => rawClient(`${url}/${route}?pass=open`);
 
+const showClass = ({ server }, name) =>
+  server.ok("GET", `/api/v1/admin/agent-classes/${name}`, { token: server.adminToken });
+
 async function ask(socket) {
   socket.send("who");
   return JSON.parse(await until("an answer", () => socket.heard.pop()));
@@ -207,13 +210,18 @@ describe("a project's objects", { concurrency: true }, () => {
     await becomes(() => direct.code, 1012);
   });
 
-  test("alarms and facets outlast a crash and a renaming, and a prefix keeps projects apart", async (t) => {
+  test("alarms and facets outlast a crash and a renaming, and projects are kept apart", async (t) => {
     const world = await World.ofTest(t);
     const note = (...args) => call(world.hosting, "agents/note/a", ...args);
     await world.hostProject(SITE);
     assert.deepEqual([await note("addInFacet"), await note("remind", 3_000)], [1, null]);
     await world.hosting.kill();
-    await world.hostProject(SITE, { args: ["--env", "renamed"] });
+    const RENAMED = { args: ["--env", "renamed"] };
+    await becomes(async () => (await showClass(world, "note")).hosts, 0);
+    await assert.rejects(world.hostProject(SITE, RENAMED), /another project has data in note.*\(site\)/);
+    const handover = { token: world.server.adminToken, body: { owner_id: world.owner.id } };
+    await world.server.ok("PUT", "/api/v1/admin/agent-classes/note", handover);
+    await world.hostProject(SITE, RENAMED);
     await world.logged("alarm 1");
     assert.deepEqual([await note("addInFacet"), await note("add")], [2, 2]);
     await world.hostProject(SITE, {
@@ -221,6 +229,34 @@ describe("a project's objects", { concurrency: true }, () => {
       runtime: path.join(import.meta.dirname, "node_modules/.bin/bun"),
     });
     assert.deepEqual([await note("add"), (await ask(await open(world.hosting, "agents/note/a"))).user], [1, ["ada"]]);
+  });
+
+  test("data follows a project that is moved, named or transferred, and no other", async (t) => {
+    const world = await World.ofTest(t);
+    const config = (fields) =>
+      JSON.stringify({
+        main: "worker.mjs",
+        durable_objects: { bindings: [{ name: "Note", class_name: "Note" }] },
+        ...fields,
+      });
+    const folderWith = (fields) => copyWith(world, { "wrangler.jsonc": config(fields) });
+    const addFrom = async (folder) => {
+      const hosting = await world.hostProject(folder);
+      const count = await call(hosting, "agents/note/a", "add");
+      await hosting.stop();
+      await becomes(async () => (await showClass(world, "note")).hosts, 0);
+      return count;
+    };
+
+    assert.equal(await addFrom(await folderWith({})), 1);
+    await assert.rejects(addFrom(await folderWith({ vars: { OTHER: 1 } })), /another project has data/);
+    const moved = await folderWith({});
+    assert.equal(await addFrom(moved), 2);
+    await writeFile(path.join(moved, "wrangler.jsonc"), config({ name: "shop" }));
+    assert.equal(await addFrom(moved), 3);
+    const migrations = [{ transferred_classes: [{ from: "Note", from_script: "shop", to: "Note" }] }];
+    assert.equal(await addFrom(await folderWith({ name: "store", migrations })), 4);
+    assert.equal((await showClass(world, "note")).project, "store");
   });
 
   test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {

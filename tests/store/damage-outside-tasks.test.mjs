@@ -70,7 +70,7 @@ test("an end user is erased whose conversation or turn lacks its row", async (t)
   for (const table of ["tasks", "turns"]) assert.equal(Number(await query(server, `SELECT count(*) FROM ${table}`)), 0);
 });
 
-test("a hosted agent's damaged timer or state stops no other instance", async (t) => {
+test("a hosted agent's damaged timer or state stops no other timer or instance", async (t) => {
   const world = await World.ofTest(t, [...SMALL, ...DRILLS]);
   const { server } = world;
   await world.host("durable.mjs");
@@ -78,9 +78,10 @@ test("a hosted agent's damaged timer or state stops no other instance", async (t
   world.atEnd(() => link.close());
   for (const name of ["timer", "state", "whole"])
     await (await getAgentByName("Clock", name)).schedule(3_600, "note", name);
+  await (await getAgentByName("Clock", "timer")).schedule(3_601, "note", "later", { id: "later" });
   await Promise.all([world.hosting.kill(), server.kill()]);
-  await cut(server, "hosted_timers", "body", "name = 'timer'");
-  const half = "(SELECT body FROM hosted_timers WHERE name = 'timer')";
+  await cut(server, "hosted_timers", "body", "name = 'timer' AND id <> 'later'");
+  const half = "(SELECT body FROM hosted_timers WHERE name = 'timer' AND id <> 'later')";
   await query(server, `UPDATE hosted_instances SET state = ${half} WHERE name = 'state'`);
   await assertNamed(server, "hosted_instances, hosted_timers");
 
@@ -90,4 +91,6 @@ test("a hosted agent's damaged timer or state stops no other instance", async (t
   await Promise.all(["timer", "whole"].map((name) => world.ready("Clock", name)));
   const whole = await getAgentByName("Clock", "whole");
   await until("its timer fires", async () => (await whole.notes()).some(({ payload }) => payload === "whole"));
+  const damaged = await getAgentByName("Clock", "timer");
+  await until("the timer behind the damaged one fires", async () => (await damaged.notes()).length > 0);
 });

@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::hosted::frame::Access;
+use muster_protocol::hosted::frame::{Access, ClassDeclaration};
+use muster_protocol::hosted::project::ProjectIdentity;
 use smol_str::SmolStr;
 
 use super::client_sessions::HostedClientSessions;
@@ -38,6 +39,13 @@ const NOBODY: ClassOwner = [0; 16];
 /// steps on each node: refreshing the cache of classes, and then checking the hosts.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 const ROWS_PER_TRANSACTION: usize = 1_000;
+
+/// The result of [`AgentClasses::assign`].
+pub struct ClassAssignment {
+    pub class: AgentClass,
+    /// How many of the former owner's timers were deleted.
+    pub deleted_timers: usize,
+}
 
 pub struct AgentClasses {
     context: Arc<Context>,
@@ -146,8 +154,79 @@ impl AgentClasses {
         self.context.store.classes_of(owner).await
     }
 
+    /// Returns why a host may not run a class, if the reason is that the class belongs to another
+    /// project of the same owner. `owners` lists the accounts on whose behalf the host acts.
+    pub(super) async fn find_project_conflict(
+        &self,
+        declared: &ClassDeclaration,
+        owners: &[ClassOwner],
+    ) -> StoreResult<Option<String>> {
+        let name = &declared.class;
+        let stored = self.get_stored(name.clone()).await?;
+        let Some(class) = stored.filter(|class| owners.contains(&class.owner)) else {
+            return Ok(None);
+        };
+
+        if self.offers.is_hosted_by_other_project(declared) {
+            return Ok(Some(format!(
+                "another project hosts {name}. Use `--prefix` to make class names unique"
+            )));
+        }
+
+        let project = ProjectIdentity::from_declaration(declared);
+        if class.instances == 0 || project.may_use_class_of(&class.project_keys) {
+            return Ok(None);
+        }
+
+        // A close frame has little room, so the name that may be cut off comes last.
+        let holder = class.project_keys.first().map_or("", SmolStr::as_str);
+        Ok(Some(format!(
+            "another project has data in {name}. Use `--prefix`, or hand it over with `muster class assign` ({holder})"
+        )))
+    }
+
+    /// Records that a class now holds the data of the project that has declared it.
+    pub(super) async fn record_project(
+        &self,
+        declared: &ClassDeclaration,
+        mut class: AgentClass,
+    ) -> StoreResult<()> {
+        let keys = ProjectIdentity::from_declaration(declared).keys;
+        if keys.is_empty() || keys == class.project_keys {
+            return Ok(());
+        }
+
+        let store = &self.context.store;
+        store
+            .set_class_project(class.name.clone(), keys.clone())
+            .await?;
+        class.project_keys = keys;
+        self.update(&declared.class, Some(class));
+        Ok(())
+    }
+
+    /// Returns whether another project has taken a class since a host declared it. That happens
+    /// after a transfer between projects, or if two projects have started at the same moment.
+    pub(super) async fn is_lost_to_other_project(
+        &self,
+        declared: &ClassDeclaration,
+        cached: &AgentClass,
+    ) -> bool {
+        let project = ProjectIdentity::from_declaration(declared);
+        if !project.differs_from(&cached.project_keys) {
+            return false;
+        }
+
+        // The cached class may be older than the host's own claim.
+        let stored = self.get_stored(declared.class.clone()).await;
+        matches!(stored, Ok(Some(class)) if project.differs_from(&class.project_keys))
+    }
+
     /// Assigns a class of hosted agents to a new owner. If `owner` is the id of an agent that
     /// belongs to a user, the class goes to that user.
+    ///
+    /// The next project that hosts the class gets its instances. A new owner does not get the
+    /// timers, because they are calls that the former owner's code has chosen.
     ///
     /// With `keep_access`, the class's access rule cannot become more open than it was. For
     /// example, a class that required a credential still requires one, even if the new owner's code
@@ -157,21 +236,18 @@ impl AgentClasses {
         name: SmolStr,
         owner: UserId,
         keep_access: bool,
-    ) -> StoreResult<AgentClass> {
+    ) -> StoreResult<ClassAssignment> {
         let store = &self.context.store;
         let owner = self.resolve_owner(*owner.as_bytes()).await?;
         // `access_min` limits how open the class can be. If the class's code declares a more open
         // access rule, `access_min` applies instead.
         let mut access_min = Access::Anyone;
+        let mut deleted_timers = 0;
         if let Some(former) = store.agent_class(name.clone()).await? {
             access_min = former.access_min;
             if self.resolve_owner(former.owner).await.ok() != Some(owner) {
                 access_min = self.remove_owner(&former).await?;
-                while store
-                    .purge_class_timers(name.clone(), ROWS_PER_TRANSACTION)
-                    .await?
-                    > 0
-                {}
+                deleted_timers = self.delete_timers(&name).await?;
             }
         }
 
@@ -180,7 +256,30 @@ impl AgentClasses {
         } else {
             Access::Anyone
         };
-        self.set_owner(name, owner, access_min).await
+        Ok(ClassAssignment {
+            class: self.set_owner(name, owner, access_min).await?,
+            deleted_timers,
+        })
+    }
+
+    /// Deletes all timers of a class, and returns their number.
+    async fn delete_timers(&self, name: &SmolStr) -> StoreResult<usize> {
+        let store = &self.context.store;
+        let mut total = 0;
+        loop {
+            let deleted = store
+                .purge_class_timers(name.clone(), ROWS_PER_TRANSACTION)
+                .await?;
+            if deleted == 0 {
+                break;
+            }
+            total += deleted;
+        }
+
+        if total > 0 {
+            tracing::warn!(class = %name, timers = total, "the class has a new owner, so its timers were deleted");
+        }
+        Ok(total)
     }
 
     /// Deletes a class with all its instances, which frees its name.

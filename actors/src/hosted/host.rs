@@ -589,14 +589,24 @@ impl HostSession {
     /// Ends the session if one of the host's classes has been transferred or deleted. The operator
     /// may have made that change through any node.
     async fn check_classes(self: Arc<Self>, socket: Arc<HostSocket>) {
-        for ClassDeclaration { class: name, .. } in &self.classes {
-            if let Ok(class) = self.services.calls.classes.get(name).await
-                && !class.is_some_and(|class| self.identity.owners().contains(&class.owner))
-            {
-                let reason = format!("the class {name} was deleted or assigned to another owner");
-                socket.sink.close(CloseCode::ForeignClass, &reason);
-                return self.end_session();
-            }
+        let classes = &self.services.calls.classes;
+        for declared in &self.classes {
+            let name = &declared.class;
+            let Ok(class) = classes.get(name).await else {
+                continue;
+            };
+
+            let reason = match class.filter(|class| self.identity.owners().contains(&class.owner)) {
+                None => format!("the class {name} was deleted or assigned to another owner"),
+                Some(class) if classes.is_lost_to_other_project(declared, &class).await => {
+                    format!(
+                        "another project hosts {name}. Use `--prefix` to make class names unique"
+                    )
+                }
+                Some(_) => continue,
+            };
+            socket.sink.close(CloseCode::ForeignClass, &reason);
+            return self.end_session();
         }
     }
 }

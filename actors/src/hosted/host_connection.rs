@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use muster_protocol::hosted::frame::{self, FromHost, Hello};
+use muster_protocol::hosted::frame::{self, ClassDeclaration, FromHost, Hello};
 use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
@@ -30,6 +30,19 @@ use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, SinkLimits};
 use crate::ports::store::StoreError;
 use crate::runtime::span;
+
+/// Why a host has not got its classes.
+enum ClaimFailure {
+    /// The host must not try again. The text says why.
+    Rejected(String),
+    Store(StoreError),
+}
+
+impl From<StoreError> for ClaimFailure {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
 
 pub struct HostConnection {
     hosted: Arc<HostedAgents>,
@@ -115,60 +128,18 @@ impl HostConnection {
             return;
         }
 
-        let owners = self.identity.owners();
-        let classes_max = hosted.core.limits.hosted_classes_per_owner_max;
-        for frame::ClassDeclaration {
-            class: name,
-            access,
-            ..
-        } in &hello.classes
-        {
-            match self
-                .hosted
-                .core
-                .store
-                .claim_class(name.clone(), *access, owners.clone(), classes_max)
-                .await
-            {
-                Ok(class) if owners.contains(&class.owner) => {
-                    hosted.classes.update(name, Some(class))
-                }
-                Ok(_) => {
-                    return self.close(
-                        CloseCode::ForeignClass,
-                        &format!(
-                            "the class {name} belongs to another owner. Use a different class name"
-                        ),
-                    );
-                }
-                Err(StoreError::LimitReached) => {
-                    return self.close(
-                        CloseCode::ForeignClass,
-                        &format!(
-                            "an owner can have at most {classes_max} classes (`limits.hosted_classes_per_owner_max`)"
-                        ),
-                    );
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot read the owner of a class");
-                    return self.close(
-                        CloseCode::Overloaded,
-                        "the store is unavailable. Reconnect later",
-                    );
-                }
+        match self.claim_classes(&hello.classes).await {
+            Ok(()) => {}
+            Err(ClaimFailure::Rejected(reason)) => {
+                return self.close(CloseCode::ForeignClass, &reason);
             }
-        }
-
-        if let Some(conflicting) = hello
-            .classes
-            .iter()
-            .find(|class| hosted.offers.is_hosted_by_other_project(class))
-        {
-            let reason = format!(
-                "another project hosts {}. Use `--prefix` to make class names unique",
-                conflicting.class
-            );
-            return self.close(CloseCode::ForeignClass, &reason);
+            Err(ClaimFailure::Store(error)) => {
+                tracing::warn!(%error, "cannot read the owner of a class");
+                return self.close(
+                    CloseCode::Overloaded,
+                    "the store is unavailable. Reconnect later",
+                );
+            }
         }
 
         let Ok(sizes) = hosted.sizes().await else {
@@ -182,6 +153,50 @@ impl HostConnection {
             .hosts
             .create_session(self.identity.clone(), hello, sizes);
         self.attach_to(&host, None);
+    }
+
+    /// Registers the host's classes for its owner and its project.
+    async fn claim_classes(&self, declarations: &[ClassDeclaration]) -> Result<(), ClaimFailure> {
+        let HostedAgents { core, classes, .. } = &*self.hosted;
+        let owners = self.identity.owners();
+
+        // Check all classes first, so that a rejected project changes nothing for the other one.
+        for declared in declarations {
+            if let Some(reason) = classes.find_project_conflict(declared, &owners).await? {
+                return Err(ClaimFailure::Rejected(reason));
+            }
+        }
+
+        let classes_max = core.limits.hosted_classes_per_owner_max;
+        let mut claimed = Vec::new();
+        for declared in declarations {
+            let name = &declared.class;
+            let result = core
+                .store
+                .claim_class(name.clone(), declared.access, owners.clone(), classes_max)
+                .await;
+            let class = match result {
+                Err(StoreError::LimitReached) => {
+                    return Err(ClaimFailure::Rejected(format!(
+                        "an owner can have at most {classes_max} classes (`limits.hosted_classes_per_owner_max`)"
+                    )));
+                }
+                result => result?,
+            };
+            if !owners.contains(&class.owner) {
+                return Err(ClaimFailure::Rejected(format!(
+                    "the class {name} belongs to another owner. Use a different class name"
+                )));
+            }
+
+            classes.update(name, Some(class.clone()));
+            claimed.push((declared, class));
+        }
+
+        for (declared, class) in claimed {
+            classes.record_project(declared, class).await?;
+        }
+        Ok(())
     }
 }
 

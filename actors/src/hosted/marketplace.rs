@@ -15,6 +15,7 @@ mod notifications;
 mod queued_tasks;
 mod running_tasks;
 mod stand_in;
+mod task_limits;
 
 use std::collections::HashMap;
 use std::sync::Arc;

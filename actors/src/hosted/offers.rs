@@ -13,6 +13,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::frame::{Access, ClassDeclaration};
 use muster_protocol::hosted::instance::HostPlacement;
 use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::project::ProjectIdentity;
 use muster_protocol::hosted::relay::HostOffer;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
@@ -67,16 +68,16 @@ impl HostOffers {
     /// Returns whether a connected host already runs a class that has the same name as `class`, but
     /// belongs to a different project.
     pub fn is_hosted_by_other_project(&self, class: &ClassDeclaration) -> bool {
-        let is_other = |hosted_class: &ClassDeclaration| {
-            hosted_class.class == class.class
-                && hosted_class.project.is_some()
-                && hosted_class.project != class.project
-        };
-        class.project.is_some()
-            && self
-                .all()
-                .iter()
-                .any(|offer| offer.accepts_instances && offer.classes.iter().any(is_other))
+        let project = ProjectIdentity::from_declaration(class);
+        let table = self.table.lock();
+        table
+            .offers
+            .iter()
+            .filter(|(_, offer)| offer.accepts_instances)
+            .filter_map(|(_, offer)| find_class(offer, &class.class))
+            .any(|hosted| {
+                !project.may_use_class_of(&ProjectIdentity::from_declaration(hosted).keys)
+            })
     }
 
     /// Returns whether every host of the class has declared the class as raw. Normally, the server

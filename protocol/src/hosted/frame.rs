@@ -58,10 +58,15 @@ pub struct ClassDeclaration {
     #[serde(default)]
     #[serde(rename = "reset")]
     pub closes_clients_on_interruption: bool,
-    /// The name of the project that defines the class. Hosts from two different projects cannot run
-    /// the same class at the same time.
+    /// The name of the project that defines the class. Two projects cannot share a class.
     #[serde(default)]
     pub project: Option<SmolStr>,
+    /// Digests that identify a project that has no name.
+    #[serde(default)]
+    pub project_fingerprints: Vec<SmolStr>,
+    /// The names or fingerprints of the projects from which this project takes over the class.
+    #[serde(default)]
+    pub former_projects: Vec<SmolStr>,
     /// Whether clients are told the instance's name.
     #[serde(default = "default_true")]
     #[serde(rename = "identity")]

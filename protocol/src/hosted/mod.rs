@@ -30,6 +30,7 @@ pub mod frame;
 pub mod instance;
 pub mod link;
 pub mod names;
+pub mod project;
 pub mod relay;
 pub mod sizes;
 pub mod storage;

@@ -126,7 +126,7 @@ async function startFile(options: Options, file: string): Promise<StartedHost> {
 
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);
   if (misplaced) throw new Error(`--${misplaced} applies only to a Cloudflare project: omit the file argument`);
-  const host = hostFile(exported, options.as ?? [], numberOf(options, "slots"));
+  const host = await hostFile(file, exported, options.as ?? [], numberOf(options, "slots"));
   if (options.listen === undefined) return { host };
   return { host, fetch: (await import("./hosted/project/project.js")).fetchOfExport(exported.default) };
 }

@@ -15,17 +15,17 @@ export { Connection, type ConnectionContext } from "./hosted/connection.js";
 export { getCurrentAgent } from "./hosted/context.js";
 export type { WSMessage } from "./hosted/encoding.js";
 export type { Caller } from "./hosted/frames.js";
-export { type Guard, host, Host, type HostOptions } from "./hosted/host.js";
+export { host, Host, type HostOptions } from "./hosted/host.js";
 export { Refused } from "./hosted/link.js";
 export type { ChunkOptions, Task, TaskChunk } from "./hosted/marketplace.js";
 export { AskError } from "./hosted/server-requests.js";
 export {
   getAgentByName,
   type Namespace as AgentNamespace,
-  routeAgentRequest,
   type Stub,
   type StubOptions,
 } from "./hosted/remote.js";
+export { type Guard, routeAgentRequest } from "./hosted/routing.js";
 export type { RetryOptions } from "./hosted/retry.js";
 export type { QueueItem, Schedule, ScheduleCriteria, ScheduleOptions } from "./hosted/schedule.js";
 export type { SqlCursor, SqlRow, SqlValue } from "./hosted/sql/cursor.js";

@@ -22,8 +22,23 @@ export class Vault extends Agent {
 export class Sleeper extends Agent {
   static options = { sleepAfterMs: 1 };
 
-  onMessage() {
+  initialState = { count: 0 };
+
+  onMessage(connection) {
+    this.state.count += 1;
+    connection.setState({ seen: false }).seen = true;
     this.signal.addEventListener("abort", () => this.broadcast("too late"));
+  }
+}
+
+export class Insomniac extends Agent {
+  static options = { access: "anyone", sleepAfterMs: 1, hibernate: false, hungScheduleTimeoutSeconds: 5 };
+  messages = 0;
+
+  async onMessage(connection) {
+    const probe = env.Probe.getByName("far", { routingRetry: { maxAttempts: 2 }, jurisdiction: "eu" });
+    this.messages += 1;
+    connection.send(await probe.echo(`message ${this.messages}`));
   }
 }
 

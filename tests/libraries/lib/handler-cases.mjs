@@ -395,7 +395,7 @@ export const HANDLER_CASES = {
     const send = (text, options, more) =>
       project.client.submit("script", text, { conversation: "kept", options, ...more });
     const first = await send("a", [["state"], ["keep", 1], ["place"]], { metadata: { org: "acme" } });
-    assert.deepEqual(await first.result(), [0, [project.language === "hosted" ? null : "kept", "acme"]]);
+    assert.deepEqual(await first.result(), [0, ["kept", "acme"]]);
     const failed = await send("b", [
       ["keep", 2],
       ["step", "s", [["keep", 3]]],

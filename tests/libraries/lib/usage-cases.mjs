@@ -146,7 +146,7 @@ export const USAGE_CASES = {
       ],
       { budget: { cost: 1 } },
     );
-    if (project.language !== "hosted") assert.equal((await failureOf(parent)).code, "budget_spent");
+    assert.equal((await failureOf(parent)).code, "budget_spent");
 
     await project.client.rule("daily", { per: "user", use: { cost: 1 }, every: "day", then: "fail" });
     const page = new Client({
@@ -157,7 +157,7 @@ export const USAGE_CASES = {
       (await failureOf(await page.submit("script", "Hi", { conversation: "c", options }))).message;
     assert.equal(await told([["sorry", "No such order."]]), "No such order.");
     assert.equal(await told([paid("a", 1), paid("b", 1)]), "The spending limit has been reached.");
-    if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The spending limit has been reached.");
+    assert.equal(await told([["value", 1]]), "The spending limit has been reached.");
   },
 
   async "a handler can post, set the title and complete after its budget is spent, but begins no step"(projects) {

@@ -24,6 +24,7 @@ use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use tokio::sync::Notify;
 
 use super::stand_in::{ATTEMPTS_MAX, StandIn, failed_outcome, rejected_outcome};
+use super::task_limits::TaskLimits;
 use crate::ports::store::{PageRequest, StoreError, StoreResult, TaskFilter};
 use crate::runtime;
 use crate::runtime::failure_log::FailureLog;
@@ -268,7 +269,10 @@ impl AssignedTaskRunner {
                     .assignments
                     .add_outcome_for_cleanup(Cow::Borrowed(&task))
                     .await?;
-                stand_in.run_attempt(&task, is_retry, None).await
+                let now = services.core.environment.now();
+                let limits =
+                    TaskLimits::read_for_unclaimed(&*services.core.store, &task, now).await?;
+                stand_in.run_attempt(&task, limits, is_retry, None).await
             };
             let result = tokio::select! {
                 result = Box::pin(attempt) => result,

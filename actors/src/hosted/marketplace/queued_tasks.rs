@@ -26,6 +26,7 @@ use muster_protocol::tasks::record::Task;
 use tokio_util::sync::CancellationToken;
 
 use super::stand_in::{StandIn, rejected_outcome};
+use super::task_limits::TaskLimits;
 use crate::files::attaching::attach_output;
 use crate::queues::{ClaimCaller, WorkSource, WorkerEvent};
 use crate::runtime;
@@ -79,7 +80,11 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
 
                     let running_tasks = &stand_in.services.running_tasks;
                     running_tasks.insert(task.id, &stand_in.key);
-                    let run = Box::pin(run_claimed_task(&stand_in, caller, task, attempt));
+                    let limits = TaskLimits {
+                        check_budget: job.assignment().is_some_and(|claim| claim.check_budget),
+                        bypasses_rule: false,
+                    };
+                    let run = Box::pin(run_claimed_task(&stand_in, caller, task, limits, attempt));
                     claim_ended.run_until_cancelled(run).await;
                     running_tasks.remove(task.id);
                 });
@@ -117,7 +122,13 @@ fn available_slots(stand_in: &StandIn) -> usize {
 }
 
 /// Runs one attempt of a task, and reports the result to its queue.
-async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, task: &Task, attempt: u32) {
+async fn run_claimed_task(
+    stand_in: &StandIn,
+    caller: ClaimCaller,
+    task: &Task,
+    limits: TaskLimits,
+    attempt: u32,
+) {
     let core = &stand_in.services.core;
     let default_options = FinishOptions::default();
     let release = WorkerAction::Release {
@@ -128,7 +139,7 @@ async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, task: &Task, 
     let run = async {
         let assignment = core.tasks.assignments.load_for_worker(task, None).await?;
         let result = stand_in
-            .run_attempt(&assignment, attempt > 1, Some(attempt))
+            .run_attempt(&assignment, limits, attempt > 1, Some(attempt))
             .await?;
         if let Ok(outcome) = &result {
             attach_output(&core.context, caller.agent, task.id, &outcome.document).await?;

@@ -24,13 +24,15 @@ use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest
 use muster_protocol::limits::Tenant;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
-use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskView};
 use muster_protocol::tasks::steps::versions::ReplaySupport;
+use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::running_tasks::RunningTasks;
+use super::task_limits::TaskLimits;
 use crate::hosted::handover::InstanceHandovers;
 use crate::hosted::offers::HostOffers;
 use crate::hosted::requests::InstanceRequests;
@@ -51,6 +53,17 @@ const RELEASED_MARKER: &str = r#""released""#;
 
 /// Resolves to the chunk's sequence number once the chunk is stored.
 type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
+
+/// A task, as the agent's code receives it.
+#[derive(Serialize)]
+struct TaskForHost<'a> {
+    #[serde(flatten)]
+    task: TaskView<'a>,
+    #[serde(flatten)]
+    limits: TaskLimits,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conversation_name: Option<&'a str>,
+}
 
 /// The parts of the node that all stand-ins share.
 pub(super) struct StandInServices {
@@ -148,11 +161,23 @@ impl StandIn {
     pub async fn run_attempt(
         &self,
         task: &Task,
+        limits: TaskLimits,
         is_retry: bool,
         attempt: Option<u32>,
     ) -> Result<Result<TaskOutcome, InstanceFailure>, Refusal> {
+        let conversation = match task.conversation_if_turn() {
+            Some(id) => self.services.core.store.conversation(id).await?,
+            None => None,
+        };
+        let task_for_host = TaskForHost {
+            conversation_name: conversation
+                .as_ref()
+                .map(|conversation| conversation.name.as_str()),
+            task: task.view(),
+            limits,
+        };
         let request = InstanceRequest {
-            event: InstanceEvent::Task(Json::from_value(&task.view())),
+            event: InstanceEvent::Task(Json::from_value(&task_for_host)),
             props: None,
             is_redelivery: is_retry,
         };

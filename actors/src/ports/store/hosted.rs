@@ -32,7 +32,9 @@ pub trait HostedStore: Send + Sync + 'static {
         owners: Vec<ClassOwner>,
         classes_max: usize,
     ) -> StoreResult<AgentClass>;
-    /// Sets a class's owner and `access_min` unconditionally.
+    /// Records which project uses a class. See [`AgentClass::project_keys`].
+    async fn set_class_project(&self, name: SmolStr, keys: Vec<SmolStr>) -> StoreResult<()>;
+    /// Sets a class's owner and `access_min` unconditionally, and forgets the class's project.
     async fn assign_class(
         &self,
         name: SmolStr,
@@ -156,4 +158,7 @@ pub struct AgentClass {
     pub access_min: Access,
     /// The number of instances that are running or have stored data.
     pub instances: u64,
+    /// The keys that identify the project whose data the instances hold. The list is empty if no
+    /// host has run the class since it was assigned.
+    pub project_keys: Vec<SmolStr>,
 }

@@ -82,7 +82,7 @@ pub(crate) enum ClassCommand {
         server: ServerArguments,
     },
     /// Reserve a class for an owner, or transfer it to a new owner. Instances are transferred, but their timers are
-    /// not. Requires the operator token.
+    /// not. The next project that hosts the class gets its instances. Requires the operator token.
     Assign {
         /// The name of the class.
         class: String,

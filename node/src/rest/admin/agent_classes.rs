@@ -29,6 +29,12 @@ pub struct AgentClassView {
     instances: u64,
     /// Connected hosts that serve it.
     hosts: usize,
+    /// The Cloudflare project whose data the instances hold, or `Muster's Agent`. `null` if the next
+    /// host decides.
+    project: Option<String>,
+    /// Present if this request has transferred the class and deleted the former owner's timers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 /// The new owner of a class.
@@ -40,13 +46,15 @@ pub struct AgentClassOwner {
     keep_access: Option<bool>,
 }
 
-fn class_response(app: &App, class: &AgentClass) -> ApiResult {
+fn class_response(app: &App, class: &AgentClass, warning: Option<String>) -> ApiResult {
     ApiResponse::ok(&AgentClassView {
         class: class.name.to_string(),
         owner_id: UserId::from_bytes(class.owner),
         access: app.hosted.offers.access(class),
         instances: class.instances,
         hosts: app.hosted.offers.count_hosts(&class.name),
+        project: class.project_keys.first().map(ToString::to_string),
+        warning,
     })
 }
 
@@ -62,12 +70,14 @@ pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> 
         .get_stored(name)
         .await?
         .ok_or(ErrorCode::NotFound)?;
-    class_response(&app, &class)
+    class_response(&app, &class, None)
 }
 
 /// Reserves a class of hosted agents for an owner, or transfers the class to a new owner. A
 /// transfer includes the state and databases of the class's instances. It takes three seconds,
 /// disconnects the class's hosts and clients, and deletes the class's timers.
+///
+/// Even if the owner stays the same, the next project that hosts the class gets its instances.
 #[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<AgentClassView>), ErrorResponses))]
@@ -84,12 +94,20 @@ pub async fn assign_agent_class(
             names::INVALID_CLASS_NAME,
         )
     })?;
-    let class = app
+    let assignment = app
         .hosted
         .classes
         .assign(name, new.owner_id, new.keep_access.unwrap_or(true))
         .await?;
-    class_response(&app, &class)
+
+    let deleted_timers = assignment.deleted_timers;
+    let warning = (deleted_timers > 0).then(|| {
+        format!(
+            "The former owner's timers were deleted ({deleted_timers}). The new owner's code must schedule \
+             the calls that it still needs."
+        )
+    });
+    class_response(&app, &assignment.class, warning)
 }
 
 /// Deletes a class of hosted agents with all its instances.

@@ -90,6 +90,8 @@ struct TunnelOpenFields {
 const SLOTS_MAX: usize = 10_000;
 /// Maximum classes per host.
 const CLASSES_MAX: usize = 100;
+/// Maximum fingerprints and former projects of one class.
+const PROJECT_KEYS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 1_024;
 
 /// Decodes a message or a body from either its text field or its Base64 field.
@@ -113,6 +115,20 @@ fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), String> {
     } else {
         Ok(())
     }
+}
+
+fn check_project(class: &ClassDeclaration) -> Result<(), String> {
+    if class.project_fingerprints.len() + class.former_projects.len() > PROJECT_KEYS_MAX {
+        return Err(format!(
+            "a class can have at most {PROJECT_KEYS_MAX} project fingerprints and former projects"
+        ));
+    }
+
+    let names = class.project.iter().chain(&class.former_projects);
+    for name in names.chain(&class.project_fingerprints) {
+        check_size("a project's name", name.len(), TAG_CHARS_MAX)?;
+    }
+    Ok(())
 }
 
 impl RawHostFrame<'_> {
@@ -139,11 +155,7 @@ impl RawHostFrame<'_> {
 
         for class in &mut self.classes {
             class.class = names::normalize_class(&class.class).ok_or(names::INVALID_CLASS_NAME)?;
-            check_size(
-                "a project's name",
-                class.project.as_ref().map_or(0, SmolStr::len),
-                TAG_CHARS_MAX,
-            )?;
+            check_project(class)?;
             if let Some(name) = &class.marketplace_instance {
                 names::validate_instance(name).ok_or(names::INVALID_INSTANCE_NAME)?;
             }

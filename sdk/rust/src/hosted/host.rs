@@ -42,6 +42,8 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 pub struct Host {
     http: HttpClient,
     classes: Vec<Class>,
+    /// The names of the classes that anyone can access, although nobody has chosen that.
+    public_by_default: Vec<String>,
     slots: usize,
     log: Option<Log>,
     agents: Agents,
@@ -81,6 +83,7 @@ impl Host {
         Self {
             http,
             classes: Vec::new(),
+            public_by_default: Vec::new(),
             slots: SLOTS_MAX,
             log: None,
             agents: Agents::new(),
@@ -110,11 +113,15 @@ impl Host {
 
     /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each
     /// time an instance wakes, `make` is called with the instance name.
+    ///
+    /// Anyone can connect to the class, so the host logs a warning. To choose who has access, use
+    /// [`Host::class_with`].
     pub fn class<A: Agent>(
-        self,
+        mut self,
         name: &str,
         make: impl Fn(&str) -> A + Send + Sync + 'static,
     ) -> Self {
+        self.public_by_default.push(name.to_owned());
         self.class_with(name, Options::default(), make)
     }
 
@@ -193,6 +200,7 @@ impl Host {
         let Self {
             http,
             classes,
+            public_by_default,
             slots,
             log,
             agents,
@@ -207,6 +215,13 @@ impl Host {
         }
 
         let log = log.unwrap_or_else(|| Arc::new(|_| ()));
+        if !public_by_default.is_empty() {
+            log(&format!(
+                "anyone who can reach Muster can connect to {}. Choose an `Access` with `class_with`",
+                public_by_default.join(", ")
+            ));
+        }
+
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
         let runner = SessionRunner {

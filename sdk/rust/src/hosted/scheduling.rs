@@ -31,8 +31,12 @@ impl<A: Agent> Context<A> {
         call: &str,
         payload: impl Serialize,
     ) -> Result<Timer> {
-        let request = when
-            .into()
+        let schedule: Schedule = when.into();
+        if let Some(warning) = schedule.cron_warning() {
+            self.log(warning);
+        }
+
+        let request = schedule
             .into_request()
             .with("call", call)
             .with("payload", payload);

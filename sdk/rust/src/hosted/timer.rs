@@ -81,6 +81,25 @@ impl Schedule {
         }
     }
 
+    /// Returns a warning if the cron expression has a step that Muster ignores, as Cloudflare does.
+    pub(super) fn cron_warning(&self) -> Option<String> {
+        let When::Cron(expression) = &self.when else {
+            return None;
+        };
+
+        for item in expression.split([' ', ',']) {
+            if let Some((first, step)) = item.split_once('/')
+                && !first.contains(['*', '-'])
+            {
+                return Some(format!(
+                    "in the cron expression {expression:?}, {item} means only {first}. To repeat, write \
+                     */{step} or a range with a step"
+                ));
+            }
+        }
+        None
+    }
+
     pub(super) fn into_request(self) -> OutgoingFrame {
         let request = OutgoingFrame::ask("schedule")
             .maybe("id", self.id)

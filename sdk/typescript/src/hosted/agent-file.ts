@@ -9,9 +9,14 @@ import { inspect } from "node:util";
 import { type AgentClass, isAgentClass } from "./classes.js";
 import { type Host, host, type HostOptions } from "./host.js";
 import { installLoader } from "./loader.js";
-import { DurableObject, env } from "./objects/workers.js";
+import { DurableObject, env, WorkerEntrypoint } from "./objects/workers.js";
+import { usesRouteAgentRequest } from "./router-detection.js";
+import { markRouterInUse } from "./routing.js";
 
-export type Exports = Record<string, unknown> & { hostOptions?: HostOptions; default?: { fetch?: unknown } };
+export type Exports = Record<string, unknown> & {
+  hostOptions?: HostOptions;
+  default?: { fetch?: unknown; prototype?: unknown };
+};
 
 /**
  * Imports the file and returns its exports. Returns `undefined` if the file needs Cloudflare's own classes. Such a file
@@ -63,17 +68,36 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
   return classes;
 }
 
-export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
-  if (exported.default?.fetch) {
-    const advice =
-      "If your fetch() checks access, move those checks to `onBeforeConnect` and `onBeforeRequest`. " +
-      "Export these hooks in an object named `hostOptions`. If this is a Cloudflare project, run " +
-      "muster-agents without a file argument.";
-    console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
+/** Returns the default export's `fetch` if that function routes the requests for agents. */
+async function routerOf(file: string, exported: Exports): Promise<HostOptions["router"]> {
+  const entrypoint = exported.default;
+  const isClass = entrypoint?.prototype instanceof WorkerEntrypoint;
+  if (!isClass && !entrypoint?.fetch) return undefined;
+
+  if (await usesRouteAgentRequest(file, entrypoint?.fetch)) {
+    markRouterInUse();
+    const { entrypointOf } = await import("./project/exports.js");
+    return async (request) => (await entrypointOf(entrypoint).fetch?.(request)) as Response;
   }
 
+  console.error(
+    "muster-agents: the default export's fetch() is not run for requests to agents, because it does not use " +
+      "routeAgentRequest(). If your fetch() checks access, move those checks to `onBeforeConnect` and " +
+      "`onBeforeRequest`. Export these hooks in an object named `hostOptions`. If this is a Cloudflare project, run " +
+      "muster-agents without a file argument.",
+  );
+  return undefined;
+}
+
+export async function hostFile(
+  file: string,
+  exported: Exports,
+  aliases: string[],
+  slots: number | undefined,
+): Promise<Host> {
   const running = host(classesOf(exported, aliases), {
     ...exported.hostOptions,
+    router: await routerOf(file, exported),
     ...(slots !== undefined && { slots }),
   });
   Object.assign(env, running.env);

@@ -29,7 +29,7 @@ export interface AgentOptions {
   /**
    * Specifies who can access the instances. With "credential", clients must authenticate with a Muster key, a token or
    * a login session. With "owner", the credential must also belong to the account that owns the class. The default is
-   * "anyone".
+   * "anyone", with a warning in the host's log.
    */
   // The type allows any string, because TypeScript infers `string` for the value in a subclass's `static options`.
   // Other values are rejected at run time.
@@ -70,12 +70,11 @@ export interface AgentOptions {
   sleepAfterMs?: number;
   /** The default retry options for scheduled method calls, queued method calls and `this.retry()`. */
   retry?: RetryOptions;
-  /**
-   * Accepted for compatibility with Cloudflare's Agents SDK. The options `hibernate`, `keepAliveIntervalMs` and
-   * `hungScheduleTimeoutSeconds` have no effect in Muster.
-   */
+  /** If false, an idle instance stays in memory for as long as a client is connected. */
   hibernate?: boolean;
+  /** Accepted for compatibility with Cloudflare's Agents SDK. Muster needs no heartbeat to keep an instance alive. */
   keepAliveIntervalMs?: number;
+  /** Accepted for compatibility with Cloudflare's Agents SDK. It has no effect, so the host logs a warning. */
   hungScheduleTimeoutSeconds?: number;
 }
 

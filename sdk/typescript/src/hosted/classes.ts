@@ -94,6 +94,22 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   return hosted;
 }
 
+/** Warns about the classes that anyone can access, unless their code shows that somebody has thought about access. */
+export function warnIfPublicByDefault(classes: HostedClass[]): void {
+  const names: string[] = [];
+  for (const { Class, className, options } of classes) {
+    const prototype = Class.prototype as Agent;
+    const checksRequests = prototype.fetch !== Agent.prototype.fetch && hasFetchHook(prototype);
+    if (options.access === undefined && !checksRequests) names.push(className);
+  }
+  if (names.length === 0) return;
+
+  console.error(
+    `muster-agents: anyone who can reach Muster can read and change the instances of ${names.join(", ")}. Add ` +
+      '`static options = { access: "owner" }` to the class, or `access: "anyone"` if it is meant to be public.',
+  );
+}
+
 // Describes a class to Muster. `again` asks Muster to redeliver a client's message if the host dies while handling it.
 // `raw` turns off the automatic messages to clients. `records` says that the host supports stored step results.
 export function announcementOf({ Class, name, marketplace, options }: HostedClass): object {
@@ -144,6 +160,12 @@ function checkOptions(className: string, options: AgentOptions): void {
     if (!OPTION_NAMES.includes(name)) {
       console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
     }
+  }
+  if (options.hungScheduleTimeoutSeconds !== undefined) {
+    console.error(
+      `muster-agents: ${className}.options.hungScheduleTimeoutSeconds has no effect. The next scheduled call waits ` +
+        "until the previous one has ended, so give the method a timeout of its own",
+    );
   }
   if (![undefined, "anyone", "credential", "owner"].includes(options.access)) {
     throw new TypeError(`${className}.options.access must be "anyone", "credential" or "owner"`);

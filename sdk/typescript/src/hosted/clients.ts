@@ -9,10 +9,10 @@ import { Connection, REPLACED } from "./connection.js";
 import { ConnectionIds } from "./connection-ids.js";
 import { type EventContext, eventContexts } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
-import { fetchOf } from "./fetch-hook.js";
 import type { Frame, ListedConnection } from "./frames.js";
-import { guard, rejectionCloseCode, toHeaders } from "./http.js";
+import { rejectionCloseCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
+import { serveClient } from "./routing.js";
 
 export class Clients {
   readonly #instance: Instance;
@@ -25,6 +25,10 @@ export class Clients {
 
   get(connectionNumber: number | undefined): Connection | undefined {
     return connectionNumber === undefined ? undefined : this.#connections.get(connectionNumber);
+  }
+
+  get hasAny(): boolean {
+    return this.#connections.size > 0;
   }
 
   open(): Connection[] {
@@ -60,14 +64,8 @@ export class Clients {
     const { connection } = scope;
 
     try {
-      // Run the application's access check, which returns a `Response` to reject the client.
-      const request = await guard(
-        instance,
-        "onBeforeConnect",
-        new Request(event.url, { headers: toHeaders(event.headers) }),
-      );
-      const status =
-        request instanceof Response ? request.status : await this.#runHandshake(connection, event.n, request, scope);
+      const request = new Request(event.url, { headers: toHeaders(event.headers) });
+      const status = await this.#runHandshake(connection, event.n, request, scope);
       if (status !== 101) connection.close(rejectionCloseCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
@@ -76,7 +74,7 @@ export class Clients {
     }
   }
 
-  /** Passes the handshake through the agent's `fetch`, and returns the status of its response. */
+  /** Passes the handshake through the access checks and the agent's `fetch`, and returns the response's status. */
   async #runHandshake(
     connection: Connection,
     connectEvent: number,
@@ -92,11 +90,9 @@ export class Clients {
     };
 
     try {
-      const fetch = fetchOf(this.#instance.agent);
-      scope.request = request;
-      return (await fetch(request)).status;
+      return (await serveClient(scope, "onBeforeConnect", request)).status;
     } catch (error) {
-      // After accepting the client, the agent's `fetch` may copy the response, for example to add a header. The copy
+      // After accepting the client, a `fetch` function may copy the response, for example to add a header. The copy
       // throws, because Node's `Response` does not allow status 101. The handshake has already succeeded, so ignore
       // that error.
       if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;

@@ -3,10 +3,11 @@
 //
 // Sending, closing and changing the connection's state all work by sending a JSON message (a frame) to the server.
 
+import { isJson } from "./call-values.js";
 import { checkSize, messageField, type WSMessage } from "./encoding.js";
 import type { Caller, ListedConnection } from "./frames.js";
 import type { Instance } from "./instance.js";
-import { encodeConnectionState, decodeConnectionState } from "./stored-state.js";
+import { encodeConnectionState, decodeConnectionState, hasChangedFrom } from "./stored-state.js";
 
 const STATE_BYTES_MAX = 16 * 1024;
 export const REASON_BYTES_MAX = 123;
@@ -47,6 +48,8 @@ export class Connection<State = unknown> {
   #state: State | null;
   /** The state in the encoding in which Muster stores it. */
   #stored: unknown;
+  /** The JSON text of the state when it was stored. It is undefined if the state needs a structured clone. */
+  #storedText: string | undefined;
   #readonly: boolean;
   #protocol: boolean;
   /**
@@ -66,6 +69,7 @@ export class Connection<State = unknown> {
     this.#tags = [...new Set([listed.id, ...(listed.tags ?? [])])];
     this.#stored = listed.state ?? null;
     this.#state = decodeConnectionState(this.#stored) as State | null;
+    this.#rememberStoredText();
     this.#readonly = listed.readonly ?? false;
     this.#protocol = listed.protocol ?? true;
     this.#admitted = admitted;
@@ -99,8 +103,22 @@ export class Connection<State = unknown> {
     const { stored, value } = encodeConnectionState(state, STATE_BYTES_MAX);
     this.#stored = stored;
     this.#state = value as State | null;
+    this.#rememberStoredText();
     this.#update({ state: stored });
     return this.#state;
+  }
+
+  #rememberStoredText(): void {
+    this.#storedText = isJson(this.#state) ? JSON.stringify(this.#state) : undefined;
+  }
+
+  /**
+   * Returns whether the agent's code has modified the state in place.
+   *
+   * @internal
+   */
+  hasUnstoredChange(): boolean {
+    return this.#storedText !== undefined && hasChangedFrom(this.#storedText, this.#state);
   }
 
   get readyState(): number {

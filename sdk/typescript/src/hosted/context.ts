@@ -12,6 +12,8 @@ export interface EventContext {
   request?: Request;
   /** The function that accepts a client's WebSocket. It is set only while the agent's `fetch` handles the handshake. */
   accept?: ((request: Request) => Promise<void>) | undefined;
+  /** The check that applies to the client's request. It is set only while the default export handles that request. */
+  pendingGuard?: "onBeforeConnect" | "onBeforeRequest" | undefined;
   caller?: Caller | undefined;
   /** True if the code handles a call or message from `connection`, and therefore has that client's permissions. */
   forClient?: boolean;

@@ -74,6 +74,14 @@ export interface TaskRecord<Input = unknown> {
   created_at: string;
 }
 
+/** What a worker would learn from its claim of the task. */
+interface TaskClaimFields {
+  conversation_name?: string;
+  check_budget?: boolean;
+  /** True if a rule that limits running or starting tasks applies, but has not been enforced. */
+  bypasses_rule?: boolean;
+}
+
 export type InstanceEvent = { i: number; n: number; again?: boolean } & (
   | { t: "connect"; c: number; id: string; url: string; headers: HeaderList; caller?: Caller | null }
   | ({ t: "message"; c: number } & FrameContent)
@@ -89,7 +97,7 @@ export type InstanceEvent = { i: number; n: number; again?: boolean } & (
     } & FrameContent)
   | { t: "closed"; c: number; code: number; reason: string; clean: boolean; error?: string }
   | { t: "timer"; entry: TimerEntry; attempt: number; last?: boolean; next_at?: number }
-  | { t: "task"; task: TaskRecord }
+  | { t: "task"; task: TaskRecord & TaskClaimFields }
   | { t: "notice"; event: string; payload: unknown }
 );
 

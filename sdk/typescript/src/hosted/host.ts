@@ -4,7 +4,7 @@
 // each incoming frame to the instance that it is meant for. `frames.ts` describes the fields of a frame.
 
 import { createRequire } from "node:module";
-import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
+import { type AgentClass, announcementOf, hostedClasses, warnIfPublicByDefault } from "./classes.js";
 import { Api } from "../client/http/api.js";
 import { Key, type KeyFunction, setting } from "../client/http/settings.js";
 import { json } from "./encoding.js";
@@ -13,6 +13,7 @@ import { Instance } from "./instance.js";
 import { Link } from "./link.js";
 import { ServerRequests } from "./server-requests.js";
 import { Namespace, setDefaultRequests } from "./remote.js";
+import type { Guard } from "./routing.js";
 import type { InstanceRun, HostServices } from "./run.js";
 import { loadEngine } from "./sql/engine.js";
 import { containUncaughtErrors } from "./uncaught.js";
@@ -20,15 +21,6 @@ import { Tunnels } from "./tunnels.js";
 
 export const { version } = createRequire(import.meta.url)("../../package.json") as { version: string };
 const IDLE_CHECK_MS = 500;
-
-/**
- * Checks a request before it reaches an instance. To reject the request, return a `Response`. To send the instance a
- * modified request, return a new `Request`. Return nothing to allow the request unchanged.
- */
-export type Guard = (
-  request: Request,
-  target: { className: string; name: string },
-) => Response | Request | void | Promise<Response | Request | void>;
 
 /** The options of `host`. */
 export interface HostOptions {
@@ -61,6 +53,12 @@ export interface HostOptions {
    * directly, as in `env.Room.getByName("lobby").fetch(request)`.
    */
   onBeforeRequest?: Guard;
+  /**
+   * The default export's `fetch`, if clients' requests must pass through it.
+   *
+   * @internal
+   */
+  router?: ((request: Request) => Promise<Response>) | undefined;
 }
 
 /** Maps class names to agent classes. */
@@ -101,7 +99,10 @@ export class Host<C extends Classes = Classes> {
     }
 
     this.#classes = new Map(objects);
-    for (const [name, hosted] of hostedClasses(classes)) {
+    const agentClasses = hostedClasses(classes);
+    const checksAccess = options.router ?? options.onBeforeConnect ?? options.onBeforeRequest;
+    if (!checksAccess) warnIfPublicByDefault([...agentClasses.values()]);
+    for (const [name, hosted] of agentClasses) {
       this.#classes.set(name, {
         announcement: announcementOf(hosted),
         start: (services, start) => new Instance(services, hosted, start),

@@ -5,10 +5,9 @@
 
 import type { EventContext } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
-import { fetchOf } from "./fetch-hook.js";
 import type { Frame, HeaderList } from "./frames.js";
-import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
+import { fetchFromAgent, serveClient } from "./routing.js";
 
 export const STATUSES_WITHOUT_BODY = [204, 205, 304];
 const PART_BYTES_MAX = 256 * 1024;
@@ -20,19 +19,6 @@ const HEADERS_BYTES_MAX = 64 * 1024;
  */
 export const toHeaders = (list: HeaderList): HeaderList =>
   list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
-
-/** Runs a host's `onBefore...` hook. Returns the request to pass to the agent, or the response that rejects it. */
-export async function guard(
-  instance: Instance,
-  hook: "onBeforeConnect" | "onBeforeRequest",
-  request: Request,
-): Promise<Request | Response> {
-  const result = await instance.services.options[hook]?.(request, {
-    className: instance.hosted.className,
-    name: instance.name,
-  });
-  return result instanceof Response || result instanceof Request ? result : request;
-}
 
 /**
  * Converts the HTTP status of a rejected handshake to a WebSocket close code. Muster has already opened the client's
@@ -59,18 +45,10 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
     scope.request = requestOf(event, reply);
 
     // `level` is the depth of nested calls between agents. It is set only if the request comes from another agent of
-    // the same owner. Such a request skips `onBeforeRequest`.
-    const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
-
-    let response: Response;
-    if (guarded instanceof Response) {
-      response = guarded;
-    } else {
-      const fetch = fetchOf(instance.agent);
-      scope.request = guarded;
-      response = await fetch(guarded);
-    }
-
+    // the same owner. Such a request skips the access checks.
+    const response = event.level
+      ? await fetchFromAgent(scope, scope.request)
+      : await serveClient(scope, "onBeforeRequest", scope.request);
     if (!(response instanceof Response) || response.type === "error") {
       throw new TypeError("onRequest must return a Response");
     }

@@ -18,6 +18,7 @@ import type { Reply } from "./reply.js";
 import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "./run.js";
 import { SharedState } from "./shared-state.js";
 import { Timers } from "./timers.js";
+import { warnOnce } from "./warn-once.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 
 export class Instance extends InstanceRun {
@@ -60,7 +61,20 @@ export class Instance extends InstanceRun {
   }
 
   protected get sleepAfterMs(): number {
-    return this.hosted.options.sleepAfterMs ?? SLEEP_AFTER_MS;
+    const { hibernate, sleepAfterMs = SLEEP_AFTER_MS } = this.hosted.options;
+    return hibernate === false && this.clients.hasAny ? Infinity : sleepAfterMs;
+  }
+
+  /** Reports the changes that are about to be lost, because the agent's code has made them without `setState`. */
+  protected override beforeStopped(): void {
+    if (this.isDestroyed) return;
+    const report = (what: string, method: string) =>
+      warnOnce(`${this.hosted.className} has changed ${what} without calling ${method}, so the change is not stored`);
+
+    if (this.state.hasUnstoredChange()) report("this.state", "this.setState()");
+    if (this.clients.open().some((connection) => connection.hasUnstoredChange())) {
+      report("connection.state", "connection.setState()");
+    }
   }
 
   protected restore(connections: ListedConnection[]): void {

@@ -23,6 +23,14 @@ import type { Claim } from "../worker/attempt/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
+const RULE_NOT_ENFORCED = {
+  code: "rule_not_enforced",
+  message:
+    "A rule limits how many tasks like this one may run or start. The rule has not delayed this task, because the " +
+    "task is addressed to a hosted agent.",
+  remedy: "Submit the task to a capability instead.",
+};
+
 /** The optional fields of a chunk in a task's stream. */
 export interface ChunkOptions {
   kind?: "chat" | "artifact";
@@ -99,11 +107,9 @@ async function callHandler(instance: Instance, task: Task): Promise<unknown> {
   return output;
 }
 
-export async function handleTask(
-  { task: record, again = false }: Frame<"task">,
-  reply: Reply,
-  instance: Instance,
-): Promise<void> {
+export async function handleTask(event: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
+  const { again = false } = event;
+  const { check_budget, bypasses_rule: bypassesRule, conversation_name: conversation, ...record } = event.task;
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
   // `attempt` counts how often a task was taken from a queue. A task that is addressed directly to this agent does not
   // come from a queue, so any `attempt` on it is left over from an earlier run.
@@ -118,6 +124,8 @@ export async function handleTask(
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
+    check_budget,
+    conversation,
     // `Attempt` uses `last_seq` only as a flag: a value above 0 means that an earlier attempt may have streamed output.
     // The real value is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step record. When a
     // task is a retry, the records copied from the original task have `attempt` 0 and do not count.
@@ -150,8 +158,13 @@ export async function handleTask(
   reply.signal.addEventListener("abort", () => transport.onCancel(attempt));
   instance.attempts.add(attempt);
 
+  const runHandler = async (): Promise<unknown> => {
+    if (bypassesRule) await attempt.warnBeforeEffect(RULE_NOT_ENFORCED);
+    return callHandler(instance, task);
+  };
+
   let running: Promise<unknown> | undefined;
-  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => {
+  await supervise(attempt, () => (running = runHandler())).finally(() => {
     instance.attempts.delete(attempt);
     void attempt.stopReports.reportStopped();
   });

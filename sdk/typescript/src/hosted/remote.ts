@@ -13,6 +13,7 @@ import type { FrameContent, HeaderList } from "./frames.js";
 import { STATUSES_WITHOUT_BODY, toHeaders } from "./http.js";
 import { AgentId, toKebabCase } from "./names.js";
 import { AskError, type ServerRequest, type ServerRequests } from "./server-requests.js";
+import { warnAboutJurisdiction } from "./routing.js";
 import { retry, type RetryOptions } from "./retry.js";
 
 /**
@@ -48,14 +49,13 @@ export interface StubOptions {
    */
   props?: unknown;
   /**
-   * A call to an instance fails if no host starts the instance within 25 seconds. Set this option to make
-   * `getAgentByName` try again in that case. By default, it tries once. The option has no effect on `Namespace.get`,
-   * `Namespace.getByName` or the methods of a `Stub`.
+   * A call to an instance fails if no host starts the instance within 25 seconds. Set this option to try starting the instance
+   * again in that case. By default, it is tried once. A method call that has been sent is never repeated.
    */
   routingRetry?: RetryOptions | false;
   /**
-   * This option exists for compatibility with Cloudflare's Agents SDK, and has no effect. Muster assigns instances to
-   * hosts based on load.
+   * This option exists for compatibility with Cloudflare's Agents SDK, and has no effect, so the host logs a warning.
+   * Muster assigns instances to hosts based on load.
    */
   jurisdiction?: string;
   locationHint?: string;
@@ -93,8 +93,21 @@ export class Namespace<T = Untyped> {
    * Returns a `Stub`, which is a proxy for calling the methods of the named instance. The instance is not loaded until
    * you call one of its methods. To load the instance immediately, use `getAgentByName`.
    */
-  getByName(name: string, { props }: StubOptions = {}): Stub<T> {
-    const ask = (serverRequest: ServerRequest) => this.ask({ name, props, ...serverRequest });
+  getByName(name: string, options: StubOptions = {}): Stub<T> {
+    const { props, routingRetry, jurisdiction } = options;
+    warnAboutJurisdiction(jurisdiction);
+
+    const send = (serverRequest: ServerRequest) => this.ask({ name, props, ...serverRequest });
+    // A failed call may have run, so only the start of the instance is retried. Calls share one start, which keeps them
+    // in order.
+    let starting: Promise<void> | undefined;
+    const startAndSend = async (serverRequest: ServerRequest) => {
+      starting ??= this.wake(name, options).finally(() => (starting = undefined));
+      await starting;
+      return send(serverRequest);
+    };
+    const ask = routingRetry ? startAndSend : send;
+
     const local = {
       name,
       id: new AgentId(name),
@@ -113,6 +126,15 @@ export class Namespace<T = Untyped> {
           call(method, args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1), ask);
       },
     }) as Stub<T>;
+  }
+
+  /** @internal */
+  async wake(name: string, { props, routingRetry }: StubOptions): Promise<void> {
+    const shouldRetry = (error: unknown) => error instanceof AskError && error.retry;
+    await retry(() => this.ask({ what: "wake", name, props }), {
+      ...(routingRetry || { maxAttempts: 1 }),
+      shouldRetry,
+    });
   }
 
   /** @internal */
@@ -193,18 +215,6 @@ export async function getAgentByName<T = Untyped>(
   options: StubOptions = {},
 ): Promise<Stub<T>> {
   const namespace = namespaceOf(agent);
-  const shouldRetry = (error: unknown) => error instanceof AskError && error.retry;
-  await retry(() => namespace.ask({ what: "wake", name, props: options.props }), {
-    ...(options.routingRetry || { maxAttempts: 1 }),
-    shouldRetry,
-  });
+  await namespace.wake(name, options);
   return namespace.getByName(name, options);
-}
-
-/**
- * This function exists for compatibility with Cloudflare's Agents SDK, and always resolves to `null`. Clients send
- * agent requests directly to Muster, so your `fetch` handler does not need to route them.
- */
-export function routeAgentRequest(_request: Request, _env?: unknown, _options?: unknown): Promise<Response | null> {
-  return Promise.resolve(null);
 }

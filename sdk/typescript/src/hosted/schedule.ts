@@ -2,6 +2,7 @@
 
 import type { TimerEntry } from "./frames.js";
 import type { RetryOptions } from "./retry.js";
+import { warnOnce } from "./warn-once.js";
 
 /** The fields that scheduled method calls (`Schedule`) and queued method calls (`QueueItem`) have in common. */
 interface Item<T> {
@@ -79,9 +80,22 @@ export function matches(
   return schedule.id === id && schedule.type === type && inRange;
 }
 
+/** Warns about a step after a single value, as in `0/15`. Muster ignores such a step, as Cloudflare's SDK does. */
+function warnAboutIgnoredStep(cron: string): void {
+  const [, first, step] = /(?:^|[\s,])(\w+)\/(\d+)/.exec(cron) ?? [];
+  if (first === undefined) return;
+  warnOnce(
+    `in the cron expression "${cron}", ${first}/${step} means only ${first}. To repeat, write */${step} or a range ` +
+      "with a step",
+  );
+}
+
 export function timingOf(when: Date | number | string): Partial<TimerEntry> {
   if (when instanceof Date && !Number.isNaN(when.getTime())) return { at: when.getTime() };
   if (typeof when === "number" && Number.isFinite(when)) return { after_s: Math.max(when, 0) };
-  if (typeof when === "string") return { cron: when };
+  if (typeof when === "string") {
+    warnAboutIgnoredStep(when);
+    return { cron: when };
+  }
   throw new TypeError("A schedule needs a date, a number of seconds or a cron expression");
 }

@@ -7,7 +7,7 @@
 import type { Connection } from "./connection.js";
 import { eventContexts } from "./context.js";
 import type { Instance } from "./instance.js";
-import { encodeSharedState } from "./stored-state.js";
+import { encodeSharedState, hasChangedFrom } from "./stored-state.js";
 import type { Reply } from "./reply.js";
 
 const READONLY = "Connection is readonly";
@@ -19,6 +19,8 @@ const warnedClasses = new Set<string>();
 export class SharedState {
   readonly #instance: Instance;
   #value: unknown;
+  /** The JSON text of the stored value. It is undefined until the agent's code has had access to the value. */
+  #storedText: string | undefined;
 
   constructor(instance: Instance, stored: unknown) {
     this.#instance = instance;
@@ -27,7 +29,14 @@ export class SharedState {
 
   get(): unknown {
     this.initialize();
-    return this.#value === undefined ? this.#instance.agent.initialState : this.#value;
+    if (this.#value === undefined) return this.#instance.agent.initialState;
+    this.#storedText ??= JSON.stringify(this.#value);
+    return this.#value;
+  }
+
+  /** Returns whether the agent's code has modified the value in place. */
+  hasUnstoredChange(): boolean {
+    return this.#storedText !== undefined && hasChangedFrom(this.#storedText, this.#value);
   }
 
   /**
@@ -85,6 +94,7 @@ export class SharedState {
     const fields = `"value":${text}${source === "server" ? "" : `,"from":${source.number}`}`;
     this.#instance.sendFields("state", fields);
     this.#value = value;
+    this.#storedText = text;
   }
 
   async #notify(value: unknown, source: Connection | "server"): Promise<void> {

@@ -67,4 +67,13 @@ export function encodeConnectionState(state: unknown, bytesMax: number): { store
   return { stored, value: decodeConnectionState(stored) };
 }
 
+/** Returns whether a value no longer has this JSON text. */
+export function hasChangedFrom(text: string, value: unknown): boolean {
+  try {
+    return JSON.stringify(value) !== text;
+  } catch {
+    return true;
+  }
+}
+
 export const decodeConnectionState = unwrapResult;

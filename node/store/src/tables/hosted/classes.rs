@@ -7,13 +7,14 @@
 //! owner's instances do not become more accessible.
 
 use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
+use muster_protocol::base::json::Json;
 use muster_protocol::hosted::frame::Access;
 use smol_str::SmolStr;
 
+use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-const SELECT_CLASSES: &str =
-    "SELECT class, owner, needs_credential, owner_only, access_min, instances FROM hosted_classes";
+const SELECT_CLASSES: &str = "SELECT class, owner, needs_credential, owner_only, access_min, instances, project FROM hosted_classes";
 
 fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
     let name = row.take()?;
@@ -32,12 +33,18 @@ fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
         1 => Access::Credential,
         _ => Access::Owner,
     };
+    let instances = row.take()?;
+    let project_keys: Option<Vec<SmolStr>> = row
+        .cell()?
+        .document_or_report(Damage::somewhere_in("hosted_classes"))?;
+
     Ok(AgentClass {
         name,
         owner,
         access,
         access_min,
-        instances: row.take()?,
+        instances,
+        project_keys: project_keys.unwrap_or_default(),
     })
 }
 
@@ -95,6 +102,13 @@ pub async fn claim(
     Ok(class)
 }
 
+pub async fn set_project(sql: &Sql<'_>, name: &str, keys: &[SmolStr]) -> Result<(), SqlFailure> {
+    let update = "UPDATE hosted_classes SET project = ?2 WHERE class = ?1";
+    sql.execute(update, &values![name, Json::from_value(&keys)])
+        .await?;
+    Ok(())
+}
+
 pub async fn assign(
     sql: &Sql<'_>,
     name: &str,
@@ -102,7 +116,7 @@ pub async fn assign(
     access_min: Access,
 ) -> Result<AgentClass, SqlFailure> {
     let assign = "INSERT INTO hosted_classes (class, owner, access_min) VALUES (?1, ?2, ?3)
-        ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min";
+        ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min, project = '[]'";
     sql.execute(assign, &values![name, owner, access_min as i64])
         .await?;
     Ok(find_class(sql, name).await?.ok_or(StoreError::NotFound)?)

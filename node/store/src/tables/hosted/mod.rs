@@ -46,6 +46,13 @@ impl HostedStore for SqlStore {
             .await
     }
 
+    async fn set_class_project(&self, name: SmolStr, keys: Vec<SmolStr>) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| classes::set_project(sql, &name, &keys).await
+        ))
+        .await
+    }
+
     async fn assign_class(
         &self,
         name: SmolStr,

@@ -46,11 +46,11 @@ pub async fn set(
         let select_equivalent = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
         // A timer whose final run is in progress is about to be deleted, so it cannot be reused.
         let finishing_timer_id = new_timer.finishing_timer_id.as_deref().unwrap_or_default();
-        if let Some(existing) = sql
+        if let Some(Some(existing)) = sql
             .optional(
                 select_equivalent,
                 &values![class, name, &likeness, finishing_timer_id],
-                |row| row.document(),
+                read_timer,
             )
             .await?
         {
@@ -161,7 +161,7 @@ pub async fn lease_due_timers(
         "SELECT t.ctid {FROM_DUE_TIMERS} ORDER BY t.wakes_at LIMIT ?3 FOR NO KEY UPDATE OF t SKIP LOCKED"
     );
     let lease = format!(
-        "UPDATE hosted_timers SET wakes_at = ?4 WHERE ctid = ANY(ARRAY({due})) RETURNING class, name, number, body"
+        "UPDATE hosted_timers SET wakes_at = ?4 WHERE ctid = ANY(ARRAY({due})) RETURNING class, name, id, number, body"
     );
     let values = [
         now.into(),
@@ -174,12 +174,28 @@ pub async fn lease_due_timers(
             class: row.take::<&str>()?.into(),
             name: row.take::<&str>()?.into(),
         };
-        let number = row.take()?;
-        Ok(read_timer(row)?.map(|timer| DueTimer { key, number, timer }))
+        let id: SmolStr = row.take()?;
+        let number: u64 = row.take()?;
+        Ok((key, id, number, read_timer(row)?))
     };
 
-    let timers = sql.many(&lease, &values, read).await?;
-    Ok(timers.into_iter().flatten().collect())
+    let mut due_timers = Vec::new();
+    for (key, id, number, timer) in sql.many(&lease, &values, read).await? {
+        match timer {
+            Some(timer) => due_timers.push(DueTimer { key, timer, number }),
+            None => set_aside(sql, &key, &id).await?,
+        }
+    }
+    Ok(due_timers)
+}
+
+/// Moves a damaged timer behind all others, which would otherwise wait for it forever. The row is
+/// kept, so that `muster doctor` goes on reporting it.
+async fn set_aside(sql: &Sql<'_>, key: &InstanceKey, id: &str) -> Result<(), SqlFailure> {
+    let update = "UPDATE hosted_timers SET at = ?4, wakes_at = ?4 WHERE class = ?1 AND name = ?2 AND id = ?3";
+    sql.execute(update, &values![&*key.class, &*key.name, id, i64::MAX])
+        .await?;
+    Ok(())
 }
 
 /// Extends the leases of these timers to `until`.

@@ -135,8 +135,11 @@ export function reportMissing(config: Config): void {
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
   }
 
-  if (config.migrations?.some((migration) => migration.transferred_classes)) {
-    warn("Muster ignores `transferred_classes` in the configuration. No data is moved from one class to another");
+  if (config.migrations?.some((migration) => migration.transferred_classes?.some(({ from, to }) => from !== to))) {
+    warn(
+      "Muster ignores an entry of `transferred_classes` whose `from` and `to` differ. Transfer the class under its " +
+        "old name, and then rename it with `renamed_classes`",
+    );
   }
 
   for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {})) {

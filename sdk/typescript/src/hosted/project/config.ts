@@ -58,7 +58,7 @@ export interface Migration {
   new_classes?: string[];
   new_sqlite_classes?: string[];
   renamed_classes?: { from: string; to: string }[];
-  transferred_classes?: unknown[];
+  transferred_classes?: { from: string; from_script: string; to: string }[];
   deleted_classes?: string[];
 }
 
@@ -146,6 +146,9 @@ export function readConfig(file: string, environment?: string): Config {
     checkList("services", config.services, ["binding", "service"]);
     checkList("rules", config.rules, ["type"]);
     checkList("migrations", config.migrations, []);
+    for (const migration of config.migrations ?? []) {
+      checkList("transferred_classes", migration.transferred_classes, ["from", "from_script", "to"]);
+    }
     checkAssets(config.assets);
     return config;
   } catch (error) {

@@ -21,6 +21,7 @@ import { loadProject } from "./bundle.js";
 import { checkClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
 import { type Config, hasBehaviour } from "./config.js";
 import { addExports, entrypointOf, isSubclass, serviceOf } from "./exports.js";
+import { identityOf } from "./identity.js";
 import { KvNamespace, KvStore, type KvStub } from "./kv.js";
 import type { Fetch } from "./server.js";
 
@@ -188,19 +189,21 @@ export class Project {
   }
 
   #declare(fetch: Fetch): Map<string, DeclaredClass> {
-    const { prefix, sleepAfterMs } = this.#options;
+    const { environment, prefix, sleepAfterMs } = this.#options;
     const declared = new Map<string, DeclaredClass>();
-    const declare = (name: string, Class?: ObjectClass) =>
+    const declare = (storedName: string, Class?: ObjectClass) => {
+      const name = this.#prefixed(storedName);
       declared.set(name, {
         // This describes the class to the server. `raw` turns off the server's automatic messages to clients.
-        announcement: { class: name, raw: true, reset: true, project: this.#config.name },
+        announcement: { class: name, raw: true, reset: true, ...identityOf(this.#config, environment, storedName) },
         start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
       });
+    };
 
     // Clients use the binding's name in `/agents/…` URLs, so that name is declared too.
     if (!prefix) for (const { name } of ownBindings(this.#config)) declare(toKebabCase(name));
-    for (const [name, storedName] of this.#storedNames) declare(this.#prefixed(storedName), this.#classOf(name));
-    if (this.#config.kv_namespaces?.length) declare(this.#prefixed(this.#kvClass), KvStore);
+    for (const [name, storedName] of this.#storedNames) declare(storedName, this.#classOf(name));
+    if (this.#config.kv_namespaces?.length) declare(this.#kvClass, KvStore);
     return declared;
   }
 }

@@ -1,0 +1,100 @@
+//! Decides whether two hosts belong to the same project, so that one project does not take over the
+//! data of another project's class with the same name.
+//!
+//! A *host* is a process that runs the classes of hosted agents. A *project* is a program that was
+//! written for Cloudflare's Workers.
+
+use smol_str::SmolStr;
+
+use super::frame::ClassDeclaration;
+
+/// All classes that are built on Muster's own `Agent` count as one project. They store their state
+/// and timers in another place than a Cloudflare project does.
+const AGENT_CLASS_KEY: &str = "Muster's Agent";
+
+/// The project that declares a class.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProjectIdentity {
+    /// Two projects are the same if they have a key in common. The list is empty if the project is
+    /// unknown, because older libraries do not identify a project that has no name.
+    pub keys: Vec<SmolStr>,
+    /// The keys of the projects whose data this project means to take over.
+    former_keys: Vec<SmolStr>,
+}
+
+fn have_common_key(one: &[SmolStr], other: &[SmolStr]) -> bool {
+    one.iter().any(|key| other.contains(key))
+}
+
+impl ProjectIdentity {
+    #[must_use]
+    pub fn from_declaration(class: &ClassDeclaration) -> Self {
+        // Only the Durable Objects of a Cloudflare project set this option.
+        let is_cloudflare_project = class.closes_clients_on_interruption;
+        let keys = match &class.project {
+            Some(name) => vec![name.clone()],
+            None if is_cloudflare_project => class.project_fingerprints.clone(),
+            None => vec![AGENT_CLASS_KEY.into()],
+        };
+
+        Self {
+            keys,
+            former_keys: class.former_projects.clone(),
+        }
+    }
+
+    /// Returns whether `keys` are known to be those of another project.
+    #[must_use]
+    pub fn differs_from(&self, keys: &[SmolStr]) -> bool {
+        !self.keys.is_empty() && !keys.is_empty() && !have_common_key(&self.keys, keys)
+    }
+
+    /// Returns whether this project may use a class of the project that has `keys`.
+    #[must_use]
+    pub fn may_use_class_of(&self, keys: &[SmolStr]) -> bool {
+        !self.differs_from(keys) || have_common_key(&self.former_keys, keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_class_is_shared_only_within_a_project_or_by_a_transfer() {
+        let identity = |mut fields: serde_json::Value| {
+            fields["class"] = json!("note");
+            ProjectIdentity::from_declaration(&serde_json::from_value(fields).unwrap())
+        };
+        let unnamed =
+            |keys: [&str; 2]| identity(json!({ "reset": true, "project_fingerprints": keys }));
+        let shop = identity(json!({ "reset": true, "project": "shop" }));
+        let blog = identity(json!({ "reset": true, "project": "blog" }));
+        let heir =
+            identity(json!({ "reset": true, "project": "store", "former_projects": ["shop"] }));
+        let agent = identity(json!({}));
+        let unknown = identity(json!({ "reset": true }));
+
+        for (newcomer, holder, is_allowed) in [
+            (&shop, &shop, true),
+            (&blog, &shop, false),
+            (&heir, &shop, true),
+            (&shop, &heir, false),
+            (&agent, &agent, true),
+            (&agent, &shop, false),
+            (&shop, &agent, false),
+            (&shop, &unknown, true),
+            (&unnamed(["here", "v2"]), &unnamed(["here", "v1"]), true),
+            (&unnamed(["there", "v2"]), &unnamed(["here", "v1"]), false),
+            (&unnamed(["here", "v1"]), &shop, false),
+        ] {
+            assert_eq!(
+                newcomer.may_use_class_of(&holder.keys),
+                is_allowed,
+                "{newcomer:?} after {holder:?}"
+            );
+        }
+    }
+}
