@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
-import { currentTask } from "muster-agents/ai-sdk";
+import { Worker } from "muster-agents";
+import { currentTask, run } from "muster-agents/ai-sdk";
 import { sized } from "../harness/size.mjs";
-import { call, say, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { call, say, scriptedModel, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
 
 const STEERING = "user: Use tabs.\n\nBe brief.";
@@ -83,4 +84,24 @@ test("a message that arrives during the last request becomes the next turn", asy
   const send = sender("Too late.");
   const world = await comparison.onMuster({ ...steered(), turns: ["one"], script: async () => say(await send()) });
   assert.deepEqual(promptsOf(world), [["user: one"], ["user: one", "assistant: done", "user: Too late."]]);
+});
+
+test("outside a conversation, a late message causes a warning, as do a missing amount and a broken response", async () => {
+  async function handler(task) {
+    const send = sender("Too late.");
+    const broken = ReadableStream.from(say("So"));
+    const model = scriptedModel(async () => (task.text === "break" ? broken : say(await send())));
+    await run(task, { model, maxRetries: 0 }, { steering: true }).catch(() => {});
+    if (task.text === "read") for await (const _ of task.messages({ wait: false })) await task.use({ cost: undefined });
+  }
+  comparison.server.serve(new Worker().task("late", handler));
+
+  for (const [text, expected] of [
+    ["ignore", /^message_unread [^;]*$/],
+    ["read", /^usage_missing [^;]*'cost'[^;]*$/],
+    ["break", /^usage_missing [^;]*was interrupted/],
+  ]) {
+    const { warnings } = await comparison.server.run("late", text);
+    assert.match(warnings.map(({ code, message }) => `${code} ${message}`).join(";"), expected);
+  }
 });

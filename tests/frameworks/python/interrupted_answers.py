@@ -6,8 +6,11 @@ import time
 import uuid
 
 import httpx2
+import pytest
 from comparison import Pattern, World
 from scripted_model import USAGE
+
+from muster_agents import TaskFailed
 
 
 class InterruptedWorld(World):
@@ -40,3 +43,8 @@ def check_interrupted_answers(comparison, handler):
             time.sleep(0.05)
         counted[message] = task.usage()["own"].get("tokens")
     assert counted == {"stop": "15", "break": "15"}
+
+    with pytest.raises(TaskFailed):
+        task.result()
+    [warning] = task.get()["warnings"]
+    assert (warning["code"], "was interrupted" in warning["message"]) == ("usage_missing", True)

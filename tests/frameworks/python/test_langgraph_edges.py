@@ -7,7 +7,8 @@ from typing import Annotated, TypedDict
 import pytest
 from context_cases import check_inseparable_changes, check_restored_changes, check_unstorable_change
 from langchain.agents import create_agent
-from langchain.agents.middleware import PIIDetectionError, PIIMiddleware
+from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
+from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.func import entrypoint
 from langgraph.func import task as graph_task
 from langgraph.graph import START, MessagesState, StateGraph
@@ -233,3 +234,26 @@ def test_a_subgraph_s_question_for_the_owner_never_reaches_the_client(bench):
     bench.use(handler)
     assert 'Pass approver="owner"' in str(bench.failure("client"))
     bench.turn("owner", answers=[True, "Yes."])
+
+
+@pytest.mark.parametrize(
+    ("change", "stream", "is_warned"),
+    [("copy", True, True), ("remove", True, True), ("none", True, False), ("copy", False, False)],
+)
+def test_a_guardrail_that_replaces_a_streamed_answer_causes_a_warning(bench, change, stream, is_warned):
+    @after_agent
+    def guard(state, runtime):
+        answer = state["messages"][-1]
+        changes = {
+            "copy": [answer.model_copy(update={"content": "No."})],
+            "remove": [RemoveMessage(answer.id), AIMessage("No.")],
+            "none": [],
+        }
+        return {"messages": changes[change]}
+
+    async def handler(task):
+        await run(task, create_agent(saying("Secret."), middleware=[guard]), stream=stream)
+
+    bench.use(handler)
+    codes = [warning["code"] for warning in bench.turn("one").task.get().get("warnings", ())]
+    assert ("output_not_taken_back" in codes) == is_warned

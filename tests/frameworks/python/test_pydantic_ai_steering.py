@@ -1,10 +1,14 @@
 """Steering messages reach a pydantic-ai agent before its next request."""
 
+import asyncio
+
 import pytest
 from pydantic_ai import Agent, Tool
+from pydantic_ai.models.test import TestModel as FixedModel
 from pydantic_ai_patterns import model
 from steered_chats import PAID, STEERED, SteeredChat, check_crashes, check_retry
 
+from muster_agents import Worker
 from muster_agents.pydantic_ai import run
 
 
@@ -32,3 +36,19 @@ def test_the_handler_does_not_read_a_message_again_after_a_replay(comparison):
 
     SteeredChat(comparison, handler).send("one")
     assert unread == [[]]
+
+
+def test_a_late_message_outside_a_conversation_causes_a_warning_unless_the_handler_reads_it(comparison):
+    worker = Worker()
+
+    @worker.task("late")
+    async def late(task):
+        await run(task, Agent(FixedModel()), steering=True)
+        await asyncio.to_thread(comparison.server.client.task(task.id).send, "Too late.")
+        if task.text == "read":
+            return [text async for text in task.messages(wait=False)]
+
+    comparison.server.serve(worker)
+    for text, codes in (("ignore", ["message_unread"]), ("read", [])):
+        task = comparison.server.run("late", text).task.get()
+        assert [warning["code"] for warning in task.get("warnings", ())] == codes

@@ -25,6 +25,22 @@ def test_each_request_of_agent_and_delegates_counts_once_over_approvals_and_budg
     world = comparison.with_budget(Pattern("", script, None, handler), tokens=45)
     assert world.asked == [("approval", 2), ("budget", 4)]
     assert (len(world.requests), len(world.effects), world.usage) == (6, 1, usage_of(6, "0.07"))
+    assert world.outcomes[0].warnings == []
+
+
+def test_a_delegate_or_an_amount_that_is_not_counted_causes_a_warning(comparison):
+    async def handler(world, task):
+        async def plainly():
+            await task.use(cost=None)
+            return (await Agent(model(world, "plain")).run("go")).output
+
+        return await run(task, Agent(model(world), tools=[plainly]))
+
+    world = comparison.with_budget(Pattern("", replies(call("plainly"), plain=[]), None, handler), tokens=99)
+    amount, delegate = world.outcomes[0].task.get()["warnings"]
+    assert (amount["code"], delegate["code"]) == ("usage_missing", "usage_missing")
+    assert "'cost'" in amount["message"]
+    assert "ran a Pydantic AI agent directly" in delegate["message"]
 
 
 def test_a_failed_request_before_a_fallback_counts(comparison):
