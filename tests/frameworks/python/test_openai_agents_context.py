@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from muster_agents._frameworks.context.changes import Root
 from muster_agents._frameworks.context.tracker import Call, Tracker
 from muster_agents.openai_agents import run
-from muster_agents.openai_agents._context_changes import apply
+from muster_agents.openai_agents._context_changes import apply, in_older_format
 
 
 class Order(BaseModel):
@@ -63,6 +63,11 @@ def test_a_replay_makes_the_same_change_even_if_two_steps_have_recorded_it(chang
     recorded = record(shop, change)
     assert replay(Shop(), recorded) == replay(Shop(), recorded, recorded) == shop != Shop()
 
+    for_older_release = Shop()
+    for older_change in in_older_format(recorded["changes"]):
+        apply(for_older_release, older_change)
+    assert for_older_release == shop
+
 
 def test_an_object_in_two_places_changes_in_both():
     order = Order()
@@ -95,10 +100,23 @@ def test_parallel_changes_keep_their_order_whichever_record_is_replayed_first():
     assert replay([], *records) == replay([], *reversed(records)) == ["slow", "fast"]
 
 
-def test_a_change_that_an_older_release_has_recorded_is_applied():
-    shop = Shop()
-    apply(shop, ["tail", ["orders", 1, "lines", 1], ["jam"]])
-    assert shop.orders[1].lines == ["tea", "jam"]
+def test_a_thread_that_runs_again_may_append_an_item_that_the_restored_list_lacks():
+    def thread(items, key):
+        return Call(key, "a tool", {"context": Root(items, "fail")})
+
+    items, tracker = [], Tracker()
+    tracker.begin(thread(items, "slow"))
+    tracker.begin(fast := thread(items, "fast"))
+    items.append("fast")
+    recorded = tracker.end(fast, 0, has_failed=False)
+
+    items, tracker = [], Tracker()
+    tracker.restore(thread(items, "fast"), recorded)
+    tracker.begin(slow := thread(items, "slow"))
+    items.append("slow")
+    tracker.end(slow, 1, has_failed=False)
+    assert items == ["fast", "slow"]
+    assert [warning.code for warning in slow.found_warnings] == ["run_state_changed"]
 
 
 async def call_tools(world, task, context, tools):

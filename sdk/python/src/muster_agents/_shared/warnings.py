@@ -273,6 +273,16 @@ def output_function_repeated() -> WorkerWarning:
     )
 
 
+def context_change_uncertain(subject: str, label: str) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"{_capitalized(subject)} ran again and added new items to `{label}`, which may also contain different "
+        "items from its first run, because a parallel call recorded that list.",
+        "Let parallel calls change different values, or run them one at a time.",
+        stops=True,
+    )
+
+
 def context_not_restored(subject: str, label: str, reason: str) -> WorkerWarning:
     return WorkerWarning(
         "run_state_changed",

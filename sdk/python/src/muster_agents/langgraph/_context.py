@@ -47,6 +47,8 @@ class NodeContexts:
             except ReplayDiverged as error:
                 self._attempt.loop.call_soon_threadsafe(self._attempt.fail_with, error)
                 raise
+            for warning in call.found_warnings:
+                self._attempt.warn(warning)
             if recorded:
                 self._unwritten.setdefault(id, []).append(recorded)
 

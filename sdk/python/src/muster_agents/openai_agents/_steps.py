@@ -19,7 +19,7 @@ from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task
-from ._context_changes import Change, apply
+from ._context_changes import Change, apply, in_older_format
 
 # If a step records more than its result, the result is stored under this key.
 _RESULT_KEY = "$result"
@@ -110,6 +110,8 @@ class Steps:
             result = await tracked.track(work)
             self.raise_if_fatal()
             _check_changes(name, tracked)
+            if changes := in_older_format(tracked.changes):
+                extras.update(changes=changes, is_tracked=True)
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
             return recorded
 
@@ -126,7 +128,7 @@ class Steps:
 
         if not _has_extras(recorded):
             return recorded
-        if not tracked.has_run:
+        if not tracked.has_run and "is_tracked" not in recorded:
             self._apply(name, recorded.get("changes", []))
         extras.update(recorded)
         return extras.pop(_RESULT_KEY)

@@ -20,6 +20,9 @@ from .._shared.encoding import SCALARS, is_model
 from ._steps import StepResult, Steps
 
 _TOOLSET = "a toolset"
+# Stands in for the digest of a value whose changes are recorded. An older release cannot restore those changes, and
+# this digest makes its replay fail instead of losing them.
+_RECORDED = "recorded"
 
 
 def roots_of(ctx: RunContext[Any]) -> Roots:
@@ -58,15 +61,19 @@ class ChangeDetector:
 
     def since(self, toolset_digest: str) -> StepResult:
         """Warns if the tools have changed, and returns the fields for the step's result."""
-        if (digest := self.toolset_digest()) == toolset_digest:
-            return {}
-        self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
-        return {"changed": {_TOOLSET: digest}}
+        roots = {change["label"].partition(".")[0] for change in self.tracked.changes if change["is_data"]}
+        changed = {f"`{root}`": _RECORDED for root in sorted(roots)}
+        if (digest := self.toolset_digest()) != toolset_digest:
+            self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
+            changed[_TOOLSET] = digest
+        return {"changed": changed} if changed else {}
 
     def check_replay(self, recorded: StepResult) -> None:
         # Of changes to `deps` and the metadata, an older release recorded only a digest.
         values = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata}
         for what, digest in recorded.get("changed", {}).items():
+            if digest == _RECORDED:
+                continue
             present = self.toolset_digest() if what == _TOOLSET else _digest(values[what])
             if digest != present:
                 self.steps.diverge(self._message_about(what))

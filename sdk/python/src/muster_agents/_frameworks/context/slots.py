@@ -67,6 +67,11 @@ class Slot:
             self.settled = value
             self.pending = other_edits
 
+    def appended_items(self) -> list[Any] | None:
+        """Returns the items that were added to a list, or None if the edits have done anything else."""
+        is_appended = self.key is CONTENT and _is_extension(self.first, self.settled)
+        return self.settled[len(self.first) :] if is_appended else None
+
     def _repeat(self, edit: _PendingEdit, value: Any) -> Any:
         """Returns what the edit would have made of another value, or `_INSEPARABLE` if that is unknown."""
         _, before, after = edit

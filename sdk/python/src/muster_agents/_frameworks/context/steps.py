@@ -126,6 +126,8 @@ class TrackedStep:
         except ReplayDiverged as error:
             self._attempt.fail_with(error)
             raise
+        for warning in self._call.found_warnings:
+            self._attempt.warn(warning)
         if recorded:
             self.changes = recorded["changes"]
             scope.state["context_changes"] = json.dumps(recorded)

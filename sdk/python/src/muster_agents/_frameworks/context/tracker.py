@@ -17,9 +17,9 @@ from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resou
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
-# A look costs time in proportion to the size of the contexts. Above this size, the tracker does not look
-# whenever a call pauses, and so cannot tell the edits of parallel calls apart.
-_FREQUENT_LOOK_SIZE_MAX = 20_000
+# How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the
+# edits of those calls apart.
+_COMPARISONS_MAX = 1_000_000
 
 _NO_SUCH_OBJECT = "the replay has no such object"
 
@@ -45,6 +45,8 @@ class Call:
     is_unobserved: bool = True
     # The values that the call has changed, directly or through the calls inside it. The dict is an ordered set.
     addresses: dict[_Address, None] = field(default_factory=dict)
+    # What the task must be told when the call has ended.
+    found_warnings: list[warnings.WorkerWarning] = field(default_factory=list)
 
     @property
     def lineage(self) -> "list[Call]":
@@ -57,9 +59,10 @@ class Tracker:
         self._codec = Codec(self._inspector)
         self._sequence = itertools.count()
         self._running: list[Call] = []
-        # The snapshot and the slots are discarded whenever no call is running.
+        # These three start afresh whenever no call is running.
         self._snapshot = Snapshot(self._inspector.members)
         self._slots: dict[_Address, Slot] = {}
+        self._comparisons = 0
         # For each value that this attempt has changed or restored, its owner and the rank of its state.
         self._ranks: dict[_Address, tuple[Any, list[int]]] = {}
         # For each restored value, the calls whose edits it may already include.
@@ -83,8 +86,9 @@ class Tracker:
 
     def look_if_parallel(self, active: Call | None) -> None:
         """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
-        if len(self._innermost_calls()) > 1 and self._snapshot.size <= _FREQUENT_LOOK_SIZE_MAX:
+        if len(self._innermost_calls()) > 1 and self._comparisons <= _COMPARISONS_MAX:
             self.look(active)
+            self._comparisons += self._snapshot.size
 
     def look(self, active: Call | None = None) -> None:
         """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
@@ -93,7 +97,7 @@ class Tracker:
 
         innermost = self._innermost_calls()
         authors = [call for call in innermost if call is active or call.is_unobserved]
-        if not authors or self._snapshot.size > _FREQUENT_LOOK_SIZE_MAX:
+        if not authors or self._comparisons > _COMPARISONS_MAX:
             authors = innermost
         for edit in edits:
             self._slot_for(edit, authors).add(edit, {author.key for author in authors})
@@ -108,6 +112,7 @@ class Tracker:
             if not self._running:
                 self._snapshot = Snapshot(self._inspector.members)
                 self._slots = {}
+                self._comparisons = 0
 
     def _innermost_calls(self) -> list[Call]:
         parents = {call.parent for call in self._running}
@@ -147,9 +152,22 @@ class Tracker:
                 slots = slots_by_owner.get(id(route.value), [])
                 for slot in slots:
                     if (id(slot.owner), slot.key) in repeated:
-                        raise _repeated_change(call, route.to(slot.key, None, self._inspector).label)
+                        self._check_repeated_change(
+                            call, slot, route.to(slot.key, None, self._inspector).label
+                        )
                 changes += self._changes_at(route, slots)
         return {"rank": rank, "changes": changes} if changes else None
+
+    def _check_repeated_change(self, call: Call, slot: Slot, label: str) -> None:
+        """Handles a call that changes a restored value, which may include the same change from its first run."""
+        # If a list had none of the new items, they are repeated only if they vary from run to run.
+        with suppress(Fatal):
+            if new_items := slot.appended_items():
+                restored = [self._codec.encode(item) for item in slot.first]
+                if not any(self._codec.encode(item) in restored for item in new_items):
+                    call.found_warnings.append(warnings.context_change_uncertain(call.subject, label))
+                    return
+        raise _repeated_change(call, label)
 
     def _settled_members(self, owner: Any) -> Members | None:
         """Returns an object's members as a replay would have them, without the edits of running calls."""
