@@ -61,3 +61,16 @@ fn an_input_that_looks_like_a_text_or_a_message_arrives_as_it_is() {
         }
     }
 }
+
+#[test]
+fn a_misspelt_optional_field_is_both_unknown_and_absent() {
+    #[derive(Serialize, Deserialize)]
+    struct Refund {
+        number: u32,
+        euros: Option<u32>,
+    }
+
+    let (_, mismatch) = decode_input::<Refund>(&json!({ "number": 7, "euro": 5 })).unwrap();
+    assert_eq!(mismatch.unknown, ["euro"]);
+    assert_eq!(mismatch.absent, ["euros"]);
+}
