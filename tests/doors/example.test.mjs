@@ -314,7 +314,7 @@ const MOUNT = `import { StrictMode } from "react";
 import { createRoot } from "react-dom/client";
 function ToolChat({ id }) {
   const onToolCall = ({ toolCall }) => void (window.calls ??= []).push(toolCall);
-  window.chat = useLiveChat(client, useChat({ ...chatOptions(client, { target: "shout", id }), onToolCall }));
+  window.chat = useLiveChat(client, useChat(chatOptions(client, { target: "shout", id, onToolCall })));
   return chat.messages.map(({ id, parts }) => <p key={id}>{parts.map((part) => part.text)}</p>);
 }
 const root = createRoot(document.querySelector("main"));
@@ -385,6 +385,31 @@ test("the hooks of a chat", async (t) => {
     });
     await texts(page, "p", "where", "In Lisbon");
     assert.equal(await page.evaluate(() => globalThis.calls.length), 1);
+  });
+
+  await t.test("a tool runs in one tab, and another tab takes over if that one is closed", async () => {
+    const [other] = await Promise.all([
+      page.waitForEvent("popup"),
+      page.evaluate(() => void globalThis.open(globalThis.location.href)),
+    ]);
+    await other.waitForFunction(() => globalThis.show);
+    await other.evaluate(() => globalThis.show("ToolChat", { id: "tabs" }));
+    await other.waitForFunction(() => globalThis.chat?.isLoading === false);
+    await other.evaluate(() => globalThis.chat.sendMessage({ text: "where" }));
+    await other.waitForFunction(() => globalThis.calls?.length === 1);
+
+    await page.evaluate(() => (globalThis.calls = []));
+    await show("ToolChat", { id: "tabs" });
+    await becomes(() => page.evaluate(async () => (await navigator.locks.query()).pending.length), 1);
+    assert.equal(await page.evaluate(() => globalThis.calls.length), 0);
+
+    await other.close();
+    await page.waitForFunction(() => globalThis.calls.length === 1);
+    await page.evaluate(() => {
+      const [{ toolCallId, toolName: tool }] = globalThis.calls;
+      return globalThis.chat.addToolOutput({ tool, toolCallId, output: "Oslo" });
+    });
+    await texts(page, "p", "where", "In Oslo");
   });
 
   await t.test("steer begins a turn if none is open, and otherwise reaches the running one in order", async () => {

@@ -3,10 +3,11 @@
 // They provide a transport that sends the user's messages and reads the answers. They also make `useChat` send the
 // user's replies to a task's questions, such as whether to approve a tool call.
 
-import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
+import type { ChatOnToolCallCallback, ChatTransport, UIMessage, UIMessageChunk } from "ai";
 import { InvalidRequest } from "../client/errors.js";
 import { type PendingRequest, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
+import { enterTurn, runInOneTab } from "./tool-locks.js";
 import { withRetries, type UserClient } from "./user-client.js";
 
 /** Specifies which conversation to show, and which capability or agent answers the user's messages. */
@@ -15,6 +16,12 @@ export interface ChatAddress {
   target: string;
   /** The conversation's name. */
   id: string;
+}
+
+/** The argument of `chatOptions`. */
+export interface ChatSettings<Message extends UIMessage = UIMessage> extends ChatAddress {
+  /** Runs a client-side tool, as in `useChat`. If several tabs of a browser show the chat, only one of them runs it. */
+  onToolCall?: ChatOnToolCallCallback<Message>;
 }
 
 /** The options that connect `useChat` to Muster. */
@@ -26,6 +33,8 @@ export interface ChatOptions<Message extends UIMessage = UIMessage> {
    * answers to Muster.
    */
   sendAutomaticallyWhen: (chat: { messages: UIMessage[] }) => boolean;
+  /** Present if you passed `onToolCall` to `chatOptions`. */
+  onToolCall?: ChatOnToolCallCallback<Message>;
 }
 
 /**
@@ -69,20 +78,21 @@ export function whenPosted(chatId: string, sending: Promise<void>): Promise<void
   });
 }
 
-async function* chunksOf(request: PendingRequest): AsyncGenerator<UIMessageChunk, void> {
+async function* chunksOf(chatId: string, request: PendingRequest): AsyncGenerator<UIMessageChunk, void> {
   for await (const events of request.events()) {
     for (const { data } of events) {
       if (data === "[DONE]") return;
       const chunk = JSON.parse(data) as UIMessageChunk;
       if (chunk.type === "error" && chunk.errorText === "stream_interrupted") throw interrupted();
+      if (chunk.type === "start" && chunk.messageId) enterTurn(chatId, chunk.messageId);
       yield chunk;
     }
   }
   throw interrupted();
 }
 
-function streamOf(request: PendingRequest): ReadableStream<UIMessageChunk> {
-  const chunks = chunksOf(request);
+function streamOf(chatId: string, request: PendingRequest): ReadableStream<UIMessageChunk> {
+  const chunks = chunksOf(chatId, request);
   return new ReadableStream({
     async pull(controller) {
       const { done, value } = await chunks.next();
@@ -116,7 +126,7 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
         const request = await (isSafeToRepeat ? withRetries(post) : post());
         if (!request) throw interrupted();
         posts.dispatchEvent(new Event(chatId));
-        return streamOf(request);
+        return streamOf(chatId, request);
       } catch (error) {
         if (error instanceof Error) sendErrors.add(error);
         throw error;
@@ -125,7 +135,7 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
 
     async reconnectToStream({ chatId, abortSignal: signal }) {
       const request = await client.open(`${addressOf(client, chatId).path}/stream`, { accept, signal });
-      return request ? streamOf(request) : null;
+      return request ? streamOf(chatId, request) : null;
     },
   };
 }
@@ -137,12 +147,21 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
  */
 export function chatOptions<Message extends UIMessage = UIMessage>(
   client: UserClient,
-  { target, id }: ChatAddress,
+  { target, id, onToolCall }: ChatSettings<Message>,
 ): ChatOptions<Message> {
   if (!target || !id) throw new InvalidRequest("chatOptions() needs a `target` and an `id`.", "invalid_payload");
-  return {
-    id: [client.number, target, id].map(encodeURIComponent).join("/"),
+
+  const chatId = [client.number, target, id].map(encodeURIComponent).join("/");
+  const options: ChatOptions<Message> = {
+    id: chatId,
     transport: transportOf(client),
     sendAutomaticallyWhen: ({ messages }) => hasAnswers(messages.at(-1)),
   };
+
+  if (onToolCall) {
+    const loadMessages = (): Promise<UIMessage[]> => client.json(`${addressOf(client, chatId).path}/messages`);
+    options.onToolCall = (event) =>
+      runInOneTab(chatId, event.toolCall.toolCallId, () => onToolCall(event), loadMessages);
+  }
+  return options;
 }

@@ -5,7 +5,7 @@
 export * from "../client/errors.js";
 export type { ConversationView, Part, Question, TaskStatus } from "../client/values.js";
 export { type ChatHelpers, type LiveChat, type NewMessage, useLiveChat } from "./chat.js";
-export { type ChatAddress, type ChatOptions, chatOptions } from "./chat-options.js";
+export { type ChatAddress, type ChatOptions, type ChatSettings, chatOptions } from "./chat-options.js";
 export { type Conversations, useConversations } from "./conversations.js";
 export { type FileUrl, useFileUrl } from "./file-url.js";
 export type { LiveStatus } from "./live.js";

@@ -8,6 +8,11 @@ const callsIn = (parts: UIMessage["parts"]): Call[] => parts.filter((part): part
 
 const isOpen = ({ state }: Call): boolean => state === "approval-requested" || state === "input-available";
 
+/** Whether the message has this call, and the call has no result yet. */
+export function isAwaitingResult(message: UIMessage, callId: string): boolean {
+  return callsIn(message.parts).some(({ toolCallId, state }) => toolCallId === callId && state === "input-available");
+}
+
 /**
  * Whether the user has answered the open questions. If so, the page should send the answers. The AI SDK has its own
  * helper for this, but that helper could wait forever, because it also waits for tool calls that the worker has yet to
