@@ -141,4 +141,4 @@ def _watched_iter(agent: Agent[Any, Any], *args: Any, **options: Any) -> Any:
     return _original_iter(agent, *args, **options)
 
 
-Agent.iter = _watched_iter  # type: ignore[method-assign]
+Agent.iter = _watched_iter  # type: ignore[method-assign,assignment]
