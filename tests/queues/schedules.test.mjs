@@ -28,7 +28,11 @@ function nextInCrontab(cron, after) {
 }
 
 describe("schedules", () => {
-  const world = onQueues(["limits.schedules_per_end_user_max=2", `queue.open_per_owner_max=${OPEN_MAX}`]);
+  const world = onQueues([
+    "limits.schedules_per_end_user_max=2",
+    `queue.open_per_owner_max=${OPEN_MAX}`,
+    "alerts.every_ms=200",
+  ]);
   const nowMs = async () => Date.parse((await world.advance(0)).now);
   const skipTo = async (time) => world.advance(Date.parse(time) - (await nowMs()));
   const hasOutcomes = (schedules, name, outcomes) => becomes(() => schedules.outcomes(name), outcomes);
@@ -138,6 +142,15 @@ describe("schedules", () => {
     await hasOutcomes(schedules, "free", ["started"]);
     await hasOutcomes(schedules, "dear", ["refused"]);
     assert.match((await schedules.show("dear")).runs[0].reason, /^insufficient_balance/);
+    const listed = (list) => world.server.ok("GET", `/api/v1/admin/${list}`, credentialOf(fleet.owner));
+    const isAlerted = async () => (await listed("alerts")).some(({ type }) => type === "failing_schedules");
+    await becomes(isAlerted, true);
+    assert.deepEqual(
+      (await listed("schedules?status=failing")).map(({ name }) => name),
+      ["dear"],
+    );
+    await schedules.ok("PATCH", "/dear", { paused: true });
+    await becomes(isAlerted, false);
     assert.deepEqual(await schedules.outcomes("paused"), []);
     const run = await schedules.ok("POST", "/paused/run");
     assert.equal((await fleet.show({ id: run.task_id })).schedule.name, "paused");
@@ -289,6 +302,80 @@ describe("schedules", () => {
     assert.deepEqual(await schedules.names(), ["plain"]);
     await world.server.ok("DELETE", "/api/v1/external-clients/ada", credentialOf(fleet.client));
     assert.deepEqual(await schedules.names(), []);
+  });
+
+  const warningsOf = async (fleet, task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
+
+  test("a worker is warned if it replaces another conversation's schedule, or leaves its budget behind", async () => {
+    const { fleet, schedules } = await chatting();
+    const worker = await fleet.worker({ slots: 3 });
+    const remind = ({ id }, task) =>
+      fleet.ok(
+        worker.agent,
+        `PUT /${id}/schedules/reminder`,
+        schedules.body({ after_ms: DAY_MS, task: { input: "remind", ...task } }),
+      );
+    async function running(conversation, terms) {
+      await new Chat(fleet, conversation).send("hi", { external_client: "ada", ...terms });
+      return (await worker.next()).task;
+    }
+    const budget = { tokens: 10 };
+
+    const first = await running("first", { budget });
+    await remind(first, { budget });
+    await remind(first, { budget });
+    await fleet.ok(worker.agent, `POST /${first.id}/turns`, { instruction: "limited", budget });
+    assert.deepEqual(await warningsOf(fleet, first), []);
+    await remind(first);
+    assert.deepEqual(await warningsOf(fleet, first), ["budget_not_inherited"]);
+
+    const second = await running("second");
+    await remind(second);
+    assert.deepEqual(await warningsOf(fleet, second), ["schedule_replaced"]);
+
+    const third = await running("third", { budget });
+    await fleet.ok(worker.agent, `POST /${third.id}/turns`, { instruction: "unlimited" });
+    assert.deepEqual(await warningsOf(fleet, third), ["budget_not_inherited"]);
+  });
+
+  test("a background child is warned if it asks the end user and its turn has completed", async () => {
+    const { fleet, chat } = await chatting();
+    const worker = await fleet.worker({ slots: 4 });
+    await chat.send("research");
+    const turn = await worker.next();
+    const started = () => delegate(worker, turn).then(() => worker.next());
+    const [early, late, forStaff] = [await started(), await started(), await started()];
+
+    await act(worker, "release", early, { questions: [approval("q")] });
+    assert.deepEqual(await warningsOf(fleet, early.task), []);
+    await act(worker, "complete", turn);
+    await act(worker, "release", late, { questions: [approval("q")] });
+    await act(worker, "release", forStaff, { questions: [approval("q", { to: "owner" })] });
+    for (const { task } of [early, late]) assert.deepEqual(await warningsOf(fleet, task), ["question_not_in_chat"]);
+    assert.deepEqual(await warningsOf(fleet, forStaff.task), []);
+  });
+
+  test("a chat shows that its turn's budget has stopped a child, which fails with advice after the turn", async () => {
+    const { fleet, chat } = await chatting();
+    const events = await chat.events();
+    const isShown = () => events.named("conversation.turn").at(-1)?.data.is_waiting_for_budget;
+    const worker = await fleet.worker({ slots: 2 });
+    await new Chat(fleet).send("research", { external_client: "ada", budget: { tokens: 1 }, if_spent: "wait" });
+    const turn = await worker.next();
+    const child = await delegate(worker, turn);
+    await worker.next();
+    const report = (body) => fleet.ask(worker.agent, `POST /${child.id}/usage`, body);
+
+    await report({ id: "first", amounts: { tokens: 1 } });
+    await report({ id: "check", acquire: true });
+    await becomes(isShown, true);
+    assert.equal((await chat.turns())[0].is_waiting_for_budget, true);
+    await fleet.ok(fleet.client, `PUT /${turn.task.id}/budget`, { budget: { tokens: 2 } });
+    await becomes(isShown, undefined);
+
+    await act(worker, "complete", turn);
+    await report({ id: "second", amounts: { tokens: 1 } });
+    assert.match((await report({ id: "check", acquire: true })).text, /give the child its own budget/);
   });
 
   test("erasing a user who has only a schedule is reported, and erases the stored response with its input", async () => {

@@ -128,15 +128,18 @@ struct AlertState {
     open_tasks_cursor: Option<AgentId>,
     /// The earliest time of the next search for stranded money.
     stranded_search_due_ms: u64,
+    /// The earliest time of the next search for failing schedules.
+    schedule_search_due_ms: u64,
 }
 
 /// The maximum number of agents whose analytics are read in one round.
 const AGENTS_MAX: usize = 10_000;
 /// How long a failure of the store keeps its alert active.
 const STORE_ALERT_DURATION_MS: u64 = 60_000;
-/// The search for stranded money reads every account that has money, so it grows with the number of
-/// open paid tasks. The pause after a search is at least this many times as long as the search.
-const STRANDED_SEARCH_PAUSE_FACTOR: u64 = 20;
+/// The search for stranded money reads every account that has money, and the search for failing
+/// schedules reads every schedule. The pause after a search is at least this many times as long as
+/// the search.
+const SEARCH_PAUSE_FACTOR: u64 = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// A webhook is behind once its events have waited for this long.
@@ -146,6 +149,7 @@ const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::FailureRate,
     AlertKind::Stalled,
     AlertKind::DeadLetters,
+    AlertKind::FailingSchedules,
     AlertKind::PaymentDispute,
     AlertKind::StrandedMoney,
     AlertKind::WebhookBehind,
@@ -365,6 +369,7 @@ impl Alerts {
             self.check_deliveries().await?;
             self.check_disputes().await?;
             self.check_stranded_money().await?;
+            self.check_schedules().await?;
             self.check_recent_activity().await
         } else {
             self.forget(CLUSTER_WIDE_KINDS);
@@ -474,6 +479,38 @@ impl Alerts {
         Ok(())
     }
 
+    /// Raises an alert for each agent that has a failing schedule, and clears it for the others.
+    async fn check_schedules(&self) -> StoreResult<()> {
+        let started_ms = self.context.environment.monotonic_ms();
+        if started_ms < self.state.lock().schedule_search_due_ms {
+            return Ok(());
+        }
+
+        let kind = AlertKind::FailingSchedules;
+        let now = self.context.environment.now();
+        let store = &self.context.store;
+        let clients = store
+            .clients_with_failing_schedules(now, AGENTS_MAX)
+            .await?;
+        let clients: HashSet<AgentId> = clients.into_iter().collect();
+
+        let ended_ms = self.context.environment.monotonic_ms();
+        let pause_ms = (ended_ms - started_ms) * SEARCH_PAUSE_FACTOR;
+        self.state.lock().schedule_search_due_ms = ended_ms + pause_ms;
+
+        let alerted_agents = self.state.lock().active.agents(kind);
+        for agent in alerted_agents {
+            if !clients.contains(&agent) {
+                self.update_agent_alert(agent, kind, None).await;
+            }
+        }
+        for agent in clients {
+            self.update_agent_alert(agent, kind, Some(AlertSeverity::Warning))
+                .await;
+        }
+        Ok(())
+    }
+
     async fn check_stranded_money(&self) -> StoreResult<()> {
         let started_ms = self.context.environment.monotonic_ms();
         if started_ms < self.state.lock().stranded_search_due_ms {
@@ -482,7 +519,7 @@ impl Alerts {
 
         let is_stranded = self.context.store.has_stranded_money().await?;
         let ended_ms = self.context.environment.monotonic_ms();
-        let pause_ms = (ended_ms - started_ms) * STRANDED_SEARCH_PAUSE_FACTOR;
+        let pause_ms = (ended_ms - started_ms) * SEARCH_PAUSE_FACTOR;
         self.state.lock().stranded_search_due_ms = ended_ms + pause_ms;
 
         let severity = is_stranded.then_some(AlertSeverity::Error);

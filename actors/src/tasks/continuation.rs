@@ -18,7 +18,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::tasks::cleanups::progress::{
-    check_only_undos_submitted, progress_of, undone_steps,
+    check_only_undos_submitted, progress_of, repeat_warning, undone_steps,
 };
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
@@ -66,6 +66,18 @@ impl TaskContinuation {
             .is_some_and(|inherited| inherited.relies_on_earlier_work(&records));
         if request.from.is_none() && (undone.is_empty() || relies_on_earlier_work) {
             check_only_undos_submitted(&cleanups)?;
+        }
+
+        if let Some(inherited) = &inheritance
+            && let Some(record) = &mut task.queue
+        {
+            let kept_records = records.iter().filter(|step| inherited.reuses(step));
+            if let Some(warning) = repeat_warning(&cleanups, kept_records, task.created_at) {
+                let label = [("code", warning.metric_label())];
+                let counters = &self.context.metrics.task_warnings;
+                counters.get_or_create(&label).inc();
+                record.warnings.push(warning);
+            }
         }
 
         let has_retry_point = request.from.is_some() || !undone.is_empty();

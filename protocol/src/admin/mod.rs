@@ -209,7 +209,7 @@ pub const SCHEDULES: ListDefinition = ListDefinition::new(
     "Schedules",
     "Name, end user or id",
 )
-.statuses(&["active", "paused", "ended"]);
+.statuses(&["active", "failing", "paused", "ended"]);
 pub const QUEUES: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::Queues),
     "queues",

@@ -6,30 +6,33 @@
 
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{JobEvent, Signal};
+use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::questions::{Respondent, TaskQuestion};
 use crate::tasks::record::warnings::TaskWarning;
 
-/// Returns the descendants of a turn that ask the end user, including one that asks with `event`.
-/// Call this before applying the event, because a turn forgets its questions when it ends.
-pub fn asking_descendants(turn: &Job, event: &JobEvent) -> Vec<TaskId> {
+/// Returns the descendants whose questions for the end user are open on this turn. Call this before
+/// applying an event, because a turn forgets its questions when it ends.
+pub fn asking_descendants(turn: &Job) -> Vec<TaskId> {
     if turn.conversation_if_turn().is_none() {
         return Vec::new();
     }
 
-    let new_questions: &[TaskQuestion] = match event {
-        JobEvent::Signal(Signal::Ask(copies, _)) => copies,
-        _ => &[],
-    };
     turn.state
         .waits
         .questions()
-        .chain(new_questions)
-        .filter(|question| question.is_answerable_by(Respondent::Client))
-        .filter_map(|question| question.task_id)
+        .filter_map(asker_of_end_user)
         .filter(|asker| *asker != turn.id)
         .collect()
+}
+
+/// Returns the task that asked, if this is the copy of a question that the end user may answer.
+pub fn asker_of_end_user(copy: &TaskQuestion) -> Option<TaskId> {
+    if copy.is_answerable_by(Respondent::Client) {
+        copy.task_id
+    } else {
+        None
+    }
 }
 
 /// Returns the signal for a descendant that asks although its turn has completed.

@@ -41,6 +41,7 @@ use crate::tasks::lifecycle::event::{JobEffect, JobEvent, Signal, WorkerAction};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::signals;
 use crate::tasks::lifecycle::state::JobPhase;
+use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::{Task, TaskStatus};
 
 pub(super) type JobsById = BTreeMap<TaskId, Job>;
@@ -239,7 +240,7 @@ impl TaskRelations {
         batch: &Batch,
     ) -> Result<(), Refusal> {
         let earlier_effect_count = job.effects.len();
-        let asking_descendants = unseen_questions::asking_descendants(job, event);
+        let asking_descendants = unseen_questions::asking_descendants(job);
         let result = job.apply(event, batch.now, batch.jitter);
 
         if job.state.status() == TaskStatus::Completed {
@@ -291,6 +292,10 @@ impl TaskRelations {
             }
 
             for (id, signal) in std::mem::take(&mut self.signals) {
+                if let Signal::Ask(copies, _) = &signal {
+                    self.warn_if_turn_has_ended(jobs, id, copies, batch.now);
+                }
+
                 if let Some(job) = jobs
                     .get_mut(&id)
                     .filter(|job| !ignores_signal(job, &signal))
@@ -305,6 +310,30 @@ impl TaskRelations {
         }
 
         self.steered_turn_ids.pop().map(MissingRecords::SteeredTurn)
+    }
+
+    /// Warns a descendant whose new questions for the end user cannot be copied to its turn.
+    fn warn_if_turn_has_ended(
+        &mut self,
+        jobs: &JobsById,
+        root: TaskId,
+        copies: &[TaskQuestion],
+        now: Timestamp,
+    ) {
+        // The store does not load a task that has ended in an earlier batch.
+        let is_open = |job: &Job| !job.state.status().is_final();
+        if jobs.get(&root).is_some_and(is_open) {
+            return;
+        }
+
+        let Some(asker) = copies.iter().find_map(unseen_questions::asker_of_end_user) else {
+            return;
+        };
+        let record = jobs.get(&asker).and_then(Job::record);
+        if record.is_some_and(|record| record.links.conversation.is_some()) {
+            let warning = unseen_questions::warning_signal(now);
+            self.signals.push_back((asker, warning));
+        }
     }
 
     /// Turns the unhandled steering messages of an ended turn into a new turn.

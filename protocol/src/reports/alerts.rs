@@ -101,6 +101,8 @@ text_forms! {
         OfflineWithTasks = "offline_with_tasks",
         /// Messages to an agent became dead letters.
         DeadLetters = "dead_letters",
+        /// One of an agent's schedules has lost a run, or has a run that is long overdue.
+        FailingSchedules = "failing_schedules",
         /// An agent's handlers continue a very long chain of messages.
         MessageChain = "message_chain",
         /// A node is dropping metrics because its analytics store is lagging or unavailable.
@@ -145,6 +147,9 @@ impl AlertKind {
             Self::Stalled => "The agent has open tasks and has completed none for a while.",
             Self::OfflineWithTasks => "The agent went offline with tasks in progress.",
             Self::DeadLetters => "Messages to the agent could not be delivered.",
+            Self::FailingSchedules => {
+                "Runs of the agent's schedules were refused, missed, skipped or delayed. To see why, list the schedules with the status `failing`."
+            }
             Self::MessageChain => {
                 "The agent's handlers are continuing a very long chain of messages. Check that they do not reply in a loop."
             }

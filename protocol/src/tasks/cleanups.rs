@@ -81,6 +81,13 @@ text_forms! {
     }
 }
 
+impl CleanupCondition {
+    /// Returns whether the cleanup runs after a task that has ended with this status.
+    fn is_met_by(self, status: TaskStatus) -> bool {
+        self == Self::Always || status != TaskStatus::Completed
+    }
+}
+
 /// Defers a cleanup.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct DeferRequest {
@@ -345,9 +352,7 @@ pub fn build_cleanup_tasks(
     let mut newest_task_by_owner = HashMap::new();
     let mut tasks = Vec::new();
     for (cleanup, owner) in pending {
-        if cleanup.when == CleanupCondition::Unsuccessful
-            && ended_task.status == TaskStatus::Completed
-        {
+        if !cleanup.when.is_met_by(ended_task.status) {
             continue;
         }
 

@@ -98,6 +98,14 @@ export const SCHEDULE_CASES = {
     assert.deepEqual(await project.client.task(posted.id).result(), [true, "Report", null, false]);
   },
 
+  async "two equal calls in a step start two children"(projects) {
+    const project = await projects.withWorker();
+    const start = ["start", [["write", "Hello"]]];
+    const parent = await project.submit([["step", "tool", [start, start]]]);
+    await parent.result();
+    assert.equal((await project.children(parent)).length, 2);
+  },
+
   async "a caller finds, reads and answers a started child that asks staff"(projects) {
     const project = await projects.fresh();
     await project.worker();

@@ -72,6 +72,14 @@ pub trait ScheduleStore: Send + Sync + 'static {
     /// Deletes schedules, and returns their number.
     async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize>;
 
+    /// Lists up to `limit` clients with a schedule that has lost a run recently, or has a run that
+    /// is long overdue.
+    async fn clients_with_failing_schedules(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>>;
+
     /// Lists the due schedules after the cursor, ordered by due time and client.
     async fn due_schedules(
         &self,

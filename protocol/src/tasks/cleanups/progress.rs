@@ -2,10 +2,15 @@
 //! task. A cleanup is a task that runs after another task has ended, and an *undo* is a cleanup that
 //! reverses one step.
 
-use super::{CleanupStatus, CleanupView};
+use std::collections::HashSet;
+
+use super::{CleanupStatus, CleanupView, PendingCleanup, shares_status};
 use crate::base::error_code::Refusal;
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::idempotency::derive_id;
+use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::time::Timestamp;
+use crate::step_records::record::StepRecord;
+use crate::tasks::position::owner_of_client;
 use crate::tasks::record::hold::{AwaitedCleanup, CleanupProgress};
 use crate::tasks::record::options::invalid_field;
 use crate::tasks::record::warnings::TaskWarning;
@@ -21,6 +26,8 @@ pub struct StoredCleanup {
     pub view: CleanupView,
     /// The task that registered the cleanup.
     pub registered_in: TaskId,
+    /// A hash of the key of the step that registered the cleanup.
+    pub step: [u8; 16],
     /// The id of the user who owns the registering agent, or that agent's own id.
     pub owner: [u8; 16],
     /// Whether the registering task's client has another owner.
@@ -158,15 +165,87 @@ fn undo_failure_message(cleanups: &[StoredCleanup], undo: &StoredCleanup) -> Str
     )
 }
 
-/// If `task` is a cleanup that has failed, returns the warning for the task that registered it.
+/// Returns a warning if a retry inherits a cleanup that the earlier task has already submitted. The
+/// second run is right if the retry acquires the resource again, which only the client knows.
+/// `kept_records` are the completed records that the retry reuses.
+#[must_use]
+pub fn repeat_warning<'a>(
+    cleanups: &[StoredCleanup],
+    kept_records: impl Iterator<Item = &'a StepRecord>,
+    now: Timestamp,
+) -> Option<TaskWarning> {
+    let mut submitted_steps = HashSet::new();
+    for cleanup in cleanups {
+        if cleanup.is_submitted() && !cleanup.is_private {
+            submitted_steps.insert(cleanup.step);
+        }
+    }
+    if submitted_steps.is_empty() {
+        return None;
+    }
+
+    let first_repeated = kept_records
+        .filter(|record| submitted_steps.contains(&derive_id(&[record.key.as_bytes()])))
+        .map(|record| record.number)
+        .min()?;
+    let message = format!(
+        "This retry has inherited the cleanup of step {first_repeated}, which was already submitted when \
+         the earlier task ended. The cleanup may run again when this retry ends."
+    );
+    let remedy = "If a second run does harm, retry from an earlier step, so that the work which the cleanup \
+         reverses is done again.";
+    Some(TaskWarning::from_server(
+        "cleanup_repeated",
+        message,
+        remedy,
+        now,
+    ))
+}
+
+/// Returns the warning for a task that has ended, but whose cleanup cannot be submitted because the
+/// registering agent is banned or erased. `owner` is that agent's owner.
+#[must_use]
+pub fn skip_warning(
+    ended_task: &Task,
+    cleanup: &PendingCleanup,
+    owner: Option<UserId>,
+    now: Timestamp,
+) -> Option<TaskWarning> {
+    // The owner of an erased agent is unknown, so the message says nothing about the cleanup.
+    let cleanup_owner = owner_of_client(cleanup.agent, owner);
+    let is_visible = cleanup.agent == ERASED_AGENT
+        || shares_status(ended_task, cleanup_owner, cleanup.undoes.is_some());
+    if !is_visible || !cleanup.when.is_met_by(ended_task.status) {
+        return None;
+    }
+
+    Some(TaskWarning::from_server(
+        "cleanup_skipped",
+        "A cleanup was skipped, because the agent that registered it has been banned or erased.",
+        "Release the task's resources by hand.",
+        now,
+    ))
+}
+
+/// If `task` is a cleanup that has failed or was cancelled, returns the warning for the task that registered it.
+/// The task must have ended.
 #[must_use]
 pub fn failure_warning(task: &Task, now: Timestamp) -> Option<TaskWarning> {
     let cleanup = task.cleanup()?;
-    if task.status != TaskStatus::Failed || !cleanup.shares_status {
+    if task.status == TaskStatus::Completed || !cleanup.shares_status {
         return None;
     }
 
     let capability = &task.capability;
+    if task.status == TaskStatus::Cancelled {
+        return Some(TaskWarning::from_server(
+            "cleanup_skipped",
+            format!("The cleanup '{capability}' was cancelled."),
+            "Retry the cleanup's own task, or release the resources by hand.",
+            now,
+        ));
+    }
+
     let message = match &cleanup.undoes {
         Some(step) => format!(
             "The undo '{capability}' has failed, so the step '{}' may still be in effect.",

@@ -57,11 +57,16 @@ impl InheritedRecords {
     #[must_use]
     pub fn relies_on_earlier_work(&self, records: &[StepRecord]) -> bool {
         records.iter().any(|record| {
-            matches!(record.kind, StepKind::Step | StepKind::Call)
-                && record.status == StepStatus::Completed
-                && self.dropped.binary_search(&record.number).is_err()
-                && self.reopened.binary_search(&record.number).is_err()
+            matches!(record.kind, StepKind::Step | StepKind::Call) && self.reuses(record)
         })
+    }
+
+    /// Returns whether the retry uses the result of this record of the earlier task.
+    #[must_use]
+    pub fn reuses(&self, record: &StepRecord) -> bool {
+        record.status == StepStatus::Completed
+            && self.dropped.binary_search(&record.number).is_err()
+            && self.reopened.binary_search(&record.number).is_err()
     }
 }
 

@@ -4,6 +4,7 @@
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::schedules::schedule::QUIET_DELAY_MS;
 
 use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
@@ -37,7 +38,15 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         select.search(filter, "s.id = ?", &["s.name", "s.external_client"]);
     }
 
-    select.and_if_some(&format!("{STATUS} = ?"), filter.status.clone());
+    // A failing schedule also has one of the other statuses.
+    if filter.status.as_deref() == Some("failing") {
+        let has_lost_run = select.bind("s.failing_until > ?", query.now);
+        let is_overdue = select.bind("s.due_at < ?", query.now.plus_ms(-QUIET_DELAY_MS));
+        select.and(&format!("{has_lost_run} OR {is_overdue}"));
+    } else {
+        select.and_if_some(&format!("{STATUS} = ?"), filter.status.clone());
+    }
+
     let columns =
         format!("{COLUMNS}, (SELECT c.id FROM conversations c WHERE c.id = s.conversation)");
     select

@@ -136,7 +136,7 @@ pub async fn apply(
     prepare_reclaimed_tasks(sql, &mut jobs).await?;
     // A cleanup is work that a handler has registered to run after its task ends. Queue the
     // cleanups of the tasks that have just ended.
-    let cleanups = Box::pin(cleanups::save_and_submit(sql, &jobs, batch.now)).await?;
+    let cleanups = Box::pin(cleanups::save_and_submit(sql, &mut jobs, batch.now)).await?;
     jobs.extend(cleanups);
 
     let queue = QueueWriteContext {

@@ -19,7 +19,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limit;
 use muster_protocol::schedules::request::ScheduleDefinition;
-use muster_protocol::schedules::schedule::Schedule;
+use muster_protocol::schedules::schedule::{QUIET_DELAY_MS, Schedule};
 use muster_protocol::tasks::record::TaskStatus;
 
 use super::{files, idempotency, row_counts};
@@ -44,7 +44,7 @@ static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
 /// Updates the columns that change over time. [`state_values`] returns the parameters.
 const UPDATE_STATE: &str =
     "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
-    updated_at = ?7, version = ?8 WHERE id IN (?1)";
+    updated_at = ?7, version = ?8, failing_until = ?9 WHERE id IN (?1)";
 
 pub fn read_schedule(row: &mut Row<'_>) -> Result<Schedule, SqlFailure> {
     let report = |_: &serde_json::Error| Damage::somewhere_in("schedules").report();
@@ -87,6 +87,7 @@ fn state_values(schedule: &Schedule) -> Vec<Value<'_>> {
         schedule.due_at(),
         schedule.updated_at,
         schedule.version + 1,
+        schedule.failing_until(),
     ])
 }
 
@@ -141,8 +142,8 @@ pub async fn save_fired(
 async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, SqlFailure> {
     let insert =
         "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
-            owner, client, external_client, name, conversation, definition)
-        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14) ON CONFLICT DO NOTHING";
+            failing_until, owner, client, external_client, name, conversation, definition)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15) ON CONFLICT DO NOTHING";
     let Schedule {
         owner,
         name,
@@ -366,6 +367,21 @@ impl ScheduleStore for SqlStore {
 
     async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize> {
         self.write(transaction!(|sql| delete(sql, &selection).await))
+            .await
+    }
+
+    async fn clients_with_failing_schedules(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>> {
+        let query = "SELECT client FROM schedules WHERE failing_until > ?1
+            UNION SELECT client FROM schedules WHERE due_at < ?2 LIMIT ?3";
+        let overdue_before = now.plus_ms(-QUIET_DELAY_MS);
+        self.read(transaction!(|sql| sql
+            .many(query, &values![now, overdue_before, limit], |row| row
+                .take())
+            .await))
             .await
     }
 

@@ -11,13 +11,13 @@
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::cleanups::progress::{ERASED_AGENT, StoredCleanup};
+use muster_protocol::tasks::cleanups::progress::{ERASED_AGENT, StoredCleanup, skip_warning};
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
@@ -49,30 +49,33 @@ pub fn needs_its_task(kept_since: &str) -> String {
     )
 }
 
-/// Removes the agent and the input from up to `limit` undos and submitted cleanups of these
-/// accounts. Returns the number of changed rows. The rest of each row stays with its task, because
-/// a retry of that task must know which steps may have been reversed.
+/// Removes the agent and the input from up to `limit` cleanups of these accounts. Returns the
+/// number of changed rows. The rest of each row stays with its task, because a retry of that task
+/// must know which steps may have been reversed. An open task needs the row to warn of the skipped
+/// cleanup when it ends.
 pub async fn anonymize(
     sql: &Sql<'_>,
     accounts: &[AccountId],
     limit: usize,
 ) -> Result<usize, SqlFailure> {
     let update = "UPDATE cleanups SET agent = ?3, input = 'null' WHERE (task, id) IN (SELECT task, id FROM cleanups
-        WHERE agent = ANY(?1) AND (undoes IS NOT NULL OR submitted IS NOT NULL) LIMIT ?2)";
+        WHERE agent = ANY(?1) AND (undoes IS NOT NULL OR submitted IS NOT NULL
+            OR (SELECT t.ended_at IS NULL FROM tasks t WHERE t.id = cleanups.task)) LIMIT ?2)";
     let parameters = values![Value::Ids(accounts.to_vec()), limit, ERASED_AGENT];
     sql.execute(update, &parameters).await
 }
 
 /// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
-/// for the cleanups of the tasks that ended in the batch.
+/// for the cleanups of the tasks that ended in the batch, and warns the tasks whose cleanups are
+/// skipped.
 pub async fn save_and_submit(
     sql: &Sql<'_>,
-    jobs: &[Job],
+    jobs: &mut [Job],
     now: Timestamp,
 ) -> Result<Vec<Job>, SqlFailure> {
     let mut ended_tasks = Vec::new();
     let mut reads = Vec::new();
-    for job in jobs {
+    for job in jobs.iter() {
         let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
             continue;
         };
@@ -99,7 +102,19 @@ pub async fn save_and_submit(
 
     let mut new_jobs = Vec::new();
     let mut submitted_rows = Vec::new();
-    for ((job, task), pending) in ended_tasks.into_iter().zip(pending_by_task) {
+    let mut warnings = HashMap::new();
+    for ((job, task), rows) in ended_tasks.into_iter().zip(pending_by_task) {
+        // When an account is erased, its agents are banned first, and the erasure relies on no new
+        // tasks being created for those agents.
+        let mut pending = Vec::new();
+        for row in rows {
+            if row.is_agent_allowed {
+                pending.push((row.cleanup, row.owner));
+            } else if let Some(warning) = skip_warning(task, &row.cleanup, row.owner, now) {
+                warnings.insert(job.id, warning);
+            }
+        }
+
         let may_still_run = job.interrupted_attempt().is_some()
             || stopping_ids.contains(&job.id)
             || job.record().is_some_and(|record| record.links.has_children);
@@ -121,6 +136,12 @@ pub async fn save_and_submit(
             let mut new_job = Job::new_task(cleanup.into());
             new_job.wait_for_predecessors_if(is_follower);
             new_jobs.push(new_job);
+        }
+    }
+
+    for job in jobs {
+        if let Some(warning) = warnings.remove(&job.id) {
+            job.warn(warning, now);
         }
     }
 
@@ -191,17 +212,22 @@ fn read_undone_step(row: &mut Row<'_>) -> Result<Option<UndoneStep>, SqlFailure>
     }
 }
 
-/// Returns the cleanups that have yet to be submitted, each with the owner of its agent.
+/// A cleanup that has yet to be submitted, with the facts about the agent that registered it.
+struct PendingCleanupRow {
+    cleanup: PendingCleanup,
+    owner: Option<UserId>,
+    /// False if the agent is banned or erased.
+    is_agent_allowed: bool,
+}
+
 async fn pending_cleanups(
     sql: &Sql<'_>,
     task: TaskId,
-) -> Result<Vec<(PendingCleanup, Option<UserId>)>, SqlFailure> {
-    // Cleanups of banned or erased agents are skipped. When an account is erased, its agents are
-    // banned first, and the erasure relies on no new tasks being created for those agents.
+) -> Result<Vec<PendingCleanupRow>, SqlFailure> {
     let query = "SELECT id, step, agent, runs_when, capability, input, undoes,
-            (SELECT a.owner FROM agents a WHERE a.id = c.agent)
-        FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
-            AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";
+            (SELECT a.owner FROM agents a WHERE a.id = c.agent),
+            coalesce((SELECT a.status FROM agents a WHERE a.id = c.agent), 'banned') <> 'banned'
+        FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL ORDER BY number";
     let read = |row: &mut Row<'_>| {
         let cleanup = PendingCleanup {
             id: row.take()?,
@@ -215,7 +241,11 @@ async fn pending_cleanups(
                 .ok_or_else(damaged_row_error)?,
             undoes: read_undone_step(row)?,
         };
-        Ok((cleanup, row.take()?))
+        Ok(PendingCleanupRow {
+            cleanup,
+            owner: row.take()?,
+            is_agent_allowed: row.take()?,
+        })
     };
     sql.many(query, &values![task], read).await
 }
@@ -264,7 +294,7 @@ pub async fn totals(
 /// Lists a task's cleanups, oldest first.
 pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StoredCleanup>, SqlFailure> {
     let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
-            (SELECT t.status FROM tasks t WHERE t.id = c.submitted), undoes, id, capability, runs_when, task,
+            (SELECT t.status FROM tasks t WHERE t.id = c.submitted), undoes, id, capability, runs_when, task, step,
             coalesce((SELECT a.owner FROM agents a WHERE a.id = c.agent), agent),
             EXISTS (SELECT 1 FROM tasks t, agents a WHERE t.id = ?1 AND a.id = c.agent
                 AND coalesce(t.client_owner, t.client) <> coalesce(a.owner, a.id))
@@ -308,6 +338,7 @@ fn read_stored(row: &mut Row<'_>) -> Result<StoredCleanup, SqlFailure> {
             undoes: undone_step.as_ref().map(|step| step.name.clone()),
         },
         registered_in: row.take()?,
+        step: row.take()?,
         owner: row.take()?,
         is_private: row.take()?,
         undone_step: undone_step.map(|step| step.number),
