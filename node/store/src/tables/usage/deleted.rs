@@ -1,8 +1,9 @@
-//! Keeps the usage of deleted tasks in their owners' totals.
+//! Keeps a seller's usage in the seller's totals when the buyer's task is deleted.
 //!
-//! Everything that describes a task is deleted with it, including its tags. What remains is one row
-//! of `task_usage` for each owner, hour and meter. Such a row has the owner's id in place of a task's
-//! id, and is erased with that owner.
+//! The usage of the task's own owner is deleted with the task, because even the name of a meter is
+//! that owner's content. What another owner's worker has reported is not the buyer's to delete. It
+//! remains as one row of `task_usage` for each seller, hour and meter. Such a row has the seller's id
+//! in place of a task's id, and is erased with that seller.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +16,13 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 /// These rows count towards no quota, so their number is limited for each owner and hour.
 const METERS_PER_HOUR_MAX: usize = 200;
 
-/// Adds the usage of these tasks to the hourly sums. Call this in the transaction that deletes them.
+/// Adds the sellers' usage of these tasks to the hourly sums. Call this just before deleting the tasks.
 pub async fn keep_in_totals(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), SqlFailure> {
     let hour_ms = UsageInterval::Hour.ms();
     // A seller may have been erased before the task that it ran.
     let query = format!(
         "SELECT owner, at / {hour_ms} * {hour_ms}, meter, {SUM} FROM task_usage u WHERE task = ANY(?1)
+            AND (SELECT u.owner <> t.client AND u.owner <> coalesce(t.client_owner, t.client) FROM tasks t WHERE t.id = u.task)
             AND coalesce((SELECT 1 FROM users WHERE id = u.owner), (SELECT 1 FROM agents WHERE id = u.owner)) = 1
         GROUP BY 1, 2, 3"
     );
