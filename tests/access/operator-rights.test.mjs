@@ -25,6 +25,13 @@ onNode("a node that strangers can reach", [BEHIND_PROXY], (world) => {
     for (const text of [await doctor(), await doctor(BEHIND_PROXY, "accounts.open_registration=false")])
       assert.doesNotMatch(text, /warn +registration/);
   });
+
+  test("doctor warns about a short operator token", async (t) => {
+    const place = await scratch();
+    t.after(place.remove);
+    const { stdout } = await muster(["doctor", "--data-dir", place.folder], { env: { MUSTER_ADMIN_TOKEN: "short" } });
+    assert.match(stdout, /warn +token.*hosted agents/);
+  });
 });
 
 onNode("the operator", [], (world) => {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use muster_platform::system_clock;
+use muster_protocol::agents::account::Secret;
 use rustix::process::{Resource, getrlimit};
 use serde_json::json;
 
@@ -151,6 +152,7 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 report.warn("metrics", detail, advice);
             }
 
+            check_operator_token(&mut report);
             check_file_descriptors(&config, &mut report);
             check_io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
@@ -204,6 +206,17 @@ async fn check_bucket(config: &Config, report: &mut DoctorReport) {
             Err(error) => report.fail("bucket", error, advice),
         },
         Err(error) => report.fail("bucket", error, advice),
+    }
+}
+
+fn check_operator_token(report: &mut DoctorReport) {
+    let token = config::operator_token().and_then(|token| Secret::parse(&token));
+    if token.is_some_and(|token| token.is_guessable()) {
+        report.warn(
+            "token",
+            "The operator token is short enough to guess, and is not removed from requests to hosted agents.",
+            "Set MUSTER_ADMIN_TOKEN to at least 20 random characters.",
+        );
     }
 }
 
