@@ -9,6 +9,7 @@ import { commit, record } from "../harness/step-records.mjs";
 
 const RELEASE = "release";
 const keyOf = (step) => record(1, step).key;
+const warningsOf = async (fleet, task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
 
 describe("cleanups", () => {
   const world = onQueues(["queue.open_per_owner_max=3"]);
@@ -145,6 +146,7 @@ describe("cleanups", () => {
 
     const retry = await fleet.ok(fleet.client, `POST /${claim.task.id}/retry`, { from: "work" });
     assert.deepEqual(await statuses(retry), ["pending", "withdrawn", "pending"]);
+    assert.deepEqual(await warningsOf(fleet, retry), ["cleanup_repeated"]);
     await act(worker, "complete", await worker.next());
     assert.deepEqual([(await cleanUp()).input, (await cleanUp()).input], ["c", "a"]);
   });
@@ -179,7 +181,7 @@ describe("cleanups", () => {
     await act(pool, "complete", claim);
   });
 
-  test("erasing the agent that deferred a cleanup drops it", async () => {
+  test("erasing the agent that deferred a cleanup drops it with a warning", async () => {
     const { fleet, agent, claimed, defer, list } = await setUp();
     const claim = await claimed({ provider_agent_id: agent.id });
     await defer(claim, "a");
@@ -187,6 +189,33 @@ describe("cleanups", () => {
     assert.equal(erased.status, 200, erased.text);
     await fleet.reaches(claim.task, "cancelled");
     assert.deepEqual(await list(claim.task), []);
+    assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
+  });
+
+  test("a task that ends after the agent of its cleanup was erased is warned", async () => {
+    const { fleet, agent, worker, claimed, defer } = await setUp();
+    const claim = await claimed();
+    await defer(claim, "a");
+    await act(worker, "release", claim, { sleep_ms: 3_600_000 });
+    await fleet.node.ok("DELETE", `/api/v1/agents/${agent.id}`, credentialOf(fleet.owner));
+    await fleet.ok(fleet.client, `POST /${claim.task.id}/cancel`, {});
+    assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
+  });
+
+  test("a cleanup without a worker says so, and cancelling it warns the task and lets the next one run", async () => {
+    const { fleet, worker, claimed, defer, list, cleanUp } = await setUp();
+    const claim = await claimed();
+    await defer(claim, "a");
+    await defer(claim, "b", { capability: "unserved" });
+    await act(worker, "complete", claim);
+    const unserved = (await list(claim.task))[1].task_id;
+    await world.advance(10_000);
+    const shown = await fleet.ok(worker.agent, `GET /${unserved}`);
+    assert.equal(shown.warnings[0].code, "no_worker");
+
+    await fleet.ok(worker.agent, `POST /${unserved}/cancel`, {});
+    assert.equal((await cleanUp()).input, "a");
+    assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
   });
 
   test("late attempts, nested cleanups and oversized ones are refused", async () => {

@@ -21,6 +21,7 @@ fn submitted(name: &str, undone_step: Option<u32>, status: TaskStatus) -> Stored
             undoes: undone_step.map(|number| format!("step {number}")),
         },
         registered_in: TaskId::from_bytes([1; 16]),
+        step: [3; 16],
         owner: [2; 16],
         undone_step,
         newest_task: Some((task, status)),
