@@ -129,9 +129,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("retry_links", &[of_task(Keep)], NotCounted),
     // Erasing a conversation clears only `step`, and keeps the amounts and tags. Otherwise, an end
     // user could lower their organisation's cost totals by erasing their conversations.
-    // The sums of an owner's deleted tasks have the owner's id in the column `task`.
-    table("task_usage", &[of_task(Clear("step")), WithAccount("task, report, meter", "task = ANY(?1)")],
-        PerTask(&["step"])),
+    table("task_usage", &[of_task(Clear("step"))], PerTask(&["step"])),
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
     table("handled_messages", &[of_task(Keep)], NotCounted),

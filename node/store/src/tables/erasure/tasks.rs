@@ -19,7 +19,7 @@ use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{boundary, cleanups, reads, retries};
-use crate::tables::{files, idempotency, json_markers, messages, usage};
+use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -479,11 +479,6 @@ pub async fn delete(
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
-    Box::pin(usage::deleted::keep_in_totals(
-        sql,
-        &id_list_parameter(&ids),
-    ))
-    .await?;
     delete_rows(sql, &id_list_parameter(&ids)).await?;
 
     let deleted_all = deleted.len() == found_count;

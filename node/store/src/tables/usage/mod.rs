@@ -8,7 +8,6 @@
 //! `sums` adds up the rows when totals are requested. Stored bytes are counted in `tables::storage`
 //! instead.
 
-pub mod deleted;
 mod pages;
 mod reports;
 mod sums;

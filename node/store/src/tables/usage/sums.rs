@@ -22,9 +22,9 @@ use crate::tables::tasks::{boundary, selection};
 const SUMS_MAX: usize = 100_000;
 /// Sums the amounts in two columns, one for the whole units and one for the millionths. A single
 /// sum could overflow, which makes the query fail.
-pub(super) const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
+const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
-pub(super) fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
+fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
     Ok(row
         .take::<i64>()?
         .saturating_mul(MICROS_PER_UNIT)
@@ -164,21 +164,15 @@ async fn sum_page(
     };
 
     // Each task is looked up by its key. A join could read all tasks for every page.
-    let task_lookup = match sql.dialect() {
+    let task_join = match sql.dialect() {
         Dialect::Sqlite => "tasks t ON t.id = u.task",
         Dialect::Postgres => "LATERAL (SELECT * FROM tasks WHERE id = u.task LIMIT 1) t",
-    };
-    // The usage of deleted tasks has no task, and so matches no filter.
-    let task_join = match (conditions.is_empty(), sql.dialect()) {
-        (true, Dialect::Sqlite) => format!("LEFT JOIN {task_lookup}"),
-        (true, Dialect::Postgres) => format!("LEFT JOIN {task_lookup} ON true"),
-        (false, _) => format!("CROSS JOIN {task_lookup}"),
     };
     let interval = query.every.map_or("u.at * 0".into(), |every| {
         format!("u.at / {0} * {0}", every.ms())
     });
     let select = format!(
-        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u {task_join}
+        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task_join}
          WHERE {page_condition}{conditions} GROUP BY 1, 2, 5, 6, 7"
     );
     sql.many(&select, &params, read_group).await
