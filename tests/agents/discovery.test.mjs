@@ -1079,6 +1079,8 @@ describe("discovery and presence by REST and MCP", () => {
     assert.deepEqual(await names(""), ["c", "a", "b"]);
     assert.deepEqual(await names("", { key: client.key }), ["c", "a", "b"]);
     assert.deepEqual(await names("&online_only=true"), ["c"]);
+    assert.deepEqual(await names("&online_only=true&status=any"), ["c"]);
+    assert.deepEqual(await names("&online_only=true&status=offline"), []);
     assert.deepEqual(await names("&status=offline"), ["a", "b"]);
     assert.deepEqual(await names("&min_price=2"), ["c", "a"]);
     assert.deepEqual(await names("&max_price=3"), ["c", "b"]);

@@ -103,7 +103,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           const channel = socket.channel("agents:discovery", {});
           const updates = collect(channel, "agent_updated");
           assert.equal((await join(channel)).status, "ok");
-          assert.equal((await push(channel, "announce", { capabilities: ["code", "draw"] })).status, "ok");
+          assert.equal((await push(channel, "announce", { capabilities: ["draw"] })).status, "ok");
           await until("the announcement", () => updates.length >= 1);
         }
         const open = await onEach(fleet, "muster_sockets");
@@ -153,7 +153,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         assert.ok(open.filter((count) => count > 0).length > 1, `all on one node: ${open}`);
         for (let round = 0; round < sized(2, 5); round++) {
           const replies = await Promise.all(
-            sockets.map(({ channel }) => push(channel, "announce", { capabilities: ["code", `round ${round}`] })),
+            sockets.map(({ channel }) => push(channel, "announce", { capabilities: [`round ${round}`] })),
           );
           assert.deepEqual(
             replies.map((reply) => reply.status),

@@ -141,7 +141,7 @@ describe("alerts and dashboard", () => {
     const own = agentSocket.channel(`agent:${provider.id}`, {});
     assert.equal((await join(own)).status, "ok");
     assert.equal((await join(agentSocket.channel(`agent:${user.id}`, {}))).status, "error");
-    assert.equal((await push(discovery, "announce", { capabilities: ["code", "draw"] })).status, "ok");
+    assert.equal((await push(discovery, "announce", { capabilities: ["draw"] })).status, "ok");
     await until("the announcement", () => updates.length === 1);
     const answers = [];
     for (let n = 0; n < 5; n++) answers.push((await server.emit(task, provider, `${n}`)).status);

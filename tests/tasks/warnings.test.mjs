@@ -188,6 +188,10 @@ describe("why a task has no worker", () => {
     await explains(fleet, restricted, "no_worker_allowed");
     await explains(fleet, cheap, "no_worker_price");
     await explains(fleet, addressed, "no_worker");
+
+    const direct = await fleet.give({ provider_agent_id: absent.id });
+    await world.advance(30_000);
+    await explains(fleet, direct, "no_worker");
   });
 });
 

@@ -2,10 +2,12 @@
 
 import assert from "node:assert/strict";
 import { UNKNOWN_ID } from "../../harness/ids.mjs";
+import { until } from "../../harness/server.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 
 const WRITE = { task: "write", price: "4", floor: "2.50" };
 const HOUR_S = 3_600;
+const OPEN_VOTES_MAX = 20;
 
 const negotiate = ({ id }, offer, limit, capability = "write") => ["negotiate", id, { offer, limit, capability }];
 const vote = (team, question, seconds = HOUR_S) => ["vote", team, question, ["yes", "no"], seconds];
@@ -76,6 +78,9 @@ export const DEAL_CASES = {
     await assert.rejects(resultOf(refused), { name: "TaskFailed" });
     assert.deepEqual(await latestNegotiation(seller), ["rejected", "1"]);
     assert.ok((await refused.get()).tries <= 1);
+
+    const program = seller.start({ handlers: [WRITE, { on: "offer", script: [] }] });
+    await program.says(/gets no offers for 'write'/);
   },
 
   async "a negotiation waits for an offline seller, outlasts a crash, ends with its task and reopens in a retry"(
@@ -140,5 +145,24 @@ export const DEAL_CASES = {
     assert.deepEqual([tie, abstained], [null, null]);
     assert.match(ambiguous.error, /twin/);
     assert.match(unknown.error, /nobody/);
+  },
+
+  async "a vote waits until its team has room for it, and an abstention closes it"(market) {
+    const ballots = { "Lunch?": [], "Ship?": [["receive", "never"]] };
+    const [chair, voter] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ on: "vote", script: [["pick", "text", ballots]] }),
+    ]);
+    const { id: team } = await chair.ok("POST", "/teams", { name: "desk", members: [voter.id] });
+    for (let count = 1; count < OPEN_VOTES_MAX; count += 1) {
+      await chair.ok("POST", `/teams/${team}/votes`, { question: "Lunch?", options: ["yes", "no"] });
+    }
+    const last = await chair.submit(vote(team, "Ship?"));
+    await chair.sees(`/teams/${team}`, ({ votes }) => votes.length === OPEN_VOTES_MAX);
+
+    const waiting = await chair.submit(vote(team, "Lunch?"));
+    await until("the step waits", async () => /team_open_votes_max/.test(JSON.stringify(await waiting.steps())));
+    await last.cancel();
+    assert.equal(await resultOf(waiting), null);
   },
 };

@@ -177,5 +177,7 @@ export const SELLER_CASES = {
     const keyed = [...sends[0], "once"];
     const [first, repeated] = await sender.commands(keyed, keyed);
     assert.deepEqual([await versionsOf([first]), repeated], [["2.0.0"], first]);
+    const oldest = [...sends[3], "only once"];
+    assert.equal(new Set(await sender.commands(oldest, oldest)).size, 1);
   },
 };

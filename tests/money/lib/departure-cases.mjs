@@ -115,7 +115,29 @@ export const DEPARTURE_CASES = {
     assert.equal((await order(market, { price: "4" })).status, 201);
   },
 
-  async "a shorter list of capabilities ends only their orders, and a removed price ends none"(market) {
+  async "a new list of capabilities ends no order, and a waiting order says that it may not run"(market) {
+    const { planner, seller, sellers } = market;
+    await update(market, { base_price: "0", add_capabilities: ["film"] });
+    const { data: running } = await order(market, { price: "4" });
+    await market.ok(seller, `POST /tasks/${running.id}/chunk`, { content: "begun" });
+    const { data: waiting } = await order(market, { price: "4" });
+    const { data: film } = await order(market, { capability: "film", price: "1" });
+
+    const discovery = await sellers.line(seller, { topic: "agents:discovery" });
+    await discovery.push("announce", { capabilities: ["draw", "film"] });
+    await update(market, { capabilities: ["film"] });
+    // This removal makes Muster examine all of the seller's orders.
+    await update(market, { remove_capabilities: ["film"] });
+    await sees(market, `/tasks/${film.id}`, ({ status }) => status === "cancelled");
+    await market.complete(running);
+    await sees(market, `/tasks/${waiting.id}`, ({ warnings }) => /does not list/.test(warnings?.[0]?.message));
+    assert.equal((await order(market, {}, planner)).status, 201);
+
+    await removeCapability(market);
+    await market.plannerHas("96", "0");
+  },
+
+  async "a removed capability ends only its own orders, and a removed price ends none"(market) {
     const { capability } = market.sellers;
     await update(market, { base_price: "0", add_capabilities: ["film"], handlers: { [capability]: { price: "4" } } });
     const { data: kept } = await order(market, { price: "4" });
@@ -126,7 +148,7 @@ export const DEPARTURE_CASES = {
     }
     await market.plannerHas("41", "59");
 
-    await update(market, { capabilities: [capability], handlers: { [capability]: null } });
+    await update(market, { remove_capabilities: ["film"], handlers: { [capability]: null } });
     await market.plannerHas("96", "4");
     for (const { id } of [kept, unlisted]) {
       assert.equal((await market.ok(market.planner, `GET /tasks/${id}`)).status, "pending");

@@ -235,6 +235,28 @@ export const HANDLER_CASES = {
     await until("the seller continues again", async () => (await claimed()).includes(id));
   },
 
+  async "the longest message type can have a handler"(market) {
+    const type = "t".repeat(64);
+    await declare(market, { [`on:${type}`]: {} });
+    const worker = await serve(market, `on:${type}`);
+    const { id } = await send(market, type);
+    assert.equal((await worker.next()).task.id, id);
+  },
+
+  async "only the seller reads why its `min_price` has let an addressed task through"(market) {
+    const { planner, seller, sellers } = market;
+    await market.ok(seller, "PUT /agents/me", { base_price: "0" });
+    const worker = await serve(market, sellers.capability, { min_price: "7.5" });
+    const order = { provider_agent_id: seller.id, capability: sellers.capability, price: "1" };
+    const { id } = await market.ok(planner, "POST /tasks", order);
+    await worker.next();
+
+    const warningFor = async (reader) => (await market.ok(reader, `GET /tasks/${id}`)).warnings[0];
+    assert.match((await warningFor(seller)).message, /`min_price` of 7.5/);
+    const { code, message } = await warningFor(planner);
+    assert.deepEqual([code, message.includes("7.5")], ["option_ignored", false]);
+  },
+
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
     const { planner, seller, backend } = market;
     await declare(market, { "on:vote": {} });
@@ -255,6 +277,8 @@ export const HANDLER_CASES = {
     const [plan, vote] = await open();
     const forged = await market.ask(backend, `POST /tasks/${plan.task.id}/events`, { name: `muster:deal:${vote}` });
     assertRefused(forged, 422, "VALIDATION_ERROR", { field: "name" });
+    const misspelt = await market.ask(backend, `POST /teams/${team.id}/votes/${vote}/ballot`, { opton: "yes" });
+    assertRefused(misspelt, 422, "VALIDATION_ERROR");
     await cast(backend, vote);
     const result = await eventOf(market, await market.worker.next());
     assert.deepEqual([result.winner, result.ballots], ["yes", 2]);

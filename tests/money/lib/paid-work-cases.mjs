@@ -157,6 +157,20 @@ export const PAID_WORK_CASES = {
     assert.equal((await market.ask(market.planner, "POST /tasks", { agreement_id })).error.field, "agreement_id");
   },
 
+  async "an agreement about a task without a price warns both sides that nothing is paid"(market) {
+    const { planner, seller, sellers } = market;
+    await market.ok(seller, "PUT /agents/me", { base_price: "0" });
+    const order = { provider_agent_id: seller.id, capability: sellers.capability };
+    const { id } = await market.ok(planner, "POST /tasks", order);
+    const isWarned = async (reader) => {
+      const { warnings = [] } = await market.ok(reader, `GET /tasks/${id}`);
+      return warnings.some(({ code }) => code === "price_unpaid");
+    };
+    assert.equal(await isWarned(seller), false);
+    await market.agree("3", { task_id: id });
+    assert.deepEqual([await isWarned(planner), await isWarned(seller)], [true, true]);
+  },
+
   async "a pool gets a handoff only once it is accepted, and one acceptance is the first"(market) {
     const { planner, seller } = market;
     const sender = await market.buyers.line(planner, { topic: `messages:${planner.id}` });
