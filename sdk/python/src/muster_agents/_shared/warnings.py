@@ -191,6 +191,22 @@ def agent_not_metered() -> WorkerWarning:
     )
 
 
+def history_shortened() -> WorkerWarning:
+    return WorkerWarning(
+        "history_shortened",
+        "The message list for the model omits part of an earlier text, file or tool call.",
+        "If the model needs that content, send it again, or let a tool read it from the history's `parts`.",
+    )
+
+
+def timeout_restarted() -> WorkerWarning:
+    return WorkerWarning(
+        "limit_restarted",
+        "The agent has worked for longer than its `timeout`, which starts again in each replay.",
+        "To limit the whole task, give it a deadline or a budget.",
+    )
+
+
 def message_unread() -> WorkerWarning:
     return WorkerWarning(
         "message_unread",

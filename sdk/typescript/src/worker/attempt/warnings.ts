@@ -158,6 +158,18 @@ export const amountMissing = (meter: string): Warning => ({
   remedy: "Turn on usage reporting in the model's client. If nothing was used, report 0.",
 });
 
+export const HISTORY_SHORTENED: Warning = {
+  code: "history_shortened",
+  message: "The message list for the model omits part of an earlier text, file or tool call.",
+  remedy: "If the model needs that content, send it again, or let a tool read it from the history's `parts`.",
+};
+
+export const STOP_CONDITION_RESTARTED: Warning = {
+  code: "limit_restarted",
+  message: "The agent has continued past its `stopWhen` condition, which starts again after each question.",
+  remedy: "To limit the whole task, give it a deadline or a budget.",
+};
+
 export const MESSAGE_UNREAD: Warning = {
   code: "message_unread",
   message: "A steering message arrived after the agent's last model request, so the result ignores it.",
