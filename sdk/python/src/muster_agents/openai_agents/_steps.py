@@ -108,8 +108,10 @@ class Steps:
 
         async def perform(*_identity: object) -> Object:
             result = await tracked.track(work)
+            lost = tracked.take_lost_data()
             self.raise_if_fatal()
-            _check_changes(name, tracked)
+            if lost:
+                raise _unstorable_value(name, lost[0]["label"].partition(".")[2])
             if changes := in_older_format(tracked.changes):
                 extras.update(changes=changes, is_tracked=True)
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
@@ -160,14 +162,12 @@ class Steps:
                 raise self.fatal(message) from error
 
 
-def _check_changes(name: str, tracked: TrackedStep) -> None:
-    for change in tracked.changes:
-        if change.get("is_lost") and change["is_data"]:
-            raise Fatal(
-                f"step {name!r} stored a value in the context's {change['label'].partition('.')[2]}, but the value "
-                "cannot be serialized for a replay. Store serializable data instead. If the value is a "
-                "connection, start the attribute's name with an underscore"
-            )
+def _unstorable_value(name: str, label: str) -> Fatal:
+    return Fatal(
+        f"step {name!r} stored a value in the context's {label}, but the value cannot be serialized for a replay. "
+        "Store serializable data instead. If the value is a connection, start the attribute's name with an "
+        "underscore"
+    )
 
 
 def _has_extras(recorded: Any) -> bool:

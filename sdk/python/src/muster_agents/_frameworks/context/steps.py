@@ -3,8 +3,8 @@
 import asyncio
 import json
 import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -71,17 +71,19 @@ class TrackedStep:
         self.has_run = False
         self.changes: list[Change] = []
 
-    @contextmanager
-    def restoring(self) -> Iterator[None]:
+    def restoring(self) -> ExitStack:
         failures = self._attempt.replay.failures
         ended_before = failures.last_ended
-        try:
-            yield
-        finally:
-            # A step that has failed or was cancelled has changes too.
+
+        # This also runs for a step that has failed or was cancelled, because such a step has changes too.
+        def restore_if_skipped() -> None:
             scope = failures.last_ended
             if scope and scope is not ended_before and not self.has_run and not self._attempt.has_ended:
                 self._restore(scope)
+
+        stack = ExitStack()
+        stack.callback(restore_if_skipped)
+        return stack
 
     async def track(self, work: Callable[[], Awaitable[T]]) -> T:
         self.has_run = True
@@ -117,6 +119,15 @@ class TrackedStep:
     def discard_changes(self) -> None:
         """Call this inside the step if a replay will run the function again, and so make the changes itself."""
         self._attempt.scope().state.pop("context_changes", None)
+
+    def take_lost_data(self) -> list[Change]:
+        """Removes and returns the changes to data that cannot be stored. The caller must fail the step for them."""
+        lost = [change for change in self.changes if change.get("is_lost") and change["is_data"]]
+        if lost:
+            state = self._attempt.scope().state
+            others = [change for change in self.changes if change not in lost]
+            state["context_changes"] = json.dumps({**json.loads(state["context_changes"]), "changes": others})
+        return lost
 
     def _record(self, scope: Scope, has_failed: bool) -> None:
         try:
