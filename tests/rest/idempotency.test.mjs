@@ -2,12 +2,17 @@
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
+import { DAY_MS } from "../harness/conversations.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { REPLAYED } from "../harness/rest.mjs";
 import { query } from "../harness/stored.mjs";
 import { range, rate } from "../harness/streams.mjs";
 
 const key = (name) => ({ "x-idempotency-key": name });
+
+/** Leaves the store as a node does that dies between each request's commit and storing its response. */
+const loseResponses = (server) =>
+  query(server, "UPDATE keyed_requests SET state = 'pending', status = NULL, body = NULL, lease_until = 0");
 
 const onNodeWithParties = onNodeWith({
   extend(world) {
@@ -222,13 +227,35 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     const send = () => server.request("POST", "/api/v1/messages", { key: client.key, body, headers: key("lost") });
     assert.equal((await send()).status, 201);
     const task = await world.create("lost", { n: 1 });
-    // This is what a node leaves behind if it dies between a request's commit and storing its response.
-    await query(server, "UPDATE keyed_requests SET state = 'pending', status = NULL, body = NULL, lease_until = 0");
+    await loseResponses(server);
 
     const { status, error } = await send();
     assert.deepEqual([status, error.code], [409, "IDEMPOTENCY_OUTCOME_UNKNOWN"]);
     assert.equal((await server.ok("GET", "/api/v1/messages", { key: provider.key })).length, 1);
     assert.equal((await world.create("lost", { n: 1 })).data.id, task.data.id, "a task has its key in its own row");
+  });
+
+  test("the keyed requests of the libraries are completed after a crash, and take effect once", async () => {
+    const { server, client } = world;
+    const post = (path, body) => server.ok("POST", `/api/v1${path}`, { key: client.key, body, headers: key("cut") });
+    const task = (await world.create("steered", {})).data;
+    for (const [name, conversation] of [["plain"], ["turn", "chat"]]) {
+      const body = { every_ms: 30 * DAY_MS, if_busy: "queue", conversation, task: { capability: "code", input: "Go" } };
+      await server.ok("PUT", `/api/v1/schedules/${name}`, { key: client.key, body });
+    }
+    const sendAll = async () => [
+      (await post(`/tasks/${task.id}/messages`, { content: "Faster" })).id,
+      (await post("/schedules/plain/run")).task_id,
+      (await post("/schedules/turn/run")).task_id,
+    ];
+
+    const first = await sendAll();
+    await loseResponses(server);
+    assert.deepEqual(await sendAll(), first);
+    assert.equal((await server.ok("GET", `/api/v1/tasks/${task.id}/messages`, { key: client.key })).length, 1);
+
+    await server.advanceClock(DAY_MS + 61_000);
+    for (const id of await sendAll()) assert.ok(id && !first.includes(id), "an expired key can be used again");
   });
 
   test("a key is forgotten after 24 hours", async () => {

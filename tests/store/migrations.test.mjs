@@ -14,6 +14,9 @@ const PLAIN_COLUMN = new RegExp(
   "i",
 );
 
+/** Notes in `meta` that the store is in use, which reads at most one row. */
+const MARKS_USED_STORE = /^INSERT INTO meta \(key, value\) SELECT '', x?'' WHERE EXISTS \(SELECT 1 FROM agents\)$/;
+
 /** Splits SQL into statements on one line each, without comments and the contents of strings and function bodies. */
 function statementsOf(sql) {
   const bare = sql.replace(/--[^\n]*|'(?:[^']|'')*'|\$\$.*?\$\$/gs, (text) => (text.startsWith("--") ? "" : "''"));
@@ -28,6 +31,8 @@ function statementsOf(sql) {
 function problemsOf(sql) {
   const [created, locked, problems] = [new Set(), new Set(), []];
   for (const statement of statementsOf(sql)) {
+    if (MARKS_USED_STORE.test(statement)) continue;
+
     const newTable = /^CREATE TABLE (\w+) \((?!.*\bSELECT\b)/i.exec(statement);
     const changed = PLAIN_COLUMN.exec(statement) ?? /^CREATE TRIGGER .*? ON (\w+)/.exec(statement);
     const filled = /^(?:CREATE (?:UNIQUE )?INDEX \w+ ON|INSERT INTO) (\w+)(?!.*\bSELECT\b)/i.exec(statement);

@@ -60,6 +60,8 @@ impl Files {
     /// uploads.
     pub async fn purge(&self, stop: &CancellationToken) -> StoreResult<()> {
         let run = self.context.expiry.begin(ExpiringData::Files);
+        Box::pin(self.older_references.hold_files(&self.context, stop)).await?;
+
         let now = self.context.environment.now();
         while !stop.is_cancelled() {
             match self.context.store.due_files(now, REVIEW_BATCH_SIZE).await? {

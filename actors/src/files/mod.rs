@@ -10,6 +10,7 @@
 //! * `inline` turns stored files back into the `data:` URLs that clients sent.
 //! * [`attaching`] attaches files to tasks.
 //! * [`holding`] keeps the files that other documents mention, such as events and step results.
+//! * `older_references` adds the holds that an older release did not store.
 //! * `deletion` deletes the files that are neither attached nor held.
 //!
 //! # Invariants
@@ -30,6 +31,7 @@ pub mod attaching;
 mod deletion;
 pub mod holding;
 mod inline;
+mod older_references;
 mod upload;
 
 use std::sync::Arc;
@@ -42,6 +44,7 @@ use muster_protocol::files::pieces;
 use muster_protocol::files::signed_urls::FileUrlSigner;
 use tokio::sync::Semaphore;
 
+use self::older_references::OlderReferences;
 pub(crate) use self::upload::FileUpload;
 pub use self::upload::NewFile;
 use crate::context::Context;
@@ -57,6 +60,7 @@ pub struct Files {
     bucket: Option<Arc<dyn FileBucket>>,
     pub signer: FileUrlSigner,
     piece_writes: Semaphore,
+    older_references: OlderReferences,
 }
 
 impl Files {
@@ -71,6 +75,7 @@ impl Files {
             bucket,
             signer,
             piece_writes: Semaphore::new(PIECE_WRITES_MAX),
+            older_references: OlderReferences::default(),
         })
     }
 

@@ -23,6 +23,7 @@ use muster_protocol::schedules::request::ScheduleIfBusy;
 use muster_protocol::schedules::schedule::{RunOutcome, Schedule, ScheduleRun};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::links::TaskLinks;
+use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Schedules;
@@ -142,7 +143,10 @@ impl Schedules {
                 .reserve_capacity(&stored.schedule, &mut clients, &mut spare_capacities)
                 .await?
             {
-                firings.push(self.prepare_firing(stored, due_at, &mut clients).await?);
+                firings.push(
+                    self.prepare_firing(stored, due_at, None, &mut clients)
+                        .await?,
+                );
             }
         }
 
@@ -200,14 +204,29 @@ impl Schedules {
         Ok(has_capacity)
     }
 
-    /// Runs a schedule now, even if it is paused. Its regular run times do not change.
-    pub async fn run(&self, id: ScheduleId) -> Result<ScheduleRun, Refusal> {
+    /// Runs a schedule now, even if it is paused. Its regular run times do not change. If a
+    /// request with the same key has already started a task, returns that run instead.
+    pub async fn run(
+        &self,
+        id: ScheduleId,
+        key: Option<RequestHash>,
+    ) -> Result<ScheduleRun, Refusal> {
         for _ in 0..MANUAL_RUN_TRIES {
+            if let Some(task) = self.admission.earlier_task(key).await? {
+                return Ok(ScheduleRun {
+                    due_at: task.created_at,
+                    outcome: RunOutcome::Started,
+                    task_id: Some(task.id),
+                    reason: None,
+                });
+            }
+
             let stored = self.store().schedule(id).await?;
             let firing = self
                 .prepare_firing(
                     stored,
                     self.context.environment.now(),
+                    key,
                     &mut ClientCache::new(),
                 )
                 .await?;
@@ -237,6 +256,7 @@ impl Schedules {
             open_task,
         }: StoredSchedule,
         due_at: Timestamp,
+        key: Option<RequestHash>,
         clients: &mut ClientCache,
     ) -> Result<ScheduleFiring, Refusal> {
         let skips_if_busy = schedule.definition.if_busy == ScheduleIfBusy::Skip;
@@ -246,7 +266,7 @@ impl Schedules {
                 RunOutcome::Skipped,
                 format!("the previous task {task} was still open"),
             ),
-            _ => match Box::pin(self.build_task(&schedule, clients)).await {
+            _ => match Box::pin(self.build_task(&schedule, key, clients)).await {
                 Ok(task) => {
                     return Ok(ScheduleFiring {
                         start: Some(RunStart::new(&schedule, due_at, task, open_task)),
@@ -268,6 +288,7 @@ impl Schedules {
     async fn build_task(
         &self,
         schedule: &Schedule,
+        key: Option<RequestHash>,
         clients: &mut ClientCache,
     ) -> Result<Task, Refusal> {
         let client = self.cached_client(schedule, clients).await?;
@@ -285,7 +306,7 @@ impl Schedules {
         };
         let task = self
             .factory
-            .build(client, request, None, Some(TaskLinks::default()))
+            .build(client, request, key, Some(TaskLinks::default()))
             .await?;
         self.admission.admit(&task).await?;
         Ok(task)

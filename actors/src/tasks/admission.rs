@@ -80,18 +80,24 @@ impl TaskAdmission {
         key: Option<RequestHash>,
         refusal: Refusal,
     ) -> Result<Task, Refusal> {
+        self.earlier_task(key).await?.ok_or(refusal)
+    }
+
+    /// Returns the task that an earlier request with this key has created, unless the key has expired.
+    pub(crate) async fn earlier_task(
+        &self,
+        key: Option<RequestHash>,
+    ) -> Result<Option<Task>, Refusal> {
         let Some(key) = key else {
-            return Err(refusal);
+            return Ok(None);
         };
 
         let now = self.context.environment.now();
         let earlier = if_found(self.context.store.task_of_request(key).await)?;
         // The key of a child never expires.
-        earlier
-            .filter(|task| {
-                task.parent().is_some() || now.ms_since(task.created_at) <= KEY_RETENTION_MS
-            })
-            .ok_or(refusal)
+        Ok(earlier.filter(|task| {
+            task.parent().is_some() || now.ms_since(task.created_at) <= KEY_RETENTION_MS
+        }))
     }
 
     /// Loads the provider and checks that this client may give it tasks.

@@ -13,12 +13,14 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::limit;
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::lifecycle::event::{JobEvent as WorkEvent, Signal};
+use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskMessage, check_task_message};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
@@ -31,6 +33,9 @@ use crate::reports::analytics::Analytics;
 
 /// Notes are delivered as messages of this protocol version.
 const NOTE_PROTOCOL_VERSION: &str = "1.1.0";
+/// The id of a note ends with this many bytes of its request's key, so that one write stores both.
+/// They replace the id's random bytes, and leave the bytes that order the ids.
+const KEY_BYTES_IN_ID: usize = 6;
 
 pub struct TaskNotes {
     pub(crate) context: Arc<Context>,
@@ -50,7 +55,15 @@ impl TaskNotes {
         user: Option<UserId>,
         content: String,
     ) -> Result<TaskMessage, Refusal> {
-        let note = self.new_note(agent, user, content)?;
+        let note = self.new_note(agent, user, content, None)?;
+        self.store_and_deliver(task, note).await
+    }
+
+    pub(crate) async fn store_and_deliver(
+        &self,
+        task: &Task,
+        note: TaskMessage,
+    ) -> Result<TaskMessage, Refusal> {
         let bytes = ROW_BYTES + note.content.len();
         if task.status.is_final() {
             self.context.quotas.admit(task.client_owner, bytes).await?;
@@ -65,11 +78,17 @@ impl TaskNotes {
             .await
             .map_err(|error| error.into_refusal_with_limit(limit))?;
 
+        self.deliver(task, &note).await?;
+        Ok(note)
+    }
+
+    /// Wakes the task if it waits for a stored note, and sends the note to the other parties.
+    pub(crate) async fn deliver(&self, task: &Task, note: &TaskMessage) -> Result<(), Refusal> {
         let needs_input = task
             .queue
             .as_ref()
             .is_some_and(|record| record.input_needed);
-        if needs_input && agent != Some(task.provider) {
+        if needs_input && note.from_agent_id != Some(task.provider) {
             self.queues
                 .calls
                 .apply(task.id, WorkEvent::InputProvided)
@@ -79,15 +98,30 @@ impl TaskNotes {
         // A steering message (a correction from the client) must wake a waiting task. Send the
         // signal even if the task appears to be running, because it may have started to wait since
         // it was read.
-        if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
+        if task.queue.is_some() && !task.status.is_final() && is_steering(task, note) {
             self.queues
                 .calls
                 .apply(task.id, WorkEvent::Signal(Signal::Steered))
                 .await?;
         }
 
-        self.publish_note(task, &note).await?;
-        Ok(note)
+        self.publish_note(task, note).await
+    }
+
+    /// Returns the note that an interrupted request with the same key and text has stored.
+    pub(crate) async fn find_by_key(
+        &self,
+        task: TaskId,
+        key: &RequestHash,
+        content: &str,
+    ) -> StoreResult<Option<TaskMessage>> {
+        let now = self.context.environment.now();
+        let notes = self.list(task).await?;
+        Ok(notes.into_iter().find(|note| {
+            note.id.as_bytes().ends_with(&key[..KEY_BYTES_IN_ID])
+                && note.content == content
+                && now.ms_since(note.inserted_at) < KEY_RETENTION_MS
+        }))
     }
 
     /// Returns a task's steering messages, which are corrections or extra instructions. Every note
@@ -111,11 +145,19 @@ impl TaskNotes {
         agent: Option<AgentId>,
         user: Option<UserId>,
         content: String,
+        key: Option<RequestHash>,
     ) -> Result<TaskMessage, Refusal> {
         check_task_message(&content, &self.context.limits)?;
+
+        let mut entropy = self.context.environment.id_entropy();
+        if let Some(key) = key {
+            let start = entropy.len() - KEY_BYTES_IN_ID;
+            entropy[start..].copy_from_slice(&key[..KEY_BYTES_IN_ID]);
+        }
+
         let now = self.context.environment.now();
         Ok(TaskMessage {
-            id: MessageId::new(now, self.context.environment.id_entropy()),
+            id: MessageId::new(now, entropy),
             from_agent_id: agent,
             from_user_id: user,
             content,

@@ -28,6 +28,7 @@ use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::tasks::access::answers_as_provider;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::questions::{
     AnswerPermissions, AnswersRequest, OpenTaskQuestions, Respondent, asking_task,
 };
@@ -304,7 +305,27 @@ impl TaskReplies {
         id: TaskId,
         content: String,
     ) -> Result<TaskMessage, Refusal> {
+        self.send_message_with_key(requester, id, content, None)
+            .await
+    }
+
+    /// Like [`Self::send_message`]. If a request with the same key has stored the message and was
+    /// then interrupted, this only finishes the delivery.
+    pub async fn send_message_with_key(
+        &self,
+        requester: TaskRequester<'_>,
+        id: TaskId,
+        content: String,
+        key: Option<RequestHash>,
+    ) -> Result<TaskMessage, Refusal> {
         let (task, roles) = self.access.load_with_roles(requester, id).await?;
+        if let Some(key) = &key
+            && let Some(note) = self.notes.find_by_key(id, key, &content).await?
+        {
+            Box::pin(self.notes.deliver(&task, &note)).await?;
+            return Ok(note);
+        }
+
         let waits = task.queue.as_ref().map(|record| &record.waits);
         if let TaskRequester::EndUser(user) = requester {
             // A message that does not answer a question is a correction (steering message) for the
@@ -336,16 +357,13 @@ impl TaskReplies {
             }
             TaskRequester::EndUser(_) => None,
         };
+        let note = self.notes.new_note(requester.agent(), user, content, key)?;
         let may_answer_or_steer =
             task.conversation_if_turn().is_some() || task.open_questions().next().is_some();
         if !roles.contains(&TaskRole::Client) || !may_answer_or_steer {
-            return self
-                .notes
-                .add(&task, requester.agent(), user, content)
-                .await;
+            return self.notes.store_and_deliver(&task, note).await;
         }
 
-        let note = self.notes.new_note(requester.agent(), user, content)?;
         let authority = self.answer_authority(requester, &task).await?;
         let sender_options = if let TaskRequester::EndUser(user) = requester {
             user.sender_settings()?

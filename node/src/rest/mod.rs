@@ -281,7 +281,7 @@ fn task_routes(routes: Routes) -> Routes {
         )
         .endpoint_with(
             endpoints!(tasks::list_messages, tasks::add_message),
-            ALLOWS_END_USER,
+            ALLOWS_END_USER.repeatable(),
         )
         .current_area("events", TASK_EVENTS)
         .endpoint(endpoints!(events::send_event, events::list_events))
@@ -407,7 +407,7 @@ fn schedule_routes(routes: Routes) -> Routes {
             schedules::pause_schedule,
             schedules::remove_schedule
         ))
-        .endpoint(endpoints!(schedules::run_schedule))
+        .endpoint_with(endpoints!(schedules::run_schedule), REPEATABLE)
         .endpoint(endpoints!(delegation::list_task_schedules))
         .endpoint(endpoints!(
             delegation::set_task_schedule,

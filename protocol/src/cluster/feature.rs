@@ -69,4 +69,7 @@ pub enum Feature {
     /// Keeping the webhook events of a suspended account until it is active again. An older node
     /// would send them during the suspension.
     PausedWebhooks,
+    /// Relying on holds to know which files are needed. An older node would store a reference to a
+    /// file without a hold.
+    FileHolds,
 }

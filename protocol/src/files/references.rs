@@ -138,9 +138,19 @@ impl MentionedFiles {
             } else {
                 Mention::Keep
             };
-            let strongest = self.0.entry(file).or_insert(mention);
-            *strongest = mention.max(*strongest);
+            self.add(file, mention);
         }
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        for (file, mention) in other.0 {
+            self.add(file, mention);
+        }
+    }
+
+    fn add(&mut self, file: FileId, mention: Mention) {
+        let strongest = self.0.entry(file).or_insert(mention);
+        *strongest = mention.max(*strongest);
     }
 
     /// Returns the same files, without sharing any of them.

@@ -236,7 +236,7 @@ pub async fn run_schedule_by_id(
     Id(id): Id<ScheduleId>,
 ) -> ApiResult {
     own_schedule(&app, &administrator, id).await?;
-    let run = Box::pin(app.core.schedules.run(id)).await?;
+    let run = Box::pin(app.core.schedules.run(id, None)).await?;
     administrator.audit("run schedule", &id);
     ApiResponse::ok(&run)
 }

@@ -21,8 +21,8 @@
 //!
 //! A *repeatable* route runs again instead. Most such routes also store a key in the same
 //! transaction as their own write. Chunks, exactly-once messages, nonces and sequence numbers have
-//! their own keys for this purpose. Tasks, hirings, negotiations, teams and payment channels store
-//! the request's [`IdempotencyKeyHash`].
+//! their own keys for this purpose. Tasks and their messages, hirings, negotiations, teams and
+//! payment channels store the request's [`IdempotencyKeyHash`].
 
 use std::sync::Arc;
 

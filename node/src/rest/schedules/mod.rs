@@ -18,7 +18,7 @@ use muster_protocol::schedules::view::ScheduleView;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::common::extract::{Body, Id, PageParams, Params, State};
+use super::common::extract::{Body, Id, IdempotencyKeyHash, PageParams, Params, State};
 use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::app::App;
 use crate::auth::Caller;
@@ -161,8 +161,9 @@ pub async fn run_schedule(
     caller: Caller,
     Id(name): Id<String>,
     Params(query): Params<ScheduleOwnerParams>,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
 ) -> ApiResult {
     let id = resolve_schedule_id(&app, &caller, &name, query)?;
-    let run = Box::pin(app.core.schedules.run(id)).await?;
+    let run = Box::pin(app.core.schedules.run(id, key)).await?;
     ApiResponse::ok(&run)
 }

@@ -688,6 +688,7 @@ pub async fn add_message(
     app: State,
     party: AccountOrEndUser,
     Id(id): Id<TaskId>,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     Body(request): Body<NewMessage>,
 ) -> ApiResult {
     if let Some(user) = party.end_user() {
@@ -698,7 +699,7 @@ pub async fn add_message(
         .core
         .tasks
         .replies
-        .send_message(party.requester(), id, request.content)
+        .send_message_with_key(party.requester(), id, request.content, key)
         .await?;
     ApiResponse::created(&message)
 }

@@ -13,3 +13,6 @@ CREATE INDEX file_holds_by_file ON file_holds (file);
 CREATE TABLE orphaned_cleanups (
     task uuid NOT NULL PRIMARY KEY
 );
+
+-- A store that is in use has references without holds. See tables::files::older_references.
+INSERT INTO meta (key, value) SELECT 'unheld_references', '' WHERE EXISTS (SELECT 1 FROM agents);

@@ -86,6 +86,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::ProviderQuestions | Feature::Refunds | Feature::ReturnedMessages => 57,
         Feature::StaffTokens => 62,
         Feature::PausedWebhooks => 63,
+        Feature::FileHolds => 66,
     }
 }
 

@@ -10,6 +10,7 @@ use super::{batch, blocked};
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
 use crate::tables::schedules;
+use crate::tables::tasks::writes::release_expired_key;
 
 pub async fn apply(
     sql: &Sql<'_>,
@@ -46,6 +47,12 @@ pub async fn apply(
                 .chain(firing.interrupted_task());
             !tasks.any(|task| blocked.tasks.contains(&task))
         });
+    }
+
+    for firing in &firings {
+        if let Some(task) = firing.job().and_then(|job| job.task()) {
+            release_expired_key(sql, task).await?;
+        }
     }
 
     let task_batch = firings::batch_for_firings(&firings, batch);

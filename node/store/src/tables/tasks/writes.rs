@@ -24,19 +24,24 @@ use super::stream_output;
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
 
+/// Frees the idempotency key of a new task, if an older task has it and the key has expired.
+pub async fn release_expired_key(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailure> {
+    let Some(request) = &task.payment.request_hash else {
+        return Ok(());
+    };
+
+    let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
+    let expired_before = task.created_at.plus_ms(-KEY_RETENTION_MS);
+    sql.execute(release_key, &values![request, expired_before])
+        .await
+        .map(drop)
+}
+
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.
 /// `floor` is a lower bound on the positions in that queue.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    if let Some(request) = &task.payment.request_hash {
-        // An expired idempotency key can be reused.
-        let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
-        sql.execute(
-            release_key,
-            &values![request, task.created_at.plus_ms(-KEY_RETENTION_MS)],
-        )
-        .await?;
-    }
+    release_expired_key(sql, &task).await?;
 
     // A queue interleaves the tasks of different fairness groups, usually one group per client.
     if job.needs_position() {
