@@ -6,6 +6,7 @@ import { after, before, describe, test } from "node:test";
 import { Bucket } from "../harness/bucket.mjs";
 import { Files, MIB, rowCount, sha256 } from "../harness/files.mjs";
 import { Server, until } from "../harness/server.mjs";
+import { query, urlOf } from "../harness/stored.mjs";
 
 describe("with a bucket", () => {
   let [bucket, server, client, files, earlier] = [];
@@ -74,5 +75,16 @@ describe("with a bucket", () => {
     await restartWith(bucket.env);
     assert.equal((await erase()).status, 200);
     assert.deepEqual(await bucket.objects(), []);
+  });
+
+  test("a restored store warns that it may share the bucket with its original", async () => {
+    const warning = /the restored store deletes files from the configured bucket/;
+    assert.doesNotMatch(server.logs, warning);
+
+    const time = Date.now().toString(16).padStart(16, "0");
+    const value = urlOf(server) ? `'\\x${time}'` : `x'${time}'`;
+    await query(server, `INSERT INTO meta (key, value) VALUES ('restored_at', ${value})`);
+    await restartWith({});
+    assert.match(server.logs, warning);
   });
 });
