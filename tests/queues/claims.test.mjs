@@ -347,4 +347,24 @@ describe("claims", () => {
     await world.server.startAgain();
     assert.equal((await (await fleet.worker()).next()).attempt, 2);
   });
+
+  test("a task is warned if it keeps an earlier attempt's output because the node has forgotten the stream", async () => {
+    const fleet = await world.fleet();
+    const task = await fleet.give();
+    const first = await fleet.worker();
+    const claim = await first.next();
+    await first.say("stream_chunk", claim, { content: "half a sent" });
+    await first.push("work.ready", { slots: 0 });
+    await first.say("release", claim);
+    await world.server.stop();
+    await world.server.startAgain();
+
+    const second = await fleet.worker();
+    assert.deepEqual(await second.say("complete", await second.next()), {});
+    const { warnings } = await fleet.reaches(task, "completed");
+    assert.deepEqual(
+      warnings.map(({ code }) => code),
+      ["output_not_taken_back"],
+    );
+  });
 });

@@ -13,6 +13,8 @@ import { onNodeWith } from "../harness/node.mjs";
 import { collect, join } from "../harness/phoenix.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
+import { idIn, query, urlOf } from "../harness/stored.mjs";
+import { DAY_MS } from "../harness/time.mjs";
 import { LOOPBACK, Receiver } from "./lib/receiver.mjs";
 
 function verify(request, secret) {
@@ -703,6 +705,66 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     await setStatus("active");
     for (const receiver of [ofOwner, ofAgent])
       assert.equal((await receiver.next("task.cancelled")).body.data.task.id, task.id);
+  });
+
+  test("a webhook that an older release gave an expiry time is kept, unless it has already expired", async () => {
+    const { server } = world;
+    const agent = await server.agent();
+    const [ofExpired, ofLive] = [await world.receiver(), await world.receiver()];
+    const expired = await world.ok("POST", "/webhooks", agent, { url: ofExpired.url });
+    const live = await world.ok("POST", "/webhooks", agent, { url: ofLive.url });
+    const expireIn = (ms, hook) =>
+      query(server, `UPDATE webhooks SET ends_at = created_at + ${ms} WHERE id = ${idIn(server, hook)}`);
+    await expireIn(-1, expired);
+    await expireIn(DAY_MS, live);
+
+    await server.task(await server.agent(), agent);
+    await ofLive.next("task.created");
+    await server.advanceClock(0, { purge: true });
+    await server.advanceClock(2 * DAY_MS, { purge: true });
+    await world.ok("POST", `/webhooks/${live.id}/test`, agent);
+    await ofLive.next("webhook.test");
+    assert.deepEqual(ofExpired.events(), []);
+    assert.equal((await world.ok("GET", `/webhooks/${expired.id}`, agent)).status, "disabled");
+  });
+
+  test("a suspended agent's events are given up after 30 days, and counted", async () => {
+    const { server } = world;
+    const [provider, client] = [await server.agent(), await server.agent()];
+    const receiver = await world.receiver();
+    const hook = await world.ok("POST", "/webhooks", provider, { url: receiver.url, events: ["task.cancelled"] });
+    const task = await server.task(client, provider);
+    const waiting = () => query(server, `SELECT count(*) FROM deliveries WHERE webhook = ${idIn(server, hook)}`);
+    await server.setStatus(provider, "suspended");
+    await world.ok("POST", `/tasks/${task.id}/cancel`, client, {});
+
+    await server.advanceClock(29 * DAY_MS, { purge: true });
+    assert.equal(await waiting(), "1");
+    await server.advanceClock(2 * DAY_MS, { purge: true });
+    assert.equal(await waiting(), "0");
+
+    await server.setStatus(provider, "active");
+    const lostEvents = async () => (await world.ok("GET", `/webhooks/${hook.id}`, provider)).lost_events;
+    assert.equal((await until("the loss is counted", lostEvents)).count, 1);
+  });
+
+  test("the events that a suspension drops before an upgrade is finalized are counted", async () => {
+    const { server } = world;
+    const [provider, client] = [await server.agent(), await server.agent()];
+    const receiver = await world.receiver();
+    const hook = await world.ok("POST", "/webhooks", provider, { url: receiver.url, events: ["task.cancelled"] });
+    const [waiting, later] = [await server.task(client, provider), await server.task(client, provider)];
+    await server.setStatus(provider, "suspended");
+    await world.ok("POST", `/tasks/${waiting.id}/cancel`, client, {});
+
+    const record = urlOf(server) ? "'0058 0.1.0'" : "CAST('0058 0.1.0' AS BLOB)";
+    await query(server, `UPDATE meta SET value = ${record} WHERE key = 'oldest_release'`);
+    await world.ok("POST", `/tasks/${later.id}/cancel`, client, {});
+    await server.setStatus(provider, "active");
+
+    assert.equal((await receiver.next("task.cancelled")).body.data.task.id, waiting.id);
+    const lostEvents = async () => (await world.ok("GET", `/webhooks/${hook.id}`, provider)).lost_events;
+    assert.equal((await until("the loss is counted", lostEvents)).count, 1);
   });
 });
 

@@ -219,6 +219,15 @@ describe("a task that is handed over", () => {
     assert.deepEqual(await money(server, from), ["9", "0"]);
   });
 
+  test("a client that names its queued task as the parent gets a warning, and no child", async () => {
+    const [from, to] = await pair();
+    const named = await api.ok("POST", "/tasks", from, { capability: "unclaimed" });
+    const { id } = await api.hand(from, to, { parent_task_id: named.id });
+    assert.equal((await api.handoff(from, id)).task.parent_task_id ?? null, null);
+    const { warnings } = await api.ok("GET", `/tasks/${named.id}`, from);
+    assert.match(warnings.find(({ code }) => code === "option_ignored").message, /parent_task_id/);
+  });
+
   test("task_id and parent_task_id must name tasks of the sender", async () => {
     const [from, to] = await pair();
     const client = await server.agent({ name: "Client" });

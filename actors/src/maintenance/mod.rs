@@ -110,6 +110,10 @@ impl Maintenance {
         };
 
         let others = async {
+            let (webhooks, _) = purge_all(stop, || {
+                store.purge_webhooks(now, before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
+            })
+            .await;
             let (credentials, _) = purge_all(stop, || {
                 store.purge_credentials(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
@@ -123,14 +127,16 @@ impl Maintenance {
                 store.purge_interventions(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
-            [credentials, keys, messages, questions]
+            [webhooks, credentials, keys, messages, questions]
         };
 
         // Purging a backlog of streams can take hours, so the other tables are purged concurrently.
-        let (chunks, [credentials, keys, messages, questions]) = tokio::join!(streams, others);
-        if chunks + credentials + keys + messages + questions > 0 {
+        let (chunks, [webhooks, credentials, keys, messages, questions]) =
+            tokio::join!(streams, others);
+        if chunks + webhooks + credentials + keys + messages + questions > 0 {
             tracing::info!(
                 chunks,
+                webhooks,
                 credentials,
                 keys,
                 messages,

@@ -27,6 +27,7 @@ use muster_protocol::tasks::lifecycle::event::{
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
 use muster_protocol::tasks::record::private_error::PrivateError;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
@@ -491,6 +492,11 @@ impl TaskCalls {
 impl WorkClaims for TaskCalls {
     fn chunk_refused(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
         self.record_rejection(principal, task_id, refusal);
+    }
+
+    async fn warn(&self, task_id: TaskId, warning: TaskWarning) -> Result<(), Refusal> {
+        let signal = JobEvent::Signal(Signal::Warn(Box::new(warning)));
+        self.apply(task_id, signal).await.map(drop)
     }
 
     fn wake_relaying_parent(&self, parent: TaskId) {

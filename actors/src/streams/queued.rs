@@ -19,6 +19,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
 use super::StreamService;
@@ -42,6 +43,9 @@ pub(crate) trait WorkClaims: Send + Sync {
 
     /// Records on the claim why a chunk was rejected.
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
+
+    /// Stores a warning with a task, unless the task has ended.
+    async fn warn(&self, task: TaskId, warning: TaskWarning) -> Result<(), Refusal>;
 
     /// Wakes a parent that relays a child's output, because the child has written again.
     fn wake_relaying_parent(&self, parent: TaskId);
@@ -205,6 +209,10 @@ impl StreamService {
             None if (!claim.resume || registry.settings.acknowledge == Acknowledge::Memory)
                 && !registry.context.cluster.is_alone() =>
             {
+                self.open(task).await?
+            }
+            // A single node has no other owner to ask, but may itself have unloaded such output.
+            None if !claim.resume && registry.unopened.parties(task).is_none() => {
                 self.open(task).await?
             }
             // Opening the stream reveals whether a failover has lost chunks that this node has seen.

@@ -18,10 +18,12 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::{AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
 use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::queue_record::HandoffStage;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::admission::TaskAdmission;
@@ -33,9 +35,22 @@ use super::files::TaskFiles;
 use crate::context::Context;
 use crate::ports::store::{ChildOrigin, MessageAcceptance, MessageToStore, StoreError, if_found};
 use crate::queues::Queues;
+use crate::streams::queued::WorkClaims;
 
 /// How many tasks of declined handoffs one run of the periodic job cancels.
 const CANCELLATIONS_PER_SWEEP: usize = 100;
+
+/// Returns the warning for an open task whose client has named it as the parent of a handoff. The
+/// handoff's own task cannot store a warning, because it has no queue record.
+fn ignored_parent_warning(now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
+        "option_ignored",
+        "A handoff named this task in `parent_task_id`, but only the task's worker can give it children. \
+         The handoff's task does not share this task's budget, and is not cancelled with it.",
+        "Send the handoff from the task's worker, or cancel the handoff's task yourself.",
+        now,
+    )
+}
 
 pub struct Handoffs {
     pub(crate) context: Arc<Context>,
@@ -76,6 +91,7 @@ impl Handoffs {
         request.check_recipient(&recipient.capabilities)?;
         let mut referenced_task = None;
         let mut parent = None;
+        let mut ignored_parent = None;
         for (field, id) in request.referenced_tasks() {
             let task = self.load_own_task(message.from, field, id).await?;
             // The handoff can name a parent task. The new task becomes a real child only if the
@@ -87,11 +103,12 @@ impl Handoffs {
             // the budget by ending the parent first.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
             let spends_budget = request.price.is_some() && task.budget_task_id().is_some();
-            if request.parent_task_id == Some(id)
-                && task.provider == sender.id
-                && (!has_ended || spends_budget)
-            {
-                parent = Some(id);
+            if request.parent_task_id == Some(id) {
+                if task.provider == sender.id && (!has_ended || spends_budget) {
+                    parent = Some(id);
+                } else if task.queue.is_some() && !task.status.is_final() {
+                    ignored_parent = Some((id, task.client_side()));
+                }
             }
 
             if request.task_id == Some(id) {
@@ -123,6 +140,11 @@ impl Handoffs {
             && !self.is_duplicate(new_message).await?
         {
             return Err(refusal);
+        }
+
+        if let Some((id, client_side)) = ignored_parent {
+            let warning = ignored_parent_warning(message.inserted_at).private_to(client_side);
+            self.queues.calls.warn(id, warning).await?;
         }
 
         self.task_files.attach_input(&task).await?;

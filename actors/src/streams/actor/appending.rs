@@ -22,6 +22,7 @@ use muster_protocol::streams::chunk::{Chunk, ChunkClaim, ChunkPart, NewChunk, Se
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::tasks::record::TaskAction;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use smol_str::SmolStr;
 
 use super::LoadedStream;
@@ -29,6 +30,7 @@ use super::cached_task::CachedTask;
 use super::io::StreamIo;
 use crate::context::settings::Acknowledge;
 use crate::ports::store::{CommitUrgency, StepData, TaskSteps};
+use crate::runtime;
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 
@@ -354,37 +356,69 @@ impl ChunkAppender<'_> {
 
     /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
     fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
+        let mut keeps_doubtful_output = false;
         if self.task.check_claim(by, claim).is_ok() {
-            self.discard_unfinished_output(claim);
+            if self.abandons_unfinished_output(claim) {
+                // If this actor started after the last chunk was written, it cannot know whether
+                // the worker had set `resume`. It then keeps the output to be safe.
+                keeps_doubtful_output = self.writer.appended_at_ms.is_none();
+                if !keeps_doubtful_output {
+                    self.discard_unfinished_output(claim);
+                }
+            }
             self.complete_last_character();
         }
 
-        match self.log.last_seq() {
-            seq if seq <= self.log.durable_seq() => ack.ok(seq),
-            seq => self.writer.acks.push((seq, ack)),
+        let seq = self.log.last_seq();
+        if seq > self.log.durable_seq() {
+            self.writer.acks.push((seq, ack));
+        } else if keeps_doubtful_output {
+            self.acknowledge_after_warning(ack, seq);
+        } else {
+            ack.ok(seq);
         }
     }
 
-    /// Restarts the stream if this attempt has written nothing and does not continue the earlier
-    /// output. The restart discards the unfinished output of the earlier attempt.
-    fn discard_unfinished_output(&mut self, claim: ChunkClaim) {
-        // If this actor started after the last chunk was written, it cannot know whether the worker
-        // had set `resume`. It then keeps the output to be safe.
-        let may_resume = claim.resume
-            || self.writer.resuming_attempt >= self.log.attempt()
-            || self.writer.appended_at_ms.is_none();
+    /// Returns whether an earlier attempt has left unfinished output, and this attempt has neither
+    /// written anything nor is known to continue that output.
+    fn abandons_unfinished_output(&self, claim: ChunkClaim) -> bool {
+        let resumes = claim.resume || self.writer.resuming_attempt >= self.log.attempt();
         let has_written_nothing = claim.attempt > self.log.attempt();
         let summary = self.log.summary();
         let has_unfinished_output = summary.keep_seq < summary.last_seq;
-        if may_resume || !has_written_nothing || !has_unfinished_output {
-            return;
-        }
+        !resumes && has_written_nothing && has_unfinished_output
+    }
 
+    fn discard_unfinished_output(&mut self, claim: ChunkClaim) {
         // The first chunk of a new attempt restarts the stream, so an empty `Step` chunk is enough.
         let step = Json::from_value(&StreamPart::new(PartKind::Step));
         self.append(NewChunk {
             part: Some(ChunkPart::plain(step)),
             ..NewChunk::empty().with_claim(claim)
+        });
+    }
+
+    /// Warns the task that it keeps an earlier attempt's output. The acknowledgement has to wait,
+    /// because it lets the task complete, and a completed task takes no warning. This runs in the
+    /// background, because the queue may need the task's stream.
+    fn acknowledge_after_warning(&self, ack: ChunkAck, seq: u64) {
+        let Some(queues) = self.io.registry.queues() else {
+            return ack.ok(seq);
+        };
+        let task = self.task.record.id;
+        let warning = TaskWarning::from_server(
+            "output_not_taken_back",
+            "The last attempt wrote no output, and the unfinished output of an earlier attempt was kept. \
+             Muster could not tell whether that output was meant to be continued.",
+            "Begin each attempt with a part of the type `step`. Set `resume` on it to keep the earlier output.",
+            self.io.context().environment.now(),
+        );
+
+        runtime::spawn(async move {
+            match queues.warn(task, warning).await {
+                Ok(()) => ack.ok(seq),
+                Err(refusal) => ack.refuse(&refusal),
+            }
         });
     }
 }

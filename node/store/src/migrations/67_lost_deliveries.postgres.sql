@@ -10,10 +10,3 @@ ALTER TABLE webhooks ADD COLUMN lost_count bigint;
 ALTER TABLE webhooks ADD COLUMN lost_first_at bigint;
 ALTER TABLE webhooks ADD COLUMN lost_last_at bigint;
 ALTER TABLE webhooks ADD COLUMN lost_at bigint;
-ALTER TABLE apps ADD COLUMN lost_at bigint;
-CREATE INDEX webhooks_by_loss ON webhooks (lost_at) WHERE lost_at IS NOT NULL;
-CREATE INDEX apps_by_loss ON apps (lost_at) WHERE lost_at IS NOT NULL;
-
--- A webhook does not expire with its credential. One that has already expired must not start to send again.
-UPDATE webhooks SET ends_at = NULL WHERE ends_at > (extract(epoch FROM now()) * 1000)::bigint;
-UPDATE webhooks SET disabled_at = ends_at WHERE ends_at IS NOT NULL;

@@ -142,6 +142,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("68_class_projects"),
     step!("69_failing_schedules"),
     step!("70_file_holds"),
+    step!("71_app_losses"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -16,7 +16,7 @@ use muster_protocol::webhooks::{LostEvents, first_attempt_due_ms};
 
 use super::owners::read_owner;
 use crate::SqlStore;
-use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The number of lost deliveries that one transaction adds to the totals.
 const BATCH_ROWS_MAX: usize = 5_000;
@@ -33,6 +33,23 @@ pub const INSERT_EVENT_UNLESS_QUEUED: &str = "INSERT INTO lost_deliveries (id, t
 /// queue entry is deleted, because only that entry names the app.
 pub const INSERT_GROUP_MESSAGE: &str = "INSERT INTO lost_deliveries (id, target, at)
     VALUES (?1, coalesce((SELECT owner FROM work WHERE work.id = ?1), ?1), ?2) ON CONFLICT (id) DO NOTHING";
+
+/// Deletes the webhook deliveries that the SQL `condition` selects, and records them as lost.
+/// Returns their number.
+pub async fn discard_deliveries(
+    sql: &Sql<'_>,
+    condition: &str,
+    params: &[Value<'_>],
+) -> Result<usize, SqlFailure> {
+    let record = format!(
+        "INSERT INTO lost_deliveries (id, target, at)
+        SELECT id, webhook, created_at FROM deliveries WHERE {condition} ON CONFLICT (id) DO NOTHING"
+    );
+    sql.execute(&record, params).await?;
+
+    let delete = format!("DELETE FROM deliveries WHERE {condition}");
+    sql.execute(&delete, params).await
+}
 
 /// Adds lost events to a webhook's totals. Returns whether the webhook exists.
 pub async fn add_to_webhook(

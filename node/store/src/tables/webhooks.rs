@@ -16,6 +16,15 @@
 //! A webhook is *paused* while its agent or user is suspended. Its events are queued but not sent,
 //! except that an agent's webhook is told about the agent's own status.
 
+/// The SQL condition that the webhook `w` is paused.
+macro_rules! is_paused {
+    () => {
+        "coalesce((SELECT a.status IN ('suspended', 'banned') FROM agents a WHERE a.id = w.agent),
+            (SELECT u.suspended_at IS NOT NULL FROM users u WHERE u.id = w.user_id), false)"
+    };
+}
+
+mod purge;
 pub mod removal;
 
 use std::collections::HashMap;
@@ -50,14 +59,6 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 const COLUMNS: &str =
     "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by,
     lost_count, lost_first_at, lost_last_at";
-
-/// The SQL condition that the webhook `w` is paused.
-macro_rules! is_paused {
-    () => {
-        "coalesce((SELECT a.status IN ('suspended', 'banned') FROM agents a WHERE a.id = w.agent),
-            (SELECT u.suspended_at IS NOT NULL FROM users u WHERE u.id = w.user_id), false)"
-    };
-}
 
 /// The SQL expression for the id of the delivery to send to the webhook `w` at the time `?1`.
 macro_rules! next_delivery_id {
@@ -228,15 +229,14 @@ pub async fn can_pause(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     Ok(!sql.exists(&older_node, &[]).await?)
 }
 
-/// Deletes the webhooks of a banned agent. Deletes the pending deliveries of a suspended agent if
+/// Deletes the webhooks of a banned agent. Discards the pending deliveries of a suspended agent if
 /// they cannot be kept.
 pub async fn apply_agent_status(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
     if agent.status == AgentStatus::Banned {
         remove_webhooks(sql, "agent = ?1", &values![agent.id]).await?;
     } else if agent.status == AgentStatus::Suspended && !can_pause(sql).await? {
-        let delete =
-            "DELETE FROM deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE agent = ?1)";
-        sql.execute(delete, &values![agent.id]).await?;
+        let of_agent = "webhook IN (SELECT id FROM webhooks WHERE agent = ?1)";
+        losses::discard_deliveries(sql, of_agent, &values![agent.id]).await?;
     }
     Ok(())
 }
@@ -300,35 +300,31 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
         }
     }
 
-    let mut subscribers = sql.pipelined(lookups).await?;
+    let subscribers = sql.pipelined(lookups).await?;
     let is_any_paused = subscribers
         .iter()
         .flatten()
         .any(|subscriber| subscriber.is_paused);
-    if is_any_paused && !can_pause(sql).await? {
-        for subscribers in &mut subscribers {
-            subscribers.retain(|subscriber| !subscriber.is_paused);
-        }
-    }
+    let drops_paused = is_any_paused && !can_pause(sql).await?;
 
     for event in events {
-        for SubscribedWebhook { id: webhook, .. } in &subscribers[lookup_indexes[&audience(event)]]
-        {
+        for subscriber in &subscribers[lookup_indexes[&audience(event)]] {
+            let webhook = subscriber.id;
             let delivery = WebhookDelivery {
-                id: event.delivery_id(*webhook),
+                id: event.delivery_id(webhook),
                 event: event.event.as_str().to_owned(),
                 data: event.data.clone(),
                 created_at: event.at,
                 attempts: 0,
             };
-            sql.defer(
-                INSERT_DELIVERY,
-                &delivery_parameters(*webhook, &delivery, event.subject),
-            )
-            .await?;
+            let is_dropped = drops_paused && subscriber.is_paused;
+            if !is_dropped {
+                let params = delivery_parameters(webhook, &delivery, event.subject);
+                sql.defer(INSERT_DELIVERY, &params).await?;
+            }
             sql.defer(
                 losses::INSERT_EVENT_UNLESS_QUEUED,
-                &values![delivery.id, *webhook, event.at],
+                &values![delivery.id, webhook, event.at],
             )
             .await?;
         }
@@ -406,7 +402,8 @@ pub async fn queue_delivery(
 
 /// Selects the webhooks that have a due delivery, including those that a node is already sending
 /// to. The recursive query jumps from one webhook to the next in the index of deliveries, so it
-/// reads only one delivery for each webhook.
+/// reads only one delivery for each webhook. A webhook that has expired under an older release is
+/// skipped, even before the purge has disabled it.
 pub const SELECT_DUE_WEBHOOKS: &str = concat!("WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
@@ -414,7 +411,8 @@ pub const SELECT_DUE_WEBHOOKS: &str = concat!("WITH RECURSIVE waited (webhook) A
         WHERE waited.webhook IS NOT NULL
     )
     SELECT w.id, w.agent, w.user_id, w.leased_until, w.claimed_at FROM waited CROSS JOIN webhooks w
-    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND ", next_delivery_id!(), " IS NOT NULL");
+    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND (w.ends_at IS NULL OR w.ends_at > ?1)
+        AND ", next_delivery_id!(), " IS NOT NULL");
 
 pub async fn has_due_delivery(sql: &Sql<'_>, now: Timestamp) -> Result<bool, SqlFailure> {
     sql.exists(
@@ -527,7 +525,7 @@ async fn give_up(
         losses::add_to_webhook(sql, webhook, lost, now).await?;
     }
 
-    // The rest of a long backlog is left to `removal::purge`.
+    // The rest of a long backlog is left to the periodic purge.
     let delete = format!(
         "DELETE FROM deliveries WHERE id = ANY(ARRAY(SELECT id FROM deliveries WHERE {condition} LIMIT {DELETED_AT_ONCE_MAX}))"
     );
@@ -665,6 +663,22 @@ impl WebhookStore for SqlStore {
 
     async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()> {
         self.write(transaction!(|sql| delete(sql, scope, id).await))
+            .await
+    }
+
+    async fn purge_webhooks(
+        &self,
+        now: Timestamp,
+        ended_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize> {
+        self.write(transaction!(|sql| purge::purge(
+            sql,
+            now,
+            ended_before,
+            rows_max
+        )
+        .await))
             .await
     }
 

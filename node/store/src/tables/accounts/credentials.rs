@@ -84,8 +84,7 @@ pub async fn create_credential(
 }
 
 /// Deletes the credentials, app keys and staff tokens that were revoked or expired before
-/// `ended_before`. Also purges removed webhooks. Returns the number of deleted credentials and
-/// deliveries.
+/// `ended_before`. Returns the number of deleted credentials.
 ///
 /// An expired credential is kept while a webhook exists that it, or a credential that it issued,
 /// has created. Revoking the credential can then still delete that webhook.
@@ -94,8 +93,6 @@ pub async fn purge_credentials(
     ended_before: Timestamp,
     rows_max: usize,
 ) -> Result<usize, SqlFailure> {
-    let deleted_deliveries = removal::purge(sql, ended_before, rows_max).await?;
-
     let delete_app_keys = "DELETE FROM app_keys WHERE id IN (
         SELECT id FROM app_keys WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_app_keys, &values![ended_before, rows_max])
@@ -112,10 +109,8 @@ pub async fn purge_credentials(
         DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
         WHERE revoked_at < ?1 OR expires_at < ?1 AND (kind = 'session' OR id NOT IN (SELECT id FROM needed))
         LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    let deleted_credentials = sql
-        .execute(delete_credentials, &values![ended_before, rows_max])
-        .await?;
-    Ok(deleted_credentials + deleted_deliveries)
+    sql.execute(delete_credentials, &values![ended_before, rows_max])
+        .await
 }
 
 /// Returns the credential with this hash and, if an agent owns the credential, that agent.

@@ -9,6 +9,7 @@ use muster_protocol::base::time::Timestamp;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::agents;
+use crate::tables::losses;
 use crate::tables::owners;
 use crate::tables::webhooks;
 
@@ -95,8 +96,8 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
     }
 
     if !webhooks::can_pause(sql).await? {
-        let delete_deliveries = "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
-        sql.execute(delete_deliveries, &values![id]).await?;
+        let of_user = "webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
+        losses::discard_deliveries(sql, of_user, &values![id]).await?;
     }
 
     let select_credentials = format!("SELECT id FROM {SUSPENDED_CREDENTIALS} WHERE owner = ?2");

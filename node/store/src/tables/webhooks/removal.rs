@@ -2,12 +2,10 @@
 //! the embedded store could write nothing else.
 //!
 //! A webhook with a long backlog is therefore only marked as removed, which hides and disables it.
-//! [`purge`] then deletes its deliveries in batches, and finally the webhook. The mark is an
+//! The periodic purge then deletes its deliveries in batches, and finally the webhook. The mark is an
 //! `ends_at` of 0, so a node of an older release treats the webhook as expired.
 
-use muster_protocol::base::time::Timestamp;
-
-use crate::sql::{Sql, SqlFailure, Value, values};
+use crate::sql::{Sql, SqlFailure, Value};
 
 /// The number of deliveries of one webhook that a transaction deletes at once.
 pub const DELETED_AT_ONCE_MAX: usize = 2_000;
@@ -30,24 +28,4 @@ pub async fn remove_webhooks(
 
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND {IS_PRESENT}");
     Ok(marked + sql.execute(&delete, params).await?)
-}
-
-/// Deletes up to `rows_max` deliveries of removed and disabled webhooks, and returns their number.
-///
-/// Also deletes the removed webhooks that have no deliveries left. The same goes for webhooks that
-/// expired under an older release before `ended_before`.
-pub async fn purge(
-    sql: &Sql<'_>,
-    ended_before: Timestamp,
-    rows_max: usize,
-) -> Result<usize, SqlFailure> {
-    let delete_deliveries = "DELETE FROM deliveries WHERE id = ANY(ARRAY(SELECT id FROM deliveries
-        WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE disabled_at IS NOT NULL)) LIMIT ?1 FOR UPDATE SKIP LOCKED))";
-    let deleted = sql.execute(delete_deliveries, &values![rows_max]).await?;
-
-    let delete_webhooks = "DELETE FROM webhooks WHERE id IN (SELECT id FROM webhooks w WHERE ends_at < ?1 AND disabled_at = ends_at
-        AND NOT EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id) LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    sql.execute(delete_webhooks, &values![ended_before, rows_max])
-        .await?;
-    Ok(deleted)
 }
