@@ -36,6 +36,19 @@ test("a misspelt field and a default from the clock are reported", async () => {
   assert.deepEqual(model.warningCodes, ["input_field_ignored", "input_varies"]);
 });
 
+test("a schema that adds a function, or that accepts an input only once, is not reported", async () => {
+  const seenIn = new Set();
+  const model = new TaskModel({ input: {} });
+  const singleUse = () =>
+    seenIn.has(model.attempt) ? { issues: [{ message: "used" }] } : { value: seenIn.add(model.attempt) };
+  const typed = (validate) => withType(park, { capability: "job", input: { "~standard": { validate } } });
+  await model.runTwice(typed(singleUse));
+
+  const other = new TaskModel({ input: {} });
+  await other.runTwice(typed(() => ({ value: { total: () => 1 } })));
+  assert.deepEqual([model.warningCodes, other.warningCodes], [[], []]);
+});
+
 test("a step that has awaited other work stays on the worker while it acquires", async () => {
   const model = new TaskModel();
   const waits = [3_000, 0];

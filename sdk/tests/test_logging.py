@@ -1,5 +1,6 @@
 """A task's log reveals no more than the application's own log handlers do."""
 
+import contextlib
 import copy
 import io
 import json
@@ -8,7 +9,7 @@ import queue
 import unittest
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 
-from muster_agents._worker.log_views import WatchedRecord
+from muster_agents._worker.log_views import UNSEEN_OUTPUT, WatchedRecord
 
 SECRET = "canary-4711"
 
@@ -37,6 +38,24 @@ class CopyingHandler(logging.StreamHandler):
         record = copy.copy(record)
         redacting_filter(record)
         super().emit(record)
+
+
+class PrintingHandler(logging.Handler):
+    def emit(self, record):
+        print("12:00", redact(self.format(record)))
+
+
+class SendingHandler(logging.Handler):
+    def emit(self, record):
+        self.sent = redact(self.format(record))
+
+
+class RedactingStream:
+    def __init__(self):
+        self.inner = io.StringIO()
+
+    def write(self, text):
+        self.inner.write(redact(text))
 
 
 def handler(*filters, formatter=None, level=logging.NOTSET):
@@ -72,6 +91,29 @@ class Redaction(unittest.TestCase):
             [MemoryHandler(10, target=handler(redacting_filter))],
         ):
             self.assertEqual(stored(*handlers), "pay *** now", handlers)
+
+    def test_what_a_stream_or_the_output_code_of_a_handler_removes_is_not_stored(self):
+        self.assertEqual(stored(logging.StreamHandler(RedactingStream()), handler()), "pay *** now")
+        with contextlib.redirect_stdout(io.StringIO()):
+            self.assertEqual(stored(PrintingHandler()), "12:00 pay *** now")
+            self.assertEqual(stored(PrintingHandler(), message="hello"), "hello")
+
+    def test_a_line_is_replaced_by_a_note_if_no_handler_s_output_can_be_seen(self):
+        patched_stream = handler()
+        write = patched_stream.stream.write
+        patched_stream.stream.write = lambda text: write(redact(text))
+        patched_emit = handler()
+        patched_emit.emit = lambda record: None
+
+        for unseen in (
+            SendingHandler(),
+            PrintingHandler(logging.ERROR),
+            MemoryHandler(10, target=SendingHandler()),
+            patched_stream,
+            patched_emit,
+        ):
+            self.assertEqual(stored(unseen), UNSEEN_OUTPUT, unseen)
+        self.assertEqual(stored(SendingHandler(), handler(redacting_filter)), "pay *** now")
 
     def test_a_formatter_redacts_tracebacks_and_extra_fields(self):
         text = stored(handler(formatter=RedactingFormatter()), message="failed", error=ValueError(SECRET))

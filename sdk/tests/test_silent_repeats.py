@@ -34,6 +34,17 @@ class SilentRepeats(HandlerTest):
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual(self.task.warnings, ["step_still_running"])
 
+    async def test_a_thread_that_only_waits_does_not_stop_a_strict_worker(self):
+        def tool(task):
+            threading.Event().wait(0.02)
+            task.blocking().sleep(3600)
+
+        async def order(task):
+            await task.step("tool", asyncio.to_thread, tool, task)
+
+        self.assertEqual(await self.task.attempt(order, is_strict=True), "release")
+        self.assertEqual(self.task.warnings, ["step_restarted"])
+
     async def test_keys_that_become_strings_are_reported(self):
         def annotated() -> dict[int, int]:
             return {1: 2}
@@ -58,6 +69,19 @@ class SilentRepeats(HandlerTest):
         self.task.view["input"] = {"number": 7}
         await self.task.attempt(typed)
         self.assertEqual(self.task.warnings[1:], ["input_varies"])
+
+    async def test_a_validator_that_accepts_an_input_only_once_does_not_fail_the_task(self):
+        @dataclasses.dataclass
+        class Ticket:
+            seat: int = 1
+
+            def __post_init__(self):
+                seats.remove(self.seat)
+
+        seats = {7}
+        self.task.view["input"] = {"seat": 7}
+        typed = with_type(lambda _task, ticket: ticket.seat, TaskType("book", Ticket))
+        self.assertEqual(await self.task.attempt(typed), "complete")
 
     async def test_a_strict_worker_stops_before_an_unordered_message_is_sent_again(self):
         async def order(task):

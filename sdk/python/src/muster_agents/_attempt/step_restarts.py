@@ -2,7 +2,8 @@
 
 A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 whether the step's function had an effect before the wait. It only sees whether the function awaited something else
-before it first used the task. That is probably a request, so a strict worker stops.
+before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
+task itself, for example from `acquire`, so it is only reported.
 """
 
 from .._replay.scope import Scope, StepTry
@@ -30,6 +31,14 @@ def watch_for_other_work(attempt: Attempt) -> None:
     FixedStartWindow(attempt.loop, note_other_work).open()
 
 
+def note_use_from_thread() -> None:
+    """A step that awaits a thread, such as a framework's synchronous tool, may have done nothing else so far."""
+    context = current_context.get()
+    if context and (step_try := context.scope.step_try) and not step_try.has_used_task:
+        step_try.has_used_task = True
+        step_try.has_awaited_other_work = False
+
+
 def warn_of_restarts(attempt: Attempt) -> None:
     """Call this before the task is parked. A strict attempt may end."""
     scopes = [attempt.replay.root]
@@ -49,5 +58,5 @@ def _warn_of_restart(attempt: Attempt, scope: Scope, step_try: StepTry) -> None:
         return
 
     has_inner_step = any(record["kind"] == "step" for record in attempt.replay.records.children_of(scope.key))
-    if step_try.has_awaited_other_work or not has_inner_step:
+    if step_try.has_awaited_other_work or step_try.has_delayed_operation or not has_inner_step:
         attempt.warn(warnings.step_restarted(name, stops=step_try.has_awaited_other_work))

@@ -128,6 +128,13 @@ class Replay:
         scope.position = scope.matcher.begin(has_fixed_start, operation.matching and operation.digest)
         scope.started_ms = self.now()
         scope.began = self.records.last_order
+        if (
+            parent.step_try
+            and parent.step_try.is_awaited
+            and not has_fixed_start
+            and not parent.open_children
+        ):
+            parent.step_try.has_delayed_operation = True
         self.working.discard(parent)
         parent.open_children.add(scope)
         self.working.add(scope)

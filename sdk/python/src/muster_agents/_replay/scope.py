@@ -79,6 +79,8 @@ class StepTry:
     is_awaited: bool = False
     has_used_task: bool = False
     has_awaited_other_work: bool = False
+    # True if the function awaited something else just before any of its operations.
+    has_delayed_operation: bool = False
 
 
 class Scope:

@@ -144,16 +144,19 @@ def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> 
     if not is_replay and declared.keys() <= {*codec.schema.get("required", ())}:
         return found
 
-    sent, decoded = find_input(task_input, lambda value: (value, codec.read(value)))
-    if isinstance(sent, dict) and not codec.schema.get("additionalProperties"):
-        # The client's options travel beside a text input.
-        unknown = [name for name in sent if name not in declared and name != "options"]
-        absent = [name for name in declared if name not in sent]
-        if unknown and absent:
-            found.append(input_field_ignored(unknown, absent))
+    # The application's validators and serializers run here. Their errors must not fail a task whose input is valid.
+    with suppress(Exception):
+        sent, decoded = find_input(task_input, lambda value: (value, codec.read(value)))
+        if isinstance(sent, dict) and not codec.schema.get("additionalProperties"):
+            # The client's options travel beside a text input.
+            unknown = [name for name in sent if name not in declared and name != "options"]
+            absent = [name for name in declared if name not in sent]
+            # Pydantic also accepts aliases that its schema does not list.
+            has_used_all = len(getattr(decoded, "model_fields_set", ())) >= len(sent)
+            if unknown and absent and not has_used_all:
+                found.append(input_field_ignored(unknown, absent))
 
-    # The values are compared as JSON, because their classes need not define equality.
-    with suppress(TypeError, ValueError):
+        # The values are compared as JSON, because their classes need not define equality.
         if is_replay and codec.write(decoded) != codec.write(codec.read(sent)):
             found.append(input_varies())
     return found

@@ -1,8 +1,8 @@
 """Works out what the application's log handlers make of a record, so that a task's log reveals no more than they do.
 
-A handler's filters may change or reject a record, and its formatter may change the text. The result is called the
-handler's *view*. Filters can have state, as a rate limit has, so a handler is watched while it handles the record
-instead of being asked a second time.
+A handler's filters may change or reject a record, and its formatter or its output code may change the text.
+The result is called the handler's *view*. Filters can have state, as a rate limit has, so a handler is watched while it
+handles the record instead of being asked a second time.
 """
 
 import copy
@@ -11,12 +11,16 @@ import re
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from dataclasses import dataclass
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 
+from .log_outputs import Handling, handlings, watch, writes_formatted_text
+
 _WORD = re.compile(r"\w+")
-_WATCHED = "_muster_is_watched"
+UNSEEN_OUTPUT = (
+    "[This line is not stored, because its log handlers may redact it where Muster cannot see. "
+    "Add a standard handler with the same redaction in a filter or a formatter.]"
+)
 
 
 class _WithheldError(Exception):
@@ -24,14 +28,10 @@ class _WithheldError(Exception):
 
 
 @dataclass
-class _Handling:
-    """What one handler has done with the record."""
-
-    emitted: logging.LogRecord | None = None
-    formatted: str | None = None
-
-
-_handlings: ContextVar[dict[int, _Handling] | None] = ContextVar("muster_log_handlings", default=None)
+class _View:
+    text: str
+    # False if the handler may remove more, in code whose output cannot be seen.
+    is_final: bool
 
 
 class WatchedRecord:
@@ -43,16 +43,16 @@ class WatchedRecord:
         self._handlers = list(_handlers_of(logger))
         if logging.lastResort and not logger.hasHandlers():
             self._handlers = [logging.lastResort]
-        self._handlings = {id(handler): _Handling() for handler in self._handlers}
+        self._handlings = {id(handler): Handling() for handler in self._handlers}
         for handler in self._handlers:
-            _watch(handler)
+            watch(handler)
 
     def observe(self, call_handlers: Callable[[], None]) -> None:
-        token = _handlings.set(self._handlings)
+        token = handlings.set(self._handlings)
         try:
             call_handlers()
         finally:
-            _handlings.reset(token)
+            handlings.reset(token)
 
     def text_to_store(self) -> str | None:
         """Returns the text without anything that a handler has removed, or None if a handler has withheld it."""
@@ -62,8 +62,10 @@ class WatchedRecord:
             return None
         if self._handlers and not views:
             return None
+        if views and not any(view.is_final for view in views):
+            return UNSEEN_OUTPUT
 
-        changed = sorted((view for view in views if view != self._original), key=len)
+        changed = sorted((view.text for view in views if view.text != self._original), key=len)
         if not changed:
             return self._original
 
@@ -72,10 +74,10 @@ class WatchedRecord:
         removed = {word for word in words if any(word not in view for view in changed[1:])}
         return _WORD.sub(lambda word: "[redacted]" if word[0] in removed else word[0], changed[0])
 
-    def _views_of(self, handler: logging.Handler) -> list[str]:
+    def _views_of(self, handler: logging.Handler) -> list[_View]:
         handling = self._handlings[id(handler)]
         if handling.emitted:
-            return _views_after_filters(handler, handling.emitted, handling.formatted)
+            return _views_after_filters(handler, handling.emitted, handling)
         # A task's log also has the lines below a handler's level, and these may contain the same secrets.
         if self._record.levelno < handler.level:
             return _predicted_views(handler, self._record)
@@ -88,39 +90,19 @@ def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
         logger = logger.parent if logger.propagate else None
 
 
-def _watch(handler: logging.Handler) -> None:
-    """Wraps two methods of the handler object, so that the overrides of its class are watched too."""
-    if _WATCHED in vars(handler):
-        return
-    emit = handler.emit
-    format_record = handler.format
-
-    def handling() -> _Handling:
-        return (_handlings.get() or {}).get(id(handler)) or _Handling()
-
-    def watched_emit(record: logging.LogRecord) -> None:
-        emit(record)
-        handling().emitted = record
-
-    def watched_format(record: logging.LogRecord) -> str:
-        formatted = format_record(record)
-        handling().formatted = formatted
-        return formatted
-
-    vars(handler).update({"emit": watched_emit, "format": watched_format, _WATCHED: True})
-
-
-def _predicted_views(handler: logging.Handler, record: logging.LogRecord) -> list[str]:
+def _predicted_views(handler: logging.Handler, record: logging.LogRecord) -> list[_View]:
     """Returns the views of a handler that has not got the record, or gets it only later."""
     record = copy.copy(record)
     verdict: object = handler.filter(record)
     if not verdict:
         return _views_after_rejection(handler, record)
     # Since Python 3.12, a filter may return a replacement for the record.
-    return _views_after_filters(handler, verdict if isinstance(verdict, logging.LogRecord) else record, None)
+    if isinstance(verdict, logging.LogRecord):
+        record = verdict
+    return _views_after_filters(handler, record, Handling())
 
 
-def _views_after_rejection(handler: logging.Handler, record: logging.LogRecord) -> list[str]:
+def _views_after_rejection(handler: logging.Handler, record: logging.LogRecord) -> list[_View]:
     """A filter that also rejects an empty record only routes by logger or level, as between stdout and stderr."""
     empty = logging.LogRecord(record.name, record.levelno, "", 0, "", None, None)
     if handler.filter(empty):
@@ -129,22 +111,31 @@ def _views_after_rejection(handler: logging.Handler, record: logging.LogRecord) 
 
 
 def _views_after_filters(
-    handler: logging.Handler, record: logging.LogRecord, formatted: str | None
-) -> list[str]:
-    if isinstance(handler, MemoryHandler) and handler.target:
+    handler: logging.Handler, record: logging.LogRecord, handling: Handling
+) -> list[_View]:
+    if handling.written:
+        return [_View(_without_decoration("".join(handling.written), record), is_final=True)]
+
+    is_final = writes_formatted_text(handler)
+    if is_final and isinstance(handler, MemoryHandler) and handler.target:
         return _predicted_views(handler.target, record)
+
+    formatted = handling.formatted
     if formatted is None:
         formatted = handler.format(copy.copy(record))
+    text = _without_decoration(formatted, record)
 
-    # If the formatter has only added something, such as the time, the bare text is enough.
-    pieces = _pieces_of(record)
-    views = [_joined(pieces) if all(piece in formatted for piece in pieces) else formatted]
-
-    if isinstance(handler, QueueHandler):
+    if is_final and isinstance(handler, QueueHandler):
         receivers = _handlers_behind(handler)
         later_views = [view for receiver in receivers for view in _predicted_views(receiver, record)]
-        return views + later_views if later_views else []
-    return views
+        return [_View(text, is_final=False), *later_views] if later_views else []
+    return [_View(text, is_final)]
+
+
+def _without_decoration(output: str, record: logging.LogRecord) -> str:
+    """If a handler has only added something, such as the time, the bare text is enough."""
+    pieces = _pieces_of(record)
+    return _joined(pieces) if all(piece in output for piece in pieces) else output.rstrip()
 
 
 def _handlers_behind(handler: QueueHandler) -> tuple[logging.Handler, ...]:

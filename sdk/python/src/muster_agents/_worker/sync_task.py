@@ -17,6 +17,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, overload
 
 from .._attempt.attempt import Attempt
+from .._attempt.step_restarts import note_use_from_thread
 from .._messages.history import History
 from .._operations.calls import MapResult
 from .._operations.cleanups import CleanupCondition, SyncCleanup
@@ -63,6 +64,7 @@ class SyncTask(TaskFields):
                 "a child process cannot use the task object: return the process's result to the "
                 "handler, and call the task's methods there"
             )
+        note_use_from_thread()
         return self._attempt.loop
 
     def write(self, text: str) -> None:

@@ -2,7 +2,8 @@
 //
 // A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 // whether the step's function had an effect before the wait. It only sees whether the function awaited something else
-// before it first used the task. That is probably a request, so a strict worker stops.
+// before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
+// task itself, for example from `acquire`, so it is only reported.
 
 import type { Scope, StepTry } from "../replay/scope.js";
 import { type Attempt, currentContext } from "./attempt.js";
@@ -10,7 +11,7 @@ import { stepRestarted, timeoutRestarted } from "./warnings.js";
 
 /** Notes that the caller's step begins to run the application's code. */
 export function watchCurrentStep(hasTimeout = false): StepTry {
-  const stepTry = { hasTimeout, hasUsedTask: false, hasAwaitedOtherWork: false };
+  const stepTry = { hasTimeout, hasUsedTask: false, hasAwaitedOtherWork: false, hasDelayedOperation: false };
   const context = currentContext.getStore();
   if (context) context.scope.stepTry = stepTry;
   return stepTry;
@@ -30,10 +31,13 @@ export function warnOfRestarts(attempt: Attempt, outer: Scope = attempt.replay.r
   }
 }
 
-function warnOfRestart(attempt: Attempt, scope: Scope, { hasTimeout, hasAwaitedOtherWork }: StepTry): void {
+function warnOfRestart(attempt: Attempt, scope: Scope, stepTry: StepTry): void {
+  const { hasTimeout, hasAwaitedOtherWork, hasDelayedOperation } = stepTry;
   if (hasTimeout) attempt.warn(timeoutRestarted(scope.label));
   if (scope.state.idempotency_key) return;
 
   const hasInnerStep = attempt.replay.records.inside(scope.key).some(({ kind }) => kind === "step");
-  if (hasAwaitedOtherWork || !hasInnerStep) attempt.warn(stepRestarted(scope.label, hasAwaitedOtherWork));
+  if (hasAwaitedOtherWork || hasDelayedOperation || !hasInnerStep) {
+    attempt.warn(stepRestarted(scope.label, hasAwaitedOtherWork));
+  }
 }

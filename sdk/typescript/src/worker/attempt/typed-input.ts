@@ -1,11 +1,12 @@
 // Parses the input of a typed handler, and warns if the result may not be what the client meant.
 
-import { isDeepStrictEqual } from "node:util";
 import { jsonSchemaOf } from "../../client/typed/schema.js";
 import { decodeInput, type TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
+
+const YEAR_MS = 365 * 86_400_000;
 
 /** Returns the names of the input's fields. The list is empty if they are unknown, or if any name is allowed. */
 export function declaredFields({ input, inputSchema }: TaskType): string[] {
@@ -35,8 +36,24 @@ export async function typedInput(
 
   if (attempt.replay.records.size > 0) {
     // `Date.now()` changes only once a millisecond. A timer would make the handler's start look unpredictable.
-    if (absent.length > 0) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
-    if (!isDeepStrictEqual(input, await decodeInput(type, json))) attempt.warn(INPUT_VARIES);
+    const hasTimeAsDefault = absent.some((name) => isAboutNow((input as Fields | undefined)?.[name]));
+    if (hasTimeAsDefault) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
+    if (await decodesDifferently(type, json, input)) attempt.warn(INPUT_VARIES);
   }
   return input;
+}
+
+function isAboutNow(value: unknown): boolean {
+  const mayBeTime = value instanceof Date || typeof value === "number" || typeof value === "string";
+  return mayBeTime && Math.abs(new Date(value).getTime() - Date.now()) < YEAR_MS;
+}
+
+/** The values are compared as JSON, because a schema may add functions, which are never equal. */
+async function decodesDifferently(type: TaskType, json: unknown, input: unknown): Promise<boolean> {
+  try {
+    return JSON.stringify(input) !== JSON.stringify(await decodeInput(type, json));
+  } catch {
+    // The input was valid, so an error of this extra check must not fail the task.
+    return false;
+  }
 }

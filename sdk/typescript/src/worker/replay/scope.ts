@@ -91,6 +91,8 @@ export interface StepTry {
   hasTimeout: boolean;
   hasUsedTask: boolean;
   hasAwaitedOtherWork: boolean;
+  /** True if the function awaited something else just before any of its operations. */
+  hasDelayedOperation: boolean;
 }
 
 export class Scope {
