@@ -2,12 +2,13 @@
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
-import { Worker } from "muster-agents";
+import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
 import { sized } from "../harness/size.mjs";
-import { call, say, scriptedModel, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { call, isStepCount, say, scriptedModel, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
 
+const codesOf = (warnings) => warnings.map(({ code }) => code);
 const STEERING = "user: Use tabs.\n\nBe brief.";
 const CALL = ["assistant: tool-call", "tool: tool-result"];
 
@@ -103,5 +104,46 @@ test("outside a conversation, a late message causes a warning, as do a missing a
   ]) {
     const { warnings } = await comparison.server.run("late", text);
     assert.match(warnings.map(({ code, message }) => `${code} ${message}`).join(";"), expected);
+  }
+});
+
+test("an agent that passes its stopWhen because of approvals causes a warning", async () => {
+  const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
+  const model = scriptedModel(({ results }) => (results.length < 2 ? call("pay") : say("Done.")));
+  const handler = (task) => run(task, { model, tools: { pay }, stopWhen: isStepCount(Number(task.text)) });
+  comparison.server.serve(new Worker().task("limited", handler));
+
+  for (const [limit, expected] of [
+    ["2", ["limit_restarted"]],
+    ["3", []],
+  ]) {
+    const { warnings } = await comparison.server.run("limited", limit, { answers: [true, true] });
+    assert.deepEqual(codesOf(warnings), expected);
+  }
+});
+
+test("a message list that omits content causes a warning", async () => {
+  async function handler(task) {
+    if (task.text.startsWith("fail")) throw new Fatal("rejected");
+    const history = await task.history();
+    if (task.text === "convert") history.openai();
+    if (task.text.startsWith("call ")) {
+      await task.write({ type: "tool_call", id: "a", name: "look", arguments: task.text.slice(5), done: true });
+      await task.write({ type: "tool_result", call: "a", output: "seen" });
+    }
+  }
+  comparison.server.serve(new Worker().task("lists", handler));
+
+  for (const [index, [first, second, expected]] of [
+    ["fail".repeat(10_000), "convert", ["history_shortened"]],
+    ["fail".repeat(10_000), "read", []],
+    ["fail", "convert", []],
+    ["call [1]", "convert", ["history_shortened"]],
+    ["call {}", "convert", []],
+  ].entries()) {
+    const options = { conversation: `lists-${index}` };
+    await comparison.server.run("lists", first, options).catch(() => {});
+    const { warnings } = await comparison.server.run("lists", second, options);
+    assert.deepEqual(codesOf(warnings), expected, options.conversation);
   }
 });

@@ -80,6 +80,7 @@ mod limits;
 mod logging;
 mod parts;
 mod proxy;
+mod shortened_lists;
 mod signals;
 mod socket;
 mod task_type;

@@ -35,6 +35,13 @@ pub const NO_MESSAGE: &str = "[No message]";
 const SAFE_TEXT_LENGTH_MAX: usize = 32 * 1024;
 
 impl RelayedTask {
+    /// Returns whether the server gets less than the stored content of a failed turn.
+    pub(super) fn has_shortened_history(&self) -> bool {
+        let has_failed = |turn: &Turn| turn.status == Some(TaskStatus::Failed);
+        self.earlier_turns.iter().any(has_failed)
+            && drop_suspect_content(&mut self.earlier_turns.clone())
+    }
+
     /// Returns the whole conversation as messages. Unanswered tool calls of earlier turns get an
     /// error result.
     pub(in crate::protocol_endpoints) fn messages(&self) -> Vec<ChatMessage> {
@@ -82,7 +89,10 @@ impl RelayedTask {
 /// failed turn, files are replaced with text, and long texts are shortened. The bad content may
 /// also have come from an earlier turn that was cancelled. So the same is done to the cancelled
 /// turns between the failed turn and the last completed turn before it.
-fn drop_suspect_content(turns: &mut [Turn]) {
+///
+/// Returns whether a file or part of a text was lost.
+fn drop_suspect_content(turns: &mut [Turn]) -> bool {
+    let mut is_shortened = false;
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {
         match turn.status {
@@ -103,42 +113,48 @@ fn drop_suspect_content(turns: &mut [Turn]) {
             for message in turn.context.iter_mut().flatten().chain(&mut turn.message) {
                 if message.role != "assistant" {
                     for part in &mut message.parts {
-                        replace_file_with_text(part);
+                        is_shortened |= replace_file_with_text(part);
                     }
                 }
 
                 if !message.is_system() {
                     for part in &mut message.parts {
-                        shorten_long_text(part);
+                        is_shortened |= shorten_long_text(part);
                     }
                 }
             }
 
             for part in &mut turn.parts {
-                shorten_long_text(part);
+                is_shortened |= shorten_long_text(part);
             }
         }
     }
+
+    is_shortened
 }
 
-fn replace_file_with_text(part: &mut StreamPart) {
-    let text = match part.kind {
+/// Returns whether a file's content was lost.
+fn replace_file_with_text(part: &mut StreamPart) -> bool {
+    let (text, is_lost) = match part.kind {
         PartKind::File => {
             let file = AttachedFile::from_part(part);
-            file.as_labelled_text()
-                .filter(|text| text.len() <= SAFE_TEXT_LENGTH_MAX)
-                .unwrap_or_else(|| file.placeholder())
+            match file.as_labelled_text() {
+                Some(text) if text.len() <= SAFE_TEXT_LENGTH_MAX => (text, false),
+                _ => (file.placeholder(), true),
+            }
         }
         // An attachment without a URL is stored as a `raw` part by the OpenAI and AG-UI endpoints.
         PartKind::Raw if matches!(part.string("protocol").as_deref(), Some("openai" | "ag-ui")) => {
-            "[Attachment, not shown]".into()
+            ("[Attachment, not shown]".into(), true)
         }
-        _ => return,
+        _ => return false,
     };
     *part = StreamPart::from_text(text);
+    is_lost
 }
 
-fn shorten_long_text(part: &mut StreamPart) {
+/// Returns whether the part was shortened.
+fn shorten_long_text(part: &mut StreamPart) -> bool {
     let cut = |text: &str| match truncate_middle(text, SAFE_TEXT_LENGTH_MAX) {
         Cow::Owned(shorter) => Some(shorter),
         Cow::Borrowed(_) => None,
@@ -172,9 +188,11 @@ fn shorten_long_text(part: &mut StreamPart) {
         _ => None,
     };
 
-    if let Some(shortened) = shortened {
-        *part = shortened;
-    }
+    let Some(shortened) = shortened else {
+        return false;
+    };
+    *part = shortened;
+    true
 }
 
 /// Inserts placeholder messages so that the user and the assistant alternate.

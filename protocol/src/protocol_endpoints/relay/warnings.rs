@@ -70,6 +70,19 @@ impl RelayWarning {
         })
     }
 
+    /// Returns a warning if the server does not get the whole content of the earlier turns.
+    #[must_use]
+    pub fn for_history(relayed: &RelayedTask) -> Option<Self> {
+        relayed.has_shortened_history().then(|| Self {
+            code: "history_shortened",
+            message:
+                "The request for the server omits a file or part of a long text, because that \
+                      content may have made an earlier turn fail."
+                    .into(),
+            remedy: "If the model needs that content, send it again.",
+        })
+    }
+
     /// Returns a warning if this part of a response shows that clients get a damaged answer.
     #[must_use]
     pub fn for_part(part: &StreamPart) -> Option<Self> {

@@ -170,6 +170,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
       // continue.
       const answers = await answersTo(agentRun, await result.finalStep);
       if (answers.length === 0) return Promise.resolve(result.output).catch(throwFatalIfSdkError);
+      agentRun.stepsBeforeQuestion.push(...(await result.steps));
       history.push({ role: "tool", content: answers });
       call = { messages: [...history] };
     }

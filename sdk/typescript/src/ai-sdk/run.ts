@@ -3,7 +3,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
-import type { ModelMessage, ToolSet } from "ai";
+import type { ModelMessage, StepResult, ToolSet } from "ai";
 import type { Part } from "../client/values.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
@@ -34,6 +34,8 @@ export class AgentRun {
   tools: ToolSet = {};
   /** The `toolsContext` and `runtimeContext` that the AI SDK currently passes to tools and callbacks. */
   contexts: Roots = {};
+  /** The AI SDK's steps (model responses) before the newest question. Its current call does not know them. */
+  readonly stepsBeforeQuestion: StepResult<ToolSet>[] = [];
   /** How many steps with each name and id have run the application's code. */
   readonly #stepCounts = new Map<string, number>();
   readonly #running = new Set<Promise<unknown>>();

@@ -6,6 +6,7 @@
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";
+import { STOP_CONDITION_RESTARTED } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { outcomeOf, valueOf } from "./errors.js";
 import { recordedModel } from "./model.js";
@@ -111,6 +112,7 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
       await run.writeMissingParts(options.responseMessages);
+      await warnIfPastStop(run, settings.stopWhen, options.steps);
       const message = steering && (await steering.take(options.responseMessages));
       const messages = message ? [...options.messages, message] : options.messages;
       const prepared = await prepareStep?.({ ...options, messages });
@@ -124,6 +126,29 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
       return { ...prepared, model, ...(message && { messages: prepared?.messages ?? messages }) };
     },
   };
+}
+
+/**
+ * Warns if `stopWhen` would have prevented the next model request, had no question interrupted the AI SDK's call. The
+ * agent is not stopped, because it continues without Muster too, and because replays must take the same path.
+ */
+async function warnIfPastStop(
+  run: AgentRun,
+  stopWhen: Settings["stopWhen"],
+  currentSteps: ai.StepResult<ai.ToolSet>[],
+): Promise<void> {
+  if (!stopWhen || run.stepsBeforeQuestion.length === 0) return;
+
+  const steps = [...run.stepsBeforeQuestion, ...currentSteps];
+  for (const condition of [stopWhen].flat()) {
+    // A condition without a parameter keeps its own state, which a further call could change.
+    if (condition.length === 0) continue;
+    try {
+      if (await condition({ steps })) run.attempt.warn(STOP_CONDITION_RESTARTED);
+    } catch {
+      // The AI SDK would not have made this call, so its error must not fail the task.
+    }
+  }
 }
 
 type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;

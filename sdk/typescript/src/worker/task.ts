@@ -7,6 +7,8 @@ import type { DiscoveredAgent, DiscoverOptions } from "../client/agents/discover
 import type { Refund, RefundOptions } from "../client/agents/refunds.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
 import { type History, historyOf } from "../client/history/history.js";
+import { shorteningListeners } from "../client/history/normalization.js";
+import { HISTORY_SHORTENED } from "./attempt/warnings.js";
 import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
 import type { ScheduleTerms, ScheduleView } from "../client/tasks/schedules.js";
@@ -599,19 +601,25 @@ export const attemptOf = ({ signal }: WorkerTask): Attempt => attempts.get(signa
 
 /** @internal */
 export async function readHistory(
-  { api, replay, task: { id } }: Attempt,
+  attempt: Attempt,
   { after, last }: { after?: string | undefined; last?: number | undefined },
   attachments: Attachments,
 ): Promise<History> {
+  const { api, replay } = attempt;
+  const { id } = attempt.task;
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
   const query = new URLSearchParams({ ...bounds, files: "reference" });
   const turns = await attachments.loadTurns(await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`));
   // The second argument is true if an older library began this task. The history then keeps that library's format, so
   // that the replay sees the same values.
-  return historyOf(
+  const history = historyOf(
     turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)),
     replay.records.olderKeys.size > 0,
   );
+
+  const warn = (): void => attempt.warn(HISTORY_SHORTENED);
+  for (const message of history) shorteningListeners.set(message, warn);
+  return history;
 }
 
 /** @internal */

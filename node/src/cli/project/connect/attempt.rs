@@ -166,14 +166,17 @@ impl RelayAttempt {
         }
     }
 
-    /// Warns of the client's options that will not reach the server, and cancels the A2A task that
+    /// Warns of options and content that will not reach the server, and cancels the A2A task that
     /// the previous turn has left waiting.
     async fn prepare_first_request(&mut self, claimed: &RelayedTask) -> Result<(), RelayFailure> {
         let warning = RelayWarning::for_options(claimed, |probe| {
             self.build_request(probe, &ServerInterface::WITHOUT_CARD, true)
                 .0
         });
-        if let Some(warning) = warning {
+        for warning in warning
+            .into_iter()
+            .chain(RelayWarning::for_history(claimed))
+        {
             self.warn(warning).await?;
         }
 

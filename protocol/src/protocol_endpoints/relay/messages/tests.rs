@@ -411,6 +411,7 @@ fn a_file_that_may_have_failed_a_turn_is_not_sent_again() {
         ];
 
         let claimed = claimed(earlier, turn(TASK_ID, "hi", json!([])));
+        assert_eq!(claimed.has_shortened_history(), !is_sent);
         for messages in [
             for_openai(&claimed),
             for_ai_sdk(&claimed),

@@ -134,6 +134,8 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # Whether the handler has run an AI agent that reads steering messages.
         self.has_steered_agent = False
+        # How often the application has reported an amount with `task.use`.
+        self.own_usage_report_count = 0
         # The values that this turn of a conversation saves for later turns, by name.
         self.states: dict[str, Any] = {}
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from .._shared.class_paths import pin_class_paths
 from .._shared.parts import Part, ToolCallPart
 from .._shared.values import Object, as_text
-from .files import File, without_files
+from .files import CUT_FILE_NOTE, File, without_files
 from .reasoning import Reasoning, is_reasoning, object_at
 
 NO_MESSAGE = "[No message]"
@@ -51,14 +51,24 @@ class ToolCall:
 
     @property
     def arguments(self) -> Object:
+        return self._parsed_arguments() or {}
+
+    @property
+    def has_lost_arguments(self) -> bool:
+        """Whether the tool succeeded with arguments that no model API accepts."""
+        if self.is_error or _is_blank(self.part.get("arguments", "")):
+            return False
+        return self._parsed_arguments() is None
+
+    def _parsed_arguments(self) -> Object | None:
         try:
             arguments = json.loads(self.part.get("arguments", ""))
             # Python parses NaN and unpaired surrogates, which cannot be sent in a request.
             json.dumps(arguments, ensure_ascii=False, allow_nan=False).encode()
         except (ValueError, RecursionError):
             # A turn that was stopped may end in the middle of the arguments.
-            return {}
-        return object_at(arguments)
+            return None
+        return arguments if isinstance(arguments, dict) else None
 
     def end(self, result: Mapping[str, object], is_older: bool) -> None:
         error = "denied" if result.get("denied") else result.get("error")
@@ -103,12 +113,22 @@ class Exchange:
 
 
 def exchanges_of(
-    messages: list[Object], suits: Callable[[File], bool], is_older: bool = False
+    messages: list[Object],
+    suits: Callable[[File], bool],
+    is_older: bool = False,
+    on_shortened: Callable[[], None] | None = None,
 ) -> list[Exchange]:
-    """Converts messages into exchanges. A file for which `suits` returns false is replaced with text."""
+    """Converts messages into exchanges. A file for which `suits` returns false is replaced with text.
+
+    `on_shortened` is called if the exchanges omit part of a text, a file or a tool call.
+    """
     reader = _ExchangeBuilder(suits, is_older)
     for number, message in enumerate(messages, 1):
         reader.read(message, is_last=number == len(messages))
+
+    calls = (call for exchange in reader.exchanges for call in exchange.calls)
+    if on_shortened and (reader.is_shortened or any(call.has_lost_arguments for call in calls)):
+        on_shortened()
 
     exchanges = [
         exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty
@@ -140,6 +160,7 @@ class _ExchangeBuilder:
 
     def __init__(self, suits: Callable[[File], bool], is_older: bool) -> None:
         self.exchanges: list[Exchange] = []
+        self.is_shortened = False
         self._suits = suits
         self._is_legacy = is_older
         # Whether the last exchange belongs to the message that is being read.
@@ -188,17 +209,7 @@ class _ExchangeBuilder:
         elif part["type"] == "data" and (role != "assistant" or part["name"] == "output"):
             self._add_paragraph(role, as_text(part["data"]))
         elif part["type"] == "file":
-            file = File.of(part, is_last)
-            if self._is_suspect:
-                self._exchange_for_content(role).paragraphs.append(
-                    file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy)
-                )
-                self._is_in_text = False
-            elif role == "user" and self._suits(file):
-                self._exchange_for_content(role).files.append(file)
-                self._is_in_text = False
-            else:
-                self._add_paragraph(role, file.as_text(is_older=self._is_legacy))
+            self._add_file(role, File.of(part, is_last))
         elif part["type"] == "reasoning" and role == "assistant":
             self._exchange_for_content(role).reasoning.add(part)
         elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
@@ -262,11 +273,26 @@ class _ExchangeBuilder:
         """Keeps only the start and the end of a long text in a suspect message."""
         if not self._is_suspect or len(text) <= _SUSPECT_LENGTH_MAX:
             return text
+        self.is_shortened = True
         half = _SUSPECT_LENGTH_MAX // 2
         return f"{text[:half]} […] {text[-half:]}"
 
     def _add_paragraph(self, role: str, text: str) -> None:
         self._exchange_for_content(role).paragraphs.append(self._shorten_if_suspect(text))
+        self._is_in_text = False
+
+    def _add_file(self, role: str, file: File) -> None:
+        is_attachment = role == "user" and self._suits(file)
+        if self._is_suspect:
+            text = file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy)
+            self.is_shortened |= is_attachment or text != file.as_text(is_older=self._is_legacy)
+            self._exchange_for_content(role).paragraphs.append(text)
+        elif is_attachment:
+            self._exchange_for_content(role).files.append(file)
+        else:
+            text = file.as_text(is_older=self._is_legacy)
+            self.is_shortened |= text.endswith(CUT_FILE_NOTE)
+            self._add_paragraph(role, text)
         self._is_in_text = False
 
     def _add_text(self, role: str, text: str) -> None:

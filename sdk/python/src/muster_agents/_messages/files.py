@@ -46,6 +46,7 @@ _IMAGE_SIDE_PIXELS_MAX = 8000
 # A text file from an earlier message is cut to this size, so that one long log cannot fill the model's
 # context in every later turn.
 _EARLIER_TEXT_BYTES_MAX = 256 * 1024
+CUT_FILE_NOTE = "[The rest of the file is not shown]"
 _URL_CHARS_MAX = 2048
 
 
@@ -151,7 +152,7 @@ class File:
             return self.note
         if len(included) == len(self.content):
             return f"[{self._label}]\n{text}\n[End of file]"
-        return f"[{self._label}{self._location}]\n{text}\n[The rest of the file is not shown]"
+        return f"[{self._label}{self._location}]\n{text}\n{CUT_FILE_NOTE}"
 
     @property
     def note(self) -> str:

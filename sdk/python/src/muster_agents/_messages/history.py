@@ -26,6 +26,12 @@ class History(list[Object]):
     # getting the same lists. Older releases decoded fewer charsets, and omitted denial reasons and the AI
     # SDK's file names.
     _has_older_lists = False
+    # Gives the task a warning. A history that a client has loaded has no task.
+    _on_shortened: Callable[[], None] | None = None
+
+    def __getstate__(self) -> Object:
+        # A copy may outlive the attempt, and `pickle` cannot store the function.
+        return {name: value for name, value in vars(self).items() if name != "_on_shortened"}
 
     @classmethod
     def of(cls, turns: list[Turn] | list[Object], has_older_lists: bool = False) -> "History":
@@ -51,7 +57,7 @@ class History(list[Object]):
 
     def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
         """:meta private:"""
-        return exchanges_of(self, suits, is_older=self._has_older_lists)
+        return exchanges_of(self, suits, self._has_older_lists, self._on_shortened)
 
     def openai(self) -> list[Any]:
         """Returns the history as `messages` for OpenAI's Chat Completions API. LangChain accepts the same format."""

@@ -79,14 +79,20 @@ async def _send_report(attempt: Attempt, report: UsageReport) -> None:
     attempt.is_budget_spent = (await attempt.report_usage(report))["is_spent"]
 
 
+# These counts are included in the input or output tokens, and many providers omit them if they are 0.
+_TOKEN_DETAILS = ("cached_tokens", "cache_write_tokens", "reasoning_tokens")
+
+
 def _warn_of_missing_amounts(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     """An amount of None is accepted, because model providers sometimes omit their token counts."""
     for meter, amount in amounts.items():
-        if amount is None:
+        if amount is None and meter not in _TOKEN_DETAILS:
             attempt.warn(warnings.amount_missing(meter))
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    if any(amounts.values()):
+        attempt.own_usage_report_count += 1
     _warn_of_missing_amounts(attempt, amounts)
     if report := _report_unless_replayed(attempt, _current_scope(attempt), amounts, is_acquiring=False):
         await _send_report(attempt, report)

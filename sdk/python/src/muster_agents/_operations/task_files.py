@@ -6,10 +6,12 @@ Each upload runs as a step, so that a replay of the handler does not repeat it.
 from typing import cast
 
 from .._attempt.attempt import Attempt
+from .._messages.history import History
 from .._rest.api import path_of
 from .._rest.attachments import Attachments
 from .._rest.transfers import Transfers
 from .._rest.uploads import FileData, upload_name
+from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.file_values import StoredFile, to_file_part
 from .._shared.parts import FilePart
@@ -29,6 +31,14 @@ async def read_turns(
     *earlier, current = await attempt.api.turns(path, after=after, last=last, files="reference")
     attachments = attachments or Attachments(transfers_of(attempt))
     return await attachments.load_turns([*earlier, {**current, "parts": []}])
+
+
+def history_of(attempt: Attempt, turns: list[Turn]) -> History:
+    """Returns a history that warns the task if a message list for a model omits some content."""
+    # If an older release began this task, format the history as that release did, so that the replay matches.
+    history = History.of(turns, bool(attempt.replay.records.legacy_keys))
+    history._on_shortened = lambda: attempt.warn(warnings.history_shortened())
+    return history
 
 
 async def upload(

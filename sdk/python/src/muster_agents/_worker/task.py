@@ -39,7 +39,7 @@ from .._operations.cleanups import Cleanup, CleanupCondition
 from .._operations.events import Event
 from .._operations.races import Winner
 from .._operations.steps import Step, StepRun, idempotency_key
-from .._operations.task_files import read_turns, transfers_of, upload
+from .._operations.task_files import history_of, read_turns, transfers_of, upload
 from .._operations.writes import write_from_any_thread
 from .._replay.digests import digest_of_arguments, digests_of_captured
 from .._replay.record_matching import PARTIAL_PREFIX
@@ -112,9 +112,7 @@ class Task(TaskFields):
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
-        # If an older release began this task, format the history as that release did, so that the replay
-        # matches.
-        return History.of(turns, bool(self._attempt.replay.records.legacy_keys))
+        return history_of(self._attempt, turns)
 
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None

@@ -20,7 +20,7 @@ from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import read_turns
+from .._operations.task_files import history_of, read_turns
 from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
@@ -149,9 +149,7 @@ class Memory:
         return {"messages": [*results, *history.openai()]}
 
     def _history_of(self, turns: list[Turn]) -> History:
-        # If an older release began this task, format the history as that release did, so that the replay
-        # matches.
-        return History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
+        return history_of(self._task._attempt, turns)
 
     def _unseen_turns(self) -> History:
         *turns, current = self._turns

@@ -16,9 +16,9 @@ from .._frameworks.memories import SavedMemory
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
-from .._messages.history import History, without_message
+from .._messages.history import without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import read_turns
+from .._operations.task_files import history_of, read_turns
 from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.values import Object, as_text
@@ -131,9 +131,7 @@ class Memory:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        # If an older release began this task, format the history as that release did, so that the replay
-        # matches.
-        history = History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
+        history = history_of(self._task._attempt, turns)
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Give a call a new id if a saved call already has its id. Otherwise the SDK would send only one of

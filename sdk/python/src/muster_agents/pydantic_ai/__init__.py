@@ -46,7 +46,7 @@ from ._run import RecordRun
 from ._steering import Steering
 from ._steps import Steps
 from ._tools import RecordTools
-from ._usage import counted_by_steps
+from ._usage import counted_by_steps, watching_delegates
 from ._view import View
 
 __all__ = ["ModelUsage", "Output", "run"]
@@ -133,7 +133,8 @@ async def run(
         options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
     # The identity of a run with its own prompt has no memory name, as in the records of older releases.
-    steps = Steps(task, [agent.name, None if has_own_input else memory, options.get("user_prompt")])
+    identity = [agent.name, None if has_own_input else memory, options.get("user_prompt")]
+    steps = Steps(task, identity, options.get("timeout"))
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
     chosen_approver = approver or current_approver.get()
     options["capabilities"] += [
@@ -151,6 +152,7 @@ async def run(
             # run, `counted_by_steps` keeps that tool from counting the same usage again.
             metering(task._attempt, cost),
             approving(chosen_approver, was_ignored=not approver),
+            watching_delegates(task._attempt),
             counted_by_steps(options) as run_options,
         ):
             result = await agent.run(**run_options)

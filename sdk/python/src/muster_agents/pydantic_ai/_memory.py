@@ -17,8 +17,7 @@ from .._frameworks.response_parts import displayable
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
-from .._messages.history import History
-from .._operations.task_files import read_turns
+from .._operations.task_files import history_of, read_turns
 from .._worker.task import Task
 
 Prompt = str | Sequence[ai.UserContent]
@@ -64,8 +63,7 @@ async def read_conversation(
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = await memory.read(has_own_input=False) if memory else {}
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
-    # If an older release began this task, format the history as that release did, so that the replay matches.
-    history = History.of(turns, bool(task._attempt.replay.records.legacy_keys))
+    history = history_of(task._attempt, turns)
     await files.load(state)
     saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
     return files.restored(saved_messages), history.exchanges()

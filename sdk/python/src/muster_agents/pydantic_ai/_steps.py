@@ -15,8 +15,9 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
 from .._replay.digests import digest_of_arguments
-from .._replay.records import RecordChanges
+from .._replay.records import Record, RecordChanges
 from .._replay.scope import Scope
+from .._shared import warnings
 from .._shared.errors import Fatal, ReplayDiverged, make_fatal
 from .._worker.task import Task
 
@@ -64,8 +65,11 @@ USAGE = Codec(RunUsage)
 
 
 class Steps:
-    def __init__(self, task: Task, identity: list[object]) -> None:
-        """`identity` distinguishes the run from others that are in progress at the same time."""
+    def __init__(self, task: Task, identity: list[object], timeout: float | None) -> None:
+        """`identity` distinguishes the run from others that are in progress at the same time.
+
+        `timeout` is pydantic-ai's option of that name, in seconds.
+        """
         self.task = task
         # Whether the last response was recorded by an older release, which did not record output functions.
         self.is_legacy_response = False
@@ -75,6 +79,10 @@ class Steps:
         # cleared whenever a tool finishes or a person is asked.
         self._repeatable: list[Scope] = []
         self._errors: list[Exception] = []
+        self._timeout = timeout
+        # How long the run's steps have worked, in all attempts, and when the newest of them ended.
+        self._worked_ms = 0
+        self._worked_until_ms = 0
 
     async def request(self, work: Callable[[], Awaitable[Any]]) -> Any:
         self._request_count += 1
@@ -96,9 +104,30 @@ class Steps:
         scope = replay.failures.last_ended
         if not scope or replay.records.children_of(scope.key):
             self.mark_unrepeatable()
-        elif self._repeatable or name == "model":
+            return result
+
+        if self._repeatable or name == "model":
             self._repeatable.append(scope)
+        self._check_timeout(replay.records.get(scope.key))
         return result
+
+    def _check_timeout(self, record: Record) -> None:
+        """Adds a step's duration, and warns if the run has outlasted its timeout, which each replay restarts.
+
+        The run is not stopped, because a retry of a task that timed out must be able to continue. Do not pass a
+        step with nested operations, which may have waited for a person.
+        """
+        # A step that was tried again includes its pauses.
+        if self._timeout is None or record.get("tries", 1) > 1:
+            return
+        ended_ms = record.get("ended_ms") or 0
+        started_ms = record.get("started_ms") or ended_ms
+
+        # Parallel steps overlap, and their common time counts once.
+        self._worked_ms += max(0, ended_ms - max(started_ms, self._worked_until_ms))
+        self._worked_until_ms = max(self._worked_until_ms, ended_ms)
+        if self._worked_ms > self._timeout * 1000:
+            self.task._attempt.warn(warnings.agent_timeout_restarted())
 
     def diverge(self, message: str) -> NoReturn:
         """Fails the task, even if one of the agent's hooks handles errors."""

@@ -19,6 +19,7 @@ use super::reasoning::{Reasoning, is_reasoning};
 use crate::json::{as_text, object_or_default, objects_or_default, or_default, view};
 use crate::legacy_lists::uses_legacy_lists;
 use crate::parts::{DataPart, PartView};
+use crate::shortened_lists::report_shortened_list;
 
 const NO_MESSAGE: &str = "[No message]";
 const NO_ANSWER: &str = "[No answer]";
@@ -118,9 +119,12 @@ impl ToolCall {
 
     pub fn arguments(&self) -> Value {
         // If the turn was stopped, the arguments may be incomplete JSON.
-        let arguments: Map<String, Value> =
-            serde_json::from_str(PartView::new(&self.part).arguments).unwrap_or_default();
-        Value::Object(arguments)
+        let text = PartView::new(&self.part).arguments;
+        let arguments = serde_json::from_str::<Map<String, Value>>(text);
+        if arguments.is_err() && !self.is_error && !is_blank(text) {
+            report_shortened_list();
+        }
+        Value::Object(arguments.unwrap_or_default())
     }
 
     fn has_original_id(&self, id: &str) -> bool {
@@ -346,9 +350,11 @@ impl ExchangeBuilder {
             "file" => {
                 let file = HistoryFile::from_part(part, is_last);
                 if self.is_suspect {
-                    self.exchange(role)
-                        .paragraphs
-                        .push(file.to_text(SUSPECT_LENGTH_MAX));
+                    let text = file.to_text(SUSPECT_LENGTH_MAX);
+                    if (role == "user" && is_supported(&file)) || text != file.to_text(usize::MAX) {
+                        report_shortened_list();
+                    }
+                    self.exchange(role).paragraphs.push(text);
                     self.is_in_text = false;
                 } else if role == "user" && is_supported(&file) {
                     self.exchange(role).files.push(file);
@@ -523,6 +529,8 @@ fn truncate_if_suspect(content: String, is_suspect: bool) -> String {
     if !is_suspect || content.chars().count() <= SUSPECT_LENGTH_MAX {
         return content;
     }
+
+    report_shortened_list();
     let half = SUSPECT_LENGTH_MAX / 2;
     let end = content.chars().skip(content.chars().count() - half);
     content

@@ -19,6 +19,7 @@ use crate::client::files::media_types::UNKNOWN_TYPE;
 use crate::json::text;
 use crate::legacy_lists::uses_legacy_lists;
 use crate::parts::PartView;
+use crate::shortened_lists::report_shortened_list;
 
 const PDF: &str = "application/pdf";
 /// The formats that every provider accepts, each with the offset and the bytes of its file
@@ -248,6 +249,7 @@ impl HistoryFile {
             return format!("[{label}{location}, not shown]");
         }
         if is_cut {
+            report_shortened_list();
             return format!("[{label}{location}]\n{decoded}\n[The rest of the file is not shown]");
         }
         format!("[{label}]\n{decoded}\n[End of file]")

@@ -36,6 +36,7 @@ use crate::client::transport::channel::Channel;
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::legacy_lists::LEGACY_LISTS;
+use crate::shortened_lists::{SHORTENING_LISTENER, ShorteningListener};
 use crate::time::{now_ms, parse_timestamp_ms};
 use crate::typed_values::FieldMismatch;
 use crate::worker::replay::engine::GoingOn;
@@ -423,7 +424,10 @@ impl Attempt {
         // values as before.
         LEGACY_LISTS.scope(
             self.has_legacy_records(),
-            CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
+            SHORTENING_LISTENER.scope(
+                self.clone(),
+                CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
+            ),
         )
     }
 
@@ -581,4 +585,10 @@ fn check_awaited() -> Result {
 /// Returns the error that an operation gets after its attempt has ended.
 pub fn ended() -> Error {
     Error::coded("claim_lost", "the task was cancelled or parked")
+}
+
+impl ShorteningListener for Attempt {
+    fn on_shortened_list(&self) {
+        let _never_stops = self.warn(&Warning::history_shortened());
+    }
 }

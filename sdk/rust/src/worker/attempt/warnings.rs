@@ -52,6 +52,14 @@ impl Warning {
         }
     }
 
+    pub fn history_shortened() -> Self {
+        let message =
+            "The message list for the model omits part of an earlier text, file or tool call.";
+        let remedy = "If the model needs that content, send it again, or let a tool read it from the \
+             history's `parts`.";
+        Self::new("history_shortened", message.into(), remedy)
+    }
+
     pub fn child_input_changed(target: &str) -> Self {
         let message = format!(
             "The handler calls '{target}' with a new input while an earlier child of that target is \

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::handle::Task;
 use crate::error::Result;
 use crate::legacy_lists::LEGACY_LISTS;
+use crate::shortened_lists::SHORTENING_LISTENER;
 use crate::worker::attempt::handle::{ABANDONED, CURRENT_SCOPE};
 use crate::worker::attempt::interruptions::AwaitedThread;
 use crate::worker::attempt::stop_reason::StopReason;
@@ -104,6 +105,8 @@ impl Task {
         };
         let is_legacy = self.0.has_legacy_records();
         let call = move || LEGACY_LISTS.sync_scope(is_legacy, call);
+        let listener = self.0.clone();
+        let call = move || SHORTENING_LISTENER.sync_scope(listener, call);
         let in_step =
             move || CURRENT_SCOPE.sync_scope(scope, || ABANDONED.sync_scope(abandoned, call));
         match self.0.running.spawn_blocking(in_step).await {

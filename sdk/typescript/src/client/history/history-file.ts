@@ -38,6 +38,7 @@ const IMAGE_SIDE_PIXELS_MAX = 8000;
  * context in every later turn.
  */
 const EARLIER_TEXT_BYTES_MAX = 256 * 1024;
+export const CUT_FILE_NOTE = "[The rest of the file is not shown]";
 const URL_CHARS_MAX = 2048;
 
 export class HistoryFile {
@@ -147,7 +148,7 @@ export class HistoryFile {
     const text = this.#decode(included, usesOlderFormat);
     if (!text || CONTROL_CHARACTER.test(text)) return this.placeholder;
     if (included.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
-    return `[${this.#label}${this.#location}]\n${text}\n[The rest of the file is not shown]`;
+    return `[${this.#label}${this.#location}]\n${text}\n${CUT_FILE_NOTE}`;
   }
 
   get placeholder(): string {

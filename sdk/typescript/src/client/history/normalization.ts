@@ -7,9 +7,9 @@
 // One stored message may contain several model replies, tool calls and results, so it may be split into several
 // messages. Output from a child task or a nested agent is left out.
 
-import { HistoryFile, withoutFiles } from "./history-file.js";
+import { CUT_FILE_NOTE, HistoryFile, withoutFiles } from "./history-file.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
-import { asText, type Fields, type Part } from "../values.js";
+import { asText, type Fields, isFields, type Part } from "../values.js";
 
 /** One message in a conversation history. */
 export interface HistoryMessage {
@@ -61,14 +61,24 @@ class ToolCall {
   }
 
   get input(): Fields {
+    return this.#parsedInput() ?? {};
+  }
+
+  /** Whether the tool succeeded with arguments that no model API accepts. */
+  get hasLostInput(): boolean {
+    return !this.isError && !isBlank(asText(this.part.arguments ?? "")) && !this.#parsedInput();
+  }
+
+  #parsedInput(): Fields | undefined {
     try {
-      const input = fieldsAt(JSON.parse(asText(this.part.arguments)));
+      const input: unknown = JSON.parse(asText(this.part.arguments));
+      if (!isFields(input) || Array.isArray(input)) return undefined;
       // Drop an input with an unpaired surrogate, because providers reject it. `JSON.stringify` writes a `\ud…` escape
       // only for unpaired surrogates.
-      return /(?<!\\)(\\\\)*\\ud[89a-f]/.test(JSON.stringify(input)) ? {} : input;
+      return /(?<!\\)(\\\\)*\\ud[89a-f]/.test(JSON.stringify(input)) ? undefined : input;
     } catch {
       // A turn that was stopped may end within the arguments.
-      return {};
+      return undefined;
     }
   }
 
@@ -90,6 +100,9 @@ class ToolCall {
  * messages for the AI SDK.
  */
 export const olderFormatMessages = new WeakSet<HistoryMessage>();
+
+/** For the messages that a task has loaded, the function to call if a message list omits some content. */
+export const shorteningListeners = new WeakMap<HistoryMessage, () => void>();
 
 /** One message as every provider accepts it, together with the results of its tool calls. */
 export class NormalizedMessage {
@@ -137,6 +150,10 @@ export function normalizeMessages(
 ): NormalizedMessage[] {
   const reader = new HistoryReader(isSupported);
   for (const [index, message] of messages.entries()) reader.read(message, index === messages.length - 1);
+  if (reader.isShortened || reader.messages.some(({ calls }) => calls.some((call) => call.hasLostInput))) {
+    for (const message of messages) shorteningListeners.get(message)?.();
+  }
+
   const nonEmpty = reader.messages.filter(({ role, isEmpty }) => role === "user" || !isEmpty);
   if (nonEmpty.length === 0) return [];
 
@@ -159,6 +176,8 @@ function alternating(normalizedMessages: NormalizedMessage[]): NormalizedMessage
 /** Splits history messages into normalized messages, and matches each tool result to its call. */
 class HistoryReader {
   readonly messages: NormalizedMessage[] = [];
+  /** Whether part of a text or a file has been left out. */
+  isShortened = false;
   readonly #isSupported: (file: HistoryFile) => boolean;
   /** The last normalized message, if it belongs to the history message that is being read. */
   #current: NormalizedMessage | undefined;
@@ -212,15 +231,7 @@ class HistoryReader {
     } else if (type === "data" && (role !== "assistant" || part.name === "output")) {
       this.#addParagraph(role, asText(part.data));
     } else if (type === "file") {
-      const file = new HistoryFile(part, isLast);
-      if (this.#isSuspect) {
-        this.#messageForContent(role).paragraphs.push(file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX));
-      } else if (role === "user" && this.#isSupported(file)) {
-        this.#messageForContent(role).files.push(file);
-      } else {
-        this.#addParagraph(role, file.asText(this.#usesOlderFormat));
-      }
-      this.#isInText = false;
+      this.#addFile(role, new HistoryFile(part, isLast));
     } else if (type === "reasoning" && role === "assistant") {
       this.#messageForContent(role).reasoning.add(part);
     } else if (type === "raw" && role === "user" && (protocol === "openai" || protocol === "ag-ui")) {
@@ -278,12 +289,29 @@ class HistoryReader {
   #truncated(text: string): string {
     const characters = this.#isSuspect ? [...text] : [];
     if (characters.length <= SUSPECT_LENGTH_MAX) return text;
+    this.isShortened = true;
     const half = SUSPECT_LENGTH_MAX / 2;
     return `${characters.slice(0, half).join("")} […] ${characters.slice(-half).join("")}`;
   }
 
   #addParagraph(role: string, text: string): void {
     this.#messageForContent(role).paragraphs.push(this.#truncated(text));
+    this.#isInText = false;
+  }
+
+  #addFile(role: string, file: HistoryFile): void {
+    const isAttachment = role === "user" && this.#isSupported(file);
+    if (this.#isSuspect) {
+      const text = file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX);
+      this.isShortened ||= isAttachment || text !== file.asText(this.#usesOlderFormat);
+      this.#messageForContent(role).paragraphs.push(text);
+    } else if (isAttachment) {
+      this.#messageForContent(role).files.push(file);
+    } else {
+      const text = file.asText(this.#usesOlderFormat);
+      this.isShortened ||= text.endsWith(CUT_FILE_NOTE);
+      this.#addParagraph(role, text);
+    }
     this.#isInText = false;
   }
 

@@ -32,10 +32,14 @@ const POLL_MS = 5_000;
  */
 export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
 
+/** These counts are included in the input or output tokens, and many providers omit them if they are 0. */
+const TOKEN_DETAILS = ["cached_tokens", "cache_write_tokens", "reasoning_tokens"];
+
 /** A missing amount is accepted, because model providers sometimes omit their token counts. */
 function warnOfMissingAmounts(attempt: Attempt, amounts: UsedAmounts): void {
   for (const [meter, amount] of Object.entries(amounts)) {
-    if (amount === undefined || amount === null) attempt.warn(amountMissing(meter));
+    const isMissing = amount === undefined || amount === null;
+    if (isMissing && !TOKEN_DETAILS.includes(meter)) attempt.warn(amountMissing(meter));
   }
 }
 
