@@ -1,11 +1,20 @@
 // The parts of `muster-agents/react` that need no page. example.test.mjs has the hooks in a browser.
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { registerHooks } from "node:module";
 import { test } from "node:test";
 import { Progress } from "../../sdk/typescript/dist/react/progress.js";
 import { Token } from "../../sdk/typescript/dist/react/token.js";
 import { hasAnswers, showsSameQuestions } from "../../sdk/typescript/dist/react/tool-calls.js";
+
+/** React is the library's peer, so the library's own folder has none. */
+async function importWithReact(file) {
+  const hooks = registerHooks({
+    resolve: (name, context, next) => next(name, name === "react" ? { parentURL: import.meta.url } : context),
+  });
+  return import(`../../sdk/typescript/dist/react/${file}`).finally(() => hooks.deregister());
+}
 
 /** A string is text, and an array is a chunk's part with other fields of that chunk. */
 function progressOf(...pieces) {
@@ -92,12 +101,7 @@ test("a token's function that fails is an outage, and one that gives nothing is 
 });
 
 test("a list of tasks outlasts its backend's outage, takes no refusal for a list, and drops a late answer", async (t) => {
-  // React is the library's peer, so the library's own folder has none.
-  const hooks = registerHooks({
-    resolve: (name, context, next) => next(name, name === "react" ? { parentURL: import.meta.url } : context),
-  });
-  const { followTasks } = await import("../../sdk/typescript/dist/react/tasks.js");
-  hooks.deregister();
+  const { followTasks } = await importWithReact("tasks.js");
   t.mock.timers.enable({ apis: ["setTimeout"] });
   const mounted = new AbortController();
   const replies = [
@@ -142,4 +146,30 @@ test("a page keeps its half-answered questions, unless another device has answer
   assert.ok(showsSameQuestions(shown, answer("approval-requested", "approval-requested")));
   assert.ok(!showsSameQuestions(shown, answer("approval-requested", "approval-responded")));
   assert.ok(!showsSameQuestions(shown, answer("approval-requested", "approval-requested", "input-available")));
+});
+
+test("a chat finds a wait for a budget that began before the page was loaded, and sees it end", async (t) => {
+  const { CatchUp } = await importWithReact("catch-up.js");
+  const mounted = new AbortController();
+  t.after(() => mounted.abort());
+  const updates = new EventEmitter();
+  const turn = { id: "turn", status: "pending", questions: [] };
+  async function* events() {
+    yield [];
+    await once(updates, "waits");
+    yield [{ name: "conversation.turn", data: JSON.stringify(turn) }];
+  }
+  const client = {
+    number: 1,
+    open: async () => ({ events }),
+    json: async (path) => (path.includes("/turns") ? { data: [{ ...turn, is_waiting_for_budget: true }] } : [answer()]),
+  };
+
+  const catchUp = new CatchUp(client, "1/assistant/trip");
+  catchUp.onRender({ status: "ready", messages: [], setMessages: (change) => change([]), resumeStream() {} });
+  const seen = once(updates, "waits").then(() => once(updates, "continues"));
+  catchUp.run(mounted.signal, ({ isWaitingForBudget }) => {
+    if (isWaitingForBudget !== undefined) setImmediate(() => updates.emit(isWaitingForBudget ? "waits" : "continues"));
+  });
+  await seen;
 });

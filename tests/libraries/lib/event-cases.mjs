@@ -1,7 +1,7 @@
 // How every library receives events, and sends them.
 
 import assert from "node:assert/strict";
-import { failureOf } from "./project.mjs";
+import { failureOf, warningsOf } from "./project.mjs";
 
 const receive = (name, ...more) => ["receive", name, ...more];
 
@@ -41,7 +41,7 @@ export const EVENT_CASES = {
     );
   },
 
-  async "a race's loser gives back an event that it has taken and not acted on"(projects) {
+  async "a race's loser gives back an event that it has not acted on, and warns of any other"(projects) {
     const project = await projects.fresh();
     const slow = [receive("a"), ["note", "taken"], ["pause", 60_000]];
     const task = await project.submit([["race", ["slow", slow], ["quick", [receive("b")]]], receive("a")]);
@@ -50,6 +50,16 @@ export const EVENT_CASES = {
     await project.noted(task, "taken");
     await task.notify("b", 2);
     assert.deepEqual(await task.result(), [["quick", 2], 1]);
+    assert.deepEqual(await warningsOf(task), []);
+
+    const busy = [receive("a"), ["note", "taken"], receive("never")];
+    const warned = await project.submit([["race", ["busy", busy], ["quick", [receive("b")]]]]);
+    await warned.notify("a", 1);
+    await project.noted(warned, "taken");
+    await project.parked(warned);
+    await warned.notify("b", 2);
+    assert.deepEqual(await warned.result(), ["quick", 2]);
+    assert.deepEqual(await warningsOf(warned), ["event_not_returned"]);
   },
 
   async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(projects) {

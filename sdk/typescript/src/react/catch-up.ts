@@ -11,6 +11,7 @@ import type { Turn } from "../client/values.js";
 import { addressOf, sendErrors } from "./chat-options.js";
 import { type LiveStatus, LOADED, pause, repeat, type Update, whileVisible } from "./live.js";
 import { interrupted } from "./responses.js";
+import { runningTurn } from "./steering.js";
 import { showsSameQuestions } from "./tool-calls.js";
 import type { UserClient } from "./user-client.js";
 
@@ -29,6 +30,11 @@ export interface Chat<Message extends UIMessage> {
   clearError: () => void;
 }
 
+/** What `CatchUp` knows about a chat, apart from its messages. */
+export interface CatchUpState extends LiveStatus {
+  isWaitingForBudget: boolean;
+}
+
 export class CatchUp<Message extends UIMessage> {
   readonly #client: UserClient;
   readonly #name: string;
@@ -43,6 +49,9 @@ export class CatchUp<Message extends UIMessage> {
    * included too, because only its stream contains the error.
    */
   readonly #turns = new Map<string, Turn>();
+  /** Whether each turn that has been seen on this connection waits for its budget. */
+  readonly #budgetWaits = new Map<string, boolean>();
+  #update: Update<CatchUpState> = () => {};
   #wake = (): void => {};
 
   constructor(client: UserClient, chatId: string) {
@@ -70,7 +79,8 @@ export class CatchUp<Message extends UIMessage> {
     this.#wake();
   };
 
-  async run(signal: AbortSignal, update: Update<LiveStatus>): Promise<void> {
+  async run(signal: AbortSignal, update: Update<CatchUpState>): Promise<void> {
+    this.#update = update;
     const statuses: { events: LiveStatus; history?: LiveStatus } = { events: LOADED };
     const updateStatus = (changes: Partial<typeof statuses>): void => {
       const { events, history } = Object.assign(statuses, changes);
@@ -116,6 +126,7 @@ export class CatchUp<Message extends UIMessage> {
       if (!isOpen) {
         isOpen = true;
         this.#turns.clear();
+        this.#budgetWaits.clear();
         report(LOADED);
         this.reload();
       }
@@ -138,13 +149,28 @@ export class CatchUp<Message extends UIMessage> {
     if (turn.status === "completed" || turn.status === "cancelled") this.#turns.delete(turn.id);
     else this.#turns.set(turn.id, turn);
     this.#isBehind = true;
+
+    this.#budgetWaits.set(turn.id, turn.is_waiting_for_budget ?? false);
+    this.#reportBudgetWait();
+  }
+
+  #reportBudgetWait(): void {
+    this.#update({ isWaitingForBudget: [...this.#budgetWaits.values()].includes(true) });
+  }
+
+  /** Finds a wait for a budget that began before the event stream was open. An event is newer than this response. */
+  async #loadBudgetWait(): Promise<void> {
+    const turn = await runningTurn(this.#client, this.#name);
+    if (turn?.is_waiting_for_budget && !this.#budgetWaits.has(turn.id)) this.#budgetWaits.set(turn.id, true);
+    this.#reportBudgetWait();
   }
 
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
     // Resuming replays an answer from its start, and the user should not see a finished answer being written again. So
     // resume the stream only if an answer may be unfinished.
-    const mustResume = this.#mayHaveMissed || this.#turns.size > 0;
+    const mayHaveMissed = this.#mayHaveMissed;
+    const mustResume = mayHaveMissed || this.#turns.size > 0;
     this.#isBehind = false;
     this.#mayHaveMissed = false;
 
@@ -162,6 +188,8 @@ export class CatchUp<Message extends UIMessage> {
 
       if (!isDone) return await pause(RENDER_MS, signal);
       onLoaded();
+      // The answer must resume even if this request fails. The next event or reconnection then sets the flag.
+      if (mayHaveMissed && stored.length > 0) this.#loadBudgetWait().catch(() => {});
       if (!mustResume) chat.clearError();
       else if (!isWaiting) await chat.resumeStream();
     } finally {

@@ -7,7 +7,7 @@
 import type { AbstractChat, ChatRequestOptions, FileUIPart, UIMessage } from "ai";
 import { useCallback, useEffect, useMemo, useState } from "react";
 import { Unavailable } from "../client/errors.js";
-import { CatchUp, type Chat } from "./catch-up.js";
+import { CatchUp, type CatchUpState, type Chat } from "./catch-up.js";
 import { addressOf, sendErrors, whenPosted } from "./chat-options.js";
 import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.js";
 import { steerRunningTurn } from "./steering.js";
@@ -34,6 +34,8 @@ export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   /** The conversation's name. */
   id: string;
   isUploading: boolean;
+  /** True while the answer is paused until its budget is raised. */
+  isWaitingForBudget: boolean;
   /**
    * Uploads any attached files, and then sends the message with references to those files. You can call this function
    * while an answer is streaming.
@@ -165,10 +167,10 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   const catchUp = useMemo(() => new CatchUp<Message>(client, id), [client, id]);
   useEffect(() => catchUp.onRender(chat));
   const follow = useCallback(
-    (signal: AbortSignal, update: Update<LiveStatus>) => catchUp.run(signal, update),
+    (signal: AbortSignal, update: Update<CatchUpState>) => catchUp.run(signal, update),
     [catchUp],
   );
-  const live = useLive(catchUp, LOADING, follow);
+  const live = useLive(catchUp, { ...LOADING, isWaitingForBudget: false }, follow);
 
   const idle = { catchUp, uploads: 0, error: undefined };
   const [actionState, setActionState] = useState<ActionState & { catchUp: unknown }>(idle);
@@ -191,6 +193,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
     id: addressOf(client, id).id,
     isLoading: live.isLoading,
     isUploading: actionState.uploads > 0,
+    isWaitingForBudget: live.isWaitingForBudget,
     error: failure ?? live.error ?? chat.error,
     isReconnecting: !failure && (live.error ? live.isReconnecting : isDisconnected),
   };

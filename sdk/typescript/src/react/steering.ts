@@ -9,14 +9,14 @@ import { withRetries, type UserClient } from "./user-client.js";
 
 const TURNS_PER_PAGE = 3;
 
-/** Returns the id of the oldest open turn. Any later ones are queued behind it. */
-async function runningTurn(client: UserClient, conversation: string): Promise<string | undefined> {
+/** Returns the oldest open turn. Any later ones are queued behind it. */
+export async function runningTurn(client: UserClient, conversation: string): Promise<Turn | undefined> {
   const path = `${pathOf("conversations", conversation)}/turns?files=reference&limit=${TURNS_PER_PAGE}`;
   let query = "";
   for (;;) {
     const { data: turns } = await client.json<{ data: Turn[] }>(path + query);
     const oldest = turns.find(({ status }) => status === "pending" || status === "in_progress");
-    if (!oldest || oldest !== turns[0] || turns.length < TURNS_PER_PAGE) return oldest?.id;
+    if (!oldest || oldest !== turns[0] || turns.length < TURNS_PER_PAGE) return oldest;
     query = `&task_id=${oldest.id}`;
   }
 }
@@ -35,8 +35,8 @@ export async function steerRunningTurn(
       throw error;
     });
 
-    if (!turn || turn === endedTurn) return undefined;
-    const path = `${pathOf("tasks", turn)}/messages`;
+    if (!turn || turn.id === endedTurn) return undefined;
+    const path = `${pathOf("tasks", turn.id)}/messages`;
     const request = { method: "POST", body: { content, idempotency_key: randomKey() } };
 
     try {
@@ -44,7 +44,7 @@ export async function steerRunningTurn(
     } catch (error) {
       if (!(error instanceof MusterError) || error.code !== "task_not_active") throw error;
       // The turn has just ended, and another may have begun.
-      endedTurn = turn;
+      endedTurn = turn.id;
     }
   }
 }

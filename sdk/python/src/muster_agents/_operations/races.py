@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .._attempt.attempt import Attempt
+from .._replay.event_queues import consumed_by_losers
 from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import is_finished
 from .._replay.results import DeclaredType
@@ -82,6 +83,8 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
             attempt.raise_if_ended(scope)
             if is_new:
                 attempt.wake(*attempt.event_queues.withdraw_inside(scope.key, replay.records))
+                for name in consumed_by_losers(scope.key, replay.records):
+                    attempt.warn(warnings.event_not_returned(name))
                 replay.withdraw_inside(scope.key)
             if is_new and replay.records.has_pending:
                 await attempt.save(scope)

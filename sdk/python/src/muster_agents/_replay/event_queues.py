@@ -138,3 +138,15 @@ class EventQueues:
         queue.put_back_numbers.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})
+
+
+def consumed_by_losers(race_key: str, records: Records) -> list[str]:
+    """Returns the names of the events that the losing branches of a race have consumed, at any depth."""
+    unvisited = list(filter(is_open, records.children_of(race_key)))
+    names = []
+    while unvisited:
+        record = unvisited.pop()
+        if "event" in record:
+            names.append(record["name"])
+        unvisited += records.children_of(record["key"])
+    return names

@@ -87,6 +87,15 @@ def race_uncertain(branch: str) -> WorkerWarning:
     )
 
 
+def event_not_returned(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "event_not_returned",
+        f"A branch received an event '{name}', began another operation and then lost its race. The event "
+        "stays consumed, although the branch may not have finished processing it.",
+        "Put only the receive call into the branch, and process the event after the race.",
+    )
+
+
 def result_keys_changed(name: str) -> WorkerWarning:
     return WorkerWarning(
         "result_keys_changed",

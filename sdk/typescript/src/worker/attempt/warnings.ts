@@ -84,6 +84,14 @@ export const raceUncertain = (branch: string): Warning => ({
   remedy: "Start each wait inside the branch that needs its result.",
 });
 
+export const eventNotReturned = (name: string): Warning => ({
+  code: "event_not_returned",
+  message:
+    `A branch received an event '${name}', began another operation and then lost its race. The event ` +
+    "stays consumed, although the branch may not have finished processing it.",
+  remedy: "Put only the receive call into the branch, and process the event after the race.",
+});
+
 export const listenerUnbound = (name: string): Warning => ({
   code: "listener_unbound",
   message: `A callback from outside the handler wrote output, which was assigned to the running step '${name}'.`,

@@ -4,9 +4,10 @@
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { raceUncertain } from "../attempt/warnings.js";
+import { eventNotReturned, raceUncertain } from "../attempt/warnings.js";
 import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
+import { consumedByLosers } from "../replay/event-queues.js";
 import { PARTIAL } from "../replay/record-matching.js";
 import { isFinished } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
@@ -72,6 +73,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
       attempt.throwIfEnded(scope);
       if (!isNew) return;
       attempt.wakeAll(attempt.inboxes.withdrawInside(scope.key, replay.records));
+      for (const name of consumedByLosers(scope.key, replay.records)) attempt.warn(eventNotReturned(name));
       replay.withdrawInside(scope.key);
       if (replay.records.hasPending) await attempt.save(scope);
     }

@@ -151,3 +151,14 @@ export class Inboxes {
     }
   }
 }
+
+/** Returns the names of the events that the losing branches of a race have consumed, at any depth. */
+export function consumedByLosers(raceKey: string, records: Records): string[] {
+  const unvisited = records.inside(raceKey).filter(isOpen);
+  const names: string[] = [];
+  for (let record = unvisited.pop(); record; record = unvisited.pop()) {
+    if (record.event) names.push(record.name);
+    for (const inner of records.inside(record.key)) unvisited.push(inner);
+  }
+  return names;
+}
