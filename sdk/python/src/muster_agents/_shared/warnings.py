@@ -208,7 +208,7 @@ def history_shortened() -> WorkerWarning:
     )
 
 
-def timeout_restarted() -> WorkerWarning:
+def agent_timeout_restarted() -> WorkerWarning:
     return WorkerWarning(
         "limit_restarted",
         "The agent has worked for longer than its `timeout`, which starts again in each replay.",
