@@ -220,7 +220,7 @@ describe("a task that is handed over", () => {
   });
 
   test("a client that names its queued task as the parent gets a warning, and no child", async () => {
-    const [from, to] = await pair();
+    const [from, to] = [await server.agent({ owner: await server.user() }), await server.agent()];
     const named = await api.ok("POST", "/tasks", from, { capability: "unclaimed" });
     const { id } = await api.hand(from, to, { parent_task_id: named.id });
     assert.equal((await api.handoff(from, id)).task.parent_task_id ?? null, null);
