@@ -6,14 +6,14 @@ import WebSocket from "ws";
 import { until } from "./server.mjs";
 
 /** Gives `say(frame)`, `hears(type)`, and `closed` with the code. */
-export async function bareHost(server, { key }, className) {
+export async function bareHost(server, { key }, className, options = {}) {
   const socket = new WebSocket(`${server.ws}/socket/host`, "muster-host.1", { headers: { "x-api-key": key } });
   const frames = [];
   socket.on("message", (data) => frames.push(JSON.parse(data)));
   const say = (frame) => socket.send(JSON.stringify(frame));
   const hears = (type) => until(type, () => frames.find(({ t }) => t === type));
   await once(socket, "open");
-  say({ t: "hello", classes: [{ class: className }] });
+  say({ t: "hello", classes: [{ class: className, ...options }] });
   await hears("welcome");
   return { say, hears, closed: once(socket, "close").then(([code]) => code) };
 }

@@ -75,7 +75,7 @@ describe("access to hosted agents", { concurrency: true }, () => {
   });
 
   test("the checks in a default export and in routeAgentRequest's options run, however the path is spelt", async () => {
-    await world.host("routed.mjs");
+    const routed = await world.host("routed.mjs");
     const post = async (route) => {
       const response = await world.fetch(route, { method: "POST", body: "hello" });
       return `${response.status} ${await response.text()}`;
@@ -84,12 +84,16 @@ describe("access to hosted agents", { concurrency: true }, () => {
     assert.equal(await post("diary/ada"), "403 wrong password");
     for (const route of ["diary/admin", "Diary/%61dmin"]) assert.equal(await post(`${route}?pass=open`), "401 no");
     assert.match(await post("diary/me?pass=open"), /^500/);
+    await post("diary/prefixed");
+    for (const warning of ["looks for /api/ does not apply", "whom the default export lets through"])
+      await until(warning, () => routed.logs.includes(warning));
 
     const [thief, intruder] = [world.connect("diary", "ada"), world.connect("diary", "admin")];
     await becomes(() => [thief.closes[0]?.[0], intruder.closes[0]?.[0]], [4403, 4401]);
     assert.deepEqual([thief.heard, intruder.heard], [[], []]);
     const writer = await world.ready("diary", "ada", { query: { pass: "open" } });
     await becomes(() => [writer.state, writer.closes], [{ secret: 1 }, []]);
+    assert.equal(await writer.call("read"), 1);
   });
 
   test("a raw class gets the SDK's frames as messages, and its clients get none of Muster's", async () => {

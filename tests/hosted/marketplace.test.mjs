@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { bareHost } from "../harness/bare-host.mjs";
 import { becomes, World } from "../harness/hosted-world.mjs";
 import { until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
@@ -60,6 +61,27 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
       warnings.map(({ code }) => code),
       ["rule_not_enforced"],
     );
+  });
+
+  test("Muster checks rules and budgets for a host that has no steps, such as one in Rust", async () => {
+    const { server, owner } = world;
+    const provider = await server.agent({ owner });
+    const { say, hears } = await bareHost(server, provider, "stepless", { marketplace: "default" });
+    const rule = { match: { kind: "capped" }, running: 1, use: { cost: 1 }, every: "day", then: "fail" };
+    await server.ok("PUT", "/api/v1/rules/cap", { token: owner.token, body: rule });
+    const order = { provider_agent_id: provider.id, capability: "code", input: {}, tags: { kind: "capped" } };
+
+    const first = await customer.ask("POST", "/tasks", order);
+    const { i } = await hears("start");
+    say({ t: "done", i, n: 0 });
+    const { n } = await hears("task");
+    const usage = { id: "all", amounts: { cost: "1" } };
+    await server.ok("POST", `/api/v1/tasks/${first.id}/usage`, { key: provider.key, body: usage });
+    say({ t: "done", i, n });
+    assert.equal((await customer.outcome(first, "completed")).warnings[0].code, "rule_not_enforced");
+
+    const second = await customer.outcome(await customer.ask("POST", "/tasks", order), "failed");
+    assert.equal(second.error.type, "budget_spent");
   });
 
   test("an async generator streams what it yields, in order", async () => {

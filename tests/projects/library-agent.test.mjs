@@ -6,11 +6,24 @@ import { describe, test } from "node:test";
 import { parseCronExpression } from "cron-schedule";
 import { random } from "../chaos/scenario.mjs";
 import { range, rawClient } from "../harness/hosted-load.mjs";
+import { Namespace } from "../../sdk/typescript/dist/hosted/remote.js";
+import { AskError } from "../../sdk/typescript/dist/hosted/server-requests.js";
 import { becomes, exchange, World } from "../harness/hosted-world.mjs";
 import { library, messages } from "../harness/hosting.mjs";
 
 const FILE = path.join(import.meta.dirname, "../hosted/programs/platform.mjs");
 const ORIGIN = "http://page.test";
+
+test("routingRetry repeats a failed start, but never a call", async () => {
+  const requests = [];
+  const ask = async ({ what }) => {
+    requests.push(what);
+    if (what === "call" || requests.length < 3) throw new AskError(`${what} failed`, true);
+  };
+  const stub = new Namespace({ ask }, "Probe").getByName("a", { routingRetry: { baseDelayMs: 0 } });
+  await assert.rejects(stub.echo(), /call failed/);
+  assert.deepEqual(requests, ["wake", "wake", "wake", "call"]);
+});
 
 describe("the library's Agent", () => {
   const world = World.ofSuite(

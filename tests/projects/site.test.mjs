@@ -259,6 +259,26 @@ describe("a project's objects", { concurrency: true }, () => {
     assert.equal((await showClass(world, "note")).project, "store");
   });
 
+  test("a project without a name is deployed to a new folder with new code, while its old host runs", async (t) => {
+    const world = await World.ofTest(t);
+    const release = (name, version) =>
+      copyWith(world, {
+        "package.json": JSON.stringify({ name }),
+        "wrangler.jsonc": JSON.stringify({
+          main: "worker.mjs",
+          vars: { version },
+          durable_objects: { bindings: [{ name: "Note", class_name: "Note" }] },
+        }),
+      });
+
+    for (const version of [1, 2])
+      assert.equal(
+        await call(await world.hostProject(await release("shop", version)), "agents/note/a", "add"),
+        version,
+      );
+    await assert.rejects(world.hostProject(await release("blog", 3)), /another project hosts note/);
+  });
+
   test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {
     const world = await World.ofTest(t);
     await call(await world.hostProject(SITE, SLEEPY), "agents/note/a", "addUnawaited", 2_500);

@@ -167,13 +167,14 @@ impl AgentClasses {
             return Ok(None);
         };
 
-        if self.offers.is_hosted_by_other_project(declared) {
+        let project =
+            ProjectIdentity::from_declaration(declared).with_stored_keys(&class.project_keys);
+        if self.offers.is_hosted_by_other_project(name, &project) {
             return Ok(Some(format!(
                 "another project hosts {name}. Use `--prefix` to make class names unique"
             )));
         }
 
-        let project = ProjectIdentity::from_declaration(declared);
         if class.instances == 0 || project.may_use_class_of(&class.project_keys) {
             return Ok(None);
         }
@@ -191,7 +192,9 @@ impl AgentClasses {
         declared: &ClassDeclaration,
         mut class: AgentClass,
     ) -> StoreResult<()> {
-        let keys = ProjectIdentity::from_declaration(declared).keys;
+        let keys = ProjectIdentity::from_declaration(declared)
+            .with_stored_keys(&class.project_keys)
+            .keys;
         if keys.is_empty() || keys == class.project_keys {
             return Ok(());
         }

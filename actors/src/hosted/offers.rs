@@ -65,16 +65,14 @@ impl HostOffers {
         }
     }
 
-    /// Returns whether a connected host already runs a class that has the same name as `class`, but
-    /// belongs to a different project.
-    pub fn is_hosted_by_other_project(&self, class: &ClassDeclaration) -> bool {
-        let project = ProjectIdentity::from_declaration(class);
+    /// Returns whether a connected host runs the class for a project other than `project`.
+    pub fn is_hosted_by_other_project(&self, class: &SmolStr, project: &ProjectIdentity) -> bool {
         let table = self.table.lock();
         table
             .offers
             .iter()
             .filter(|(_, offer)| offer.accepts_instances)
-            .filter_map(|(_, offer)| find_class(offer, &class.class))
+            .filter_map(|(_, offer)| find_class(offer, class))
             .any(|hosted| {
                 !project.may_use_class_of(&ProjectIdentity::from_declaration(hosted).keys)
             })

@@ -12,6 +12,9 @@ use super::frame::ClassDeclaration;
 /// and timers in another place than a Cloudflare project does.
 const AGENT_CLASS_KEY: &str = "Muster's Agent";
 
+/// How many keys a class remembers. The keys that were declared longest ago are dropped.
+const REMEMBERED_KEYS_MAX: usize = 64;
+
 /// The project that declares a class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectIdentity {
@@ -41,6 +44,25 @@ impl ProjectIdentity {
             keys,
             former_keys: class.former_projects.clone(),
         }
+    }
+
+    /// Adds the keys that a class has stored, if they are those of this project or of a former one.
+    ///
+    /// The hosts of a project without a name have different keys if they run in different folders.
+    /// During a deployment, two of them may have a key in common only with an earlier host.
+    #[must_use]
+    pub fn with_stored_keys(mut self, stored_keys: &[SmolStr]) -> Self {
+        if have_common_key(&self.keys, stored_keys) {
+            for key in stored_keys {
+                if !self.keys.contains(key) {
+                    self.keys.push(key.clone());
+                }
+            }
+            self.keys.truncate(REMEMBERED_KEYS_MAX);
+        } else if have_common_key(&self.former_keys, stored_keys) {
+            self.former_keys.extend_from_slice(stored_keys);
+        }
+        self
     }
 
     /// Returns whether `keys` are known to be those of another project.
@@ -96,5 +118,22 @@ mod tests {
                 "{newcomer:?} after {holder:?}"
             );
         }
+    }
+
+    #[test]
+    fn hosts_in_two_folders_can_be_deployed_one_by_one() {
+        let host = |folder: &str, content: &str| ProjectIdentity {
+            keys: vec![folder.into(), content.into()],
+            former_keys: Vec::new(),
+        };
+        let stored = host("b", "v1").with_stored_keys(&host("a", "v1").keys).keys;
+
+        let deployed = host("a", "v2").with_stored_keys(&stored);
+        assert!(deployed.may_use_class_of(&stored));
+        assert!(deployed.may_use_class_of(&host("b", "v1").keys));
+        assert!(!host("b", "v1").differs_from(&deployed.keys));
+
+        let stranger = host("c", "other").with_stored_keys(&stored);
+        assert!(!stranger.may_use_class_of(&stored));
     }
 }

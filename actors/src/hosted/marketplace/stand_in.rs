@@ -24,8 +24,10 @@ use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest
 use muster_protocol::limits::Tenant;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::lifecycle::event::{ProgressReport, WaitRequest, WorkerAction};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskView};
 use muster_protocol::tasks::steps::versions::ReplaySupport;
+use muster_protocol::usage::report::UsageReport;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
@@ -44,12 +46,20 @@ use crate::streams::ack::ChunkAck;
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// How many of a task's chunks may be waiting for the store.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
+/// How long a task that waits for its budget keeps its slot before it is tried again.
+const BUDGET_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The host sends this instead of a chunk to learn when all earlier chunks are stored.
 const FLUSH_MARKER: &str = r#""flush""#;
 /// The host sends this marker instead of a chunk to say that it has already suspended or failed the
 /// task through the REST API.
 const RELEASED_MARKER: &str = r#""released""#;
+
+const RULE_NOT_ENFORCED: &str = r#"{
+    "code": "rule_not_enforced",
+    "message": "A rule limits how many tasks like this one may run or start, but it cannot delay a task that is addressed to a hosted agent.",
+    "remedy": "Submit the task to a capability instead."
+}"#;
 
 /// Resolves to the chunk's sequence number once the chunk is stored.
 type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
@@ -59,8 +69,8 @@ type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
 struct TaskForHost<'a> {
     #[serde(flatten)]
     task: TaskView<'a>,
-    #[serde(flatten)]
-    limits: TaskLimits,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    check_budget: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     conversation_name: Option<&'a str>,
 }
@@ -157,7 +167,7 @@ impl StandIn {
     /// can be retried.
     ///
     /// # Errors
-    /// Fails if one of the task's chunks is rejected.
+    /// Fails if one of the task's chunks is rejected, or if its budget is spent.
     pub async fn run_attempt(
         &self,
         task: &Task,
@@ -165,6 +175,22 @@ impl StandIn {
         is_retry: bool,
         attempt: Option<u32>,
     ) -> Result<Result<TaskOutcome, InstanceFailure>, Refusal> {
+        // A library that has steps checks the budget itself, so that it can park the task.
+        let host_checks_budget = limits.check_budget && self.work_filter().records.is_some();
+        if limits.check_budget && !host_checks_budget {
+            let wait = Box::pin(self.check_budget(task.id)).await?;
+            if !wait.is_zero() {
+                tokio::time::sleep(wait.min(BUDGET_POLL_INTERVAL)).await;
+                return Ok(Err(InstanceFailure::NotRun));
+            }
+        }
+        if limits.bypasses_rule
+            && let Err(refusal) = Box::pin(self.warn_of_bypassed_rule(task.id)).await
+        {
+            let reason = refusal.message_or_default();
+            tracing::warn!(task = %task.id, reason, "cannot store the warning rule_not_enforced");
+        }
+
         let conversation = match task.conversation_if_turn() {
             Some(id) => self.services.core.store.conversation(id).await?,
             None => None,
@@ -174,7 +200,7 @@ impl StandIn {
                 .as_ref()
                 .map(|conversation| conversation.name.as_str()),
             task: task.view(),
-            limits,
+            check_budget: host_checks_budget,
         };
         let request = InstanceRequest {
             event: InstanceEvent::Task(Json::from_value(&task_for_host)),
@@ -220,6 +246,40 @@ impl StandIn {
 
         wait_for_all_acks(&mut pending_acks).await?;
         Ok(result)
+    }
+
+    /// Returns how long the task must wait for its budgets. Fails if a spent budget ends the task.
+    async fn check_budget(&self, task_id: TaskId) -> Result<Duration, Refusal> {
+        let core = &self.services.core;
+        let owner = if let Tenant::User(user) = self.principal.tenant {
+            Some(user)
+        } else {
+            None
+        };
+        let report = UsageReport {
+            id: u128::from_be_bytes(core.environment.random::<16>()).to_string(),
+            acquire: Some(true),
+            ..UsageReport::default()
+        };
+
+        let response = core
+            .usage
+            .report(self.agent, owner, task_id, report)
+            .await?;
+        Ok(Duration::from_millis(
+            u64::try_from(response.wait_ms).unwrap_or_default(),
+        ))
+    }
+
+    /// Reports the warning in the same way as a worker would.
+    async fn warn_of_bypassed_rule(&self, task_id: TaskId) -> Result<(), Refusal> {
+        let mut request = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
+        request.warnings.push(parse_object(RULE_NOT_ENFORCED)?);
+        let action = WorkerAction::Wait(Box::new(request));
+
+        let calls = &self.services.core.queues.calls;
+        calls.call(self.agent.into(), task_id, None, action).await?;
+        Ok(())
     }
 
     /// Appends a chunk to the task's stream as soon as the rate limits allow. Returns `None` if the

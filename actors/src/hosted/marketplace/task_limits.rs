@@ -1,21 +1,18 @@
-//! Tells a hosted agent's code which budgets and rules apply to a task. A worker learns this from
+//! Finds out which budgets and rules apply to the task of a hosted agent. A worker learns this from
 //! its claim, but a hosted agent runs the tasks that are addressed to it without a claim.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::limit_counter::LimitBound;
 use muster_protocol::rules::rulebook::limits_from_rule;
 use muster_protocol::tasks::record::Task;
-use serde::Serialize;
 
 use crate::ports::store::{Store, StoreResult};
 
-#[derive(Clone, Copy, Default, Serialize)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct TaskLimits {
-    /// Whether the code must check the budget before it begins, and before each step.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the budget must be checked before the task begins, and before each step.
     pub check_budget: bool,
     /// Whether a rule limits how many such tasks run or start. Only a claim can enforce that.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub bypasses_rule: bool,
 }
 

@@ -76,6 +76,8 @@ async function routerOf(file: string, exported: Exports): Promise<HostOptions["r
 
   if (await usesRouteAgentRequest(file, entrypoint?.fetch)) {
     markRouterInUse();
+    // Routers such as Hono copy the response to a handshake, which Node's own `Response` does not allow.
+    (await import("./objects/messages.js")).installMessageClasses();
     const { entrypointOf } = await import("./project/exports.js");
     return async (request) => (await entrypointOf(entrypoint).fetch?.(request)) as Response;
   }

@@ -146,11 +146,11 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
    * to continue normal handling.
    */
   async fetch(request: Request): Promise<Response> {
-    const accept = eventContexts.getStore()?.accept;
+    const { accept, connection } = eventContexts.getStore() ?? {};
     if (!accept) return this.onRequest(request);
     await accept(request);
-    // The `Response` constructor rejects the status 101.
-    return Object.defineProperty(new Response(), "status", { value: 101 });
+    // The `Response` constructor rejects the status 101. Code for Cloudflare recognizes an accepted client by `webSocket`.
+    return Object.defineProperties(new Response(), { status: { value: 101 }, webSocket: { value: connection } });
   }
 
   /** Called each time the instance is loaded into memory. No other event is handled until this hook finishes. */

@@ -95,7 +95,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 }
 
 /** Warns about the classes that anyone can access, unless their code shows that somebody has thought about access. */
-export function warnIfPublicByDefault(classes: HostedClass[]): void {
+export function warnIfPublicByDefault(classes: HostedClass[], hasRouter: boolean): void {
   const names: string[] = [];
   for (const { Class, className, options } of classes) {
     const prototype = Class.prototype as Agent;
@@ -104,9 +104,11 @@ export function warnIfPublicByDefault(classes: HostedClass[]): void {
   }
   if (names.length === 0) return;
 
+  // Many default exports only call `routeAgentRequest`, and check nothing.
+  const who = hasRouter ? "anyone whom the default export lets through" : "anyone who can reach Muster";
   console.error(
-    `muster-agents: anyone who can reach Muster can read and change the instances of ${names.join(", ")}. Add ` +
-      '`static options = { access: "owner" }` to the class, or `access: "anyone"` if it is meant to be public.',
+    `muster-agents: ${who} can read and change the instances of ${names.join(", ")}. Add ` +
+      '`static options = { access: "owner" }` to the class, or `access: "anyone"` if it needs no Muster credential.',
   );
 }
 

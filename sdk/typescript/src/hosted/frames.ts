@@ -78,8 +78,6 @@ export interface TaskRecord<Input = unknown> {
 interface TaskClaimFields {
   conversation_name?: string;
   check_budget?: boolean;
-  /** True if a rule that limits running or starting tasks applies, but has not been enforced. */
-  bypasses_rule?: boolean;
 }
 
 export type InstanceEvent = { i: number; n: number; again?: boolean } & (

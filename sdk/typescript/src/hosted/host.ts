@@ -100,8 +100,8 @@ export class Host<C extends Classes = Classes> {
 
     this.#classes = new Map(objects);
     const agentClasses = hostedClasses(classes);
-    const checksAccess = options.router ?? options.onBeforeConnect ?? options.onBeforeRequest;
-    if (!checksAccess) warnIfPublicByDefault([...agentClasses.values()]);
+    const checksAccess = options.onBeforeConnect ?? options.onBeforeRequest;
+    if (!checksAccess) warnIfPublicByDefault([...agentClasses.values()], options.router !== undefined);
     for (const [name, hosted] of agentClasses) {
       this.#classes.set(name, {
         announcement: announcementOf(hosted),

@@ -23,14 +23,6 @@ import type { Claim } from "../worker/attempt/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
-const RULE_NOT_ENFORCED = {
-  code: "rule_not_enforced",
-  message:
-    "A rule limits how many tasks like this one may run or start. The rule has not delayed this task, because the " +
-    "task is addressed to a hosted agent.",
-  remedy: "Submit the task to a capability instead.",
-};
-
 /** The optional fields of a chunk in a task's stream. */
 export interface ChunkOptions {
   kind?: "chat" | "artifact";
@@ -109,7 +101,7 @@ async function callHandler(instance: Instance, task: Task): Promise<unknown> {
 
 export async function handleTask(event: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
   const { again = false } = event;
-  const { check_budget, bypasses_rule: bypassesRule, conversation_name: conversation, ...record } = event.task;
+  const { check_budget, conversation_name: conversation, ...record } = event.task;
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
   // `attempt` counts how often a task was taken from a queue. A task that is addressed directly to this agent does not
   // come from a queue, so any `attempt` on it is left over from an earlier run.
@@ -158,13 +150,8 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
   reply.signal.addEventListener("abort", () => transport.onCancel(attempt));
   instance.attempts.add(attempt);
 
-  const runHandler = async (): Promise<unknown> => {
-    if (bypassesRule) await attempt.warnBeforeEffect(RULE_NOT_ENFORCED);
-    return callHandler(instance, task);
-  };
-
   let running: Promise<unknown> | undefined;
-  await supervise(attempt, () => (running = runHandler())).finally(() => {
+  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => {
     instance.attempts.delete(attempt);
     void attempt.stopReports.reportStopped();
   });

@@ -21,7 +21,7 @@ export type Guard = (
 
 export type GuardName = "onBeforeConnect" | "onBeforeRequest";
 
-type RoutingOptions = Partial<Record<GuardName, Guard>> & { prefix?: string; jurisdiction?: string };
+type RoutingOptions = Partial<Record<GuardName, Guard>> & { prefix?: string; props?: unknown; jurisdiction?: string };
 
 /** Whether clients' requests pass through a default export in this process. */
 let hasRouter = false;
@@ -39,7 +39,9 @@ function warnAboutSkippedChecks(): void {
 
 /** Returns the request to pass on, or the response that rejects it. */
 async function runGuard(guard: Guard | undefined, request: Request, instance: Instance): Promise<Request | Response> {
-  const result = await guard?.(request, { className: instance.hosted.className, name: instance.name });
+  // Checks that were written for older versions of Cloudflare's SDK read the class from `party`.
+  const target = { className: instance.hosted.className, name: instance.name };
+  const result = await guard?.(request, Object.defineProperty(target, "party", { value: instance.className }));
   return result instanceof Response || result instanceof Request ? result : request;
 }
 
@@ -62,7 +64,10 @@ export async function serveClient(scope: EventContext, guardName: GuardName, req
 
   scope.pendingGuard = guardName;
   try {
-    return await router(new Request(canonicalUrl(request.url, instance), request));
+    const canonical = new Request(canonicalUrl(request.url, instance), request);
+    // Muster ignores the case of this header, so a check for `=== "websocket"` must not miss a handshake.
+    if (guardName === "onBeforeConnect") canonical.headers.set("upgrade", "websocket");
+    return await router(canonical);
   } finally {
     scope.pendingGuard = undefined;
   }
@@ -109,6 +114,8 @@ function targetOf(url: string, prefixes: string[]): { className: string; name: s
  */
 export async function routeAgentRequest(request: Request, _env?: unknown, options?: unknown): Promise<Response | null> {
   const routing = (options ?? {}) as RoutingOptions;
+  warnAboutOptions(routing);
+
   const scope = eventContexts.getStore();
   const guardName = scope?.pendingGuard;
   if (!scope || !guardName) {
@@ -125,10 +132,22 @@ export async function routeAgentRequest(request: Request, _env?: unknown, option
         "Let the client name that instance, or run this code as a Cloudflare project",
     );
   }
-  warnAboutJurisdiction(routing.jurisdiction);
 
   const checked = await runGuard(routing[guardName], request, instance);
   return checked instanceof Response ? checked : fetchThroughHostGuard(scope, guardName, checked);
+}
+
+function warnAboutOptions({ prefix = "agents", props, jurisdiction }: RoutingOptions): void {
+  if (prefix !== "agents") {
+    warnOnce(
+      `routeAgentRequest() has the prefix "${prefix}", but the paths of clients' requests begin with /agents/. An ` +
+        `access check that looks for /${prefix}/ does not apply to them`,
+    );
+  }
+  if (props !== undefined) {
+    warnOnce("the option `props` of routeAgentRequest() has no effect. Set `props` in `hostOptions` instead");
+  }
+  warnAboutJurisdiction(jurisdiction);
 }
 
 export function warnAboutJurisdiction(jurisdiction: string | undefined): void {

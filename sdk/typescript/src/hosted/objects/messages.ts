@@ -142,7 +142,8 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
   return actor ? observeBody(response, { read: throughInputGate }) : response;
 }
 
-export function installMessages(): void {
+/** Replaces the global `Request` and `Response`, so that code can pass on a streamed body or an accepted WebSocket. */
+export function installMessageClasses(): void {
   for (const [Subclass, Base] of [
     [StreamRequest, NodeRequest],
     [UpgradeResponse, NodeResponse],
@@ -153,6 +154,15 @@ export function installMessages(): void {
     }
 
     Object.defineProperties(Subclass, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
+  }
+
+  Object.defineProperty(NodeResponse.prototype, "webSocket", { value: null });
+  Object.assign(globalThis, { Request: StreamRequest, Response: UpgradeResponse });
+}
+
+export function installMessages(): void {
+  installMessageClasses();
+  for (const Base of [NodeRequest, NodeResponse]) {
     for (const name of ["arrayBuffer", "blob", "formData", "json", "text"]) {
       const read = Reflect.get(Base.prototype, name) as () => Promise<unknown>;
       Reflect.set(Base.prototype, name, function (this: unknown) {
@@ -161,6 +171,5 @@ export function installMessages(): void {
     }
   }
 
-  Object.defineProperty(NodeResponse.prototype, "webSocket", { value: null });
-  Object.assign(globalThis, { Request: StreamRequest, Response: UpgradeResponse, fetch: fetchThroughGates });
+  Object.assign(globalThis, { fetch: fetchThroughGates });
 }

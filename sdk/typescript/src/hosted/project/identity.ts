@@ -1,8 +1,9 @@
 // Identifies a Cloudflare project to the Muster server, which does not let two projects share a class.
 
 import { createHash } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import path from "node:path";
+import { readText } from "../../client/http/env-file.js";
 import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
 
@@ -15,14 +16,34 @@ export interface ProjectIdentity {
 
 const fingerprint = (text: string): string => `unnamed-${createHash("sha256").update(text).digest("hex").slice(0, 16)}`;
 
+/** Returns the nearest npm package that contains the folder, if that package has a name. */
+function packageOf(folder: string): { name: string; folder: string } | undefined {
+  const file = path.join(folder, "package.json");
+  if (!existsSync(file)) return path.dirname(folder) === folder ? undefined : packageOf(path.dirname(folder));
+
+  const { name } = JSON.parse(readText(file)) as { name?: unknown };
+  return typeof name === "string" ? { name, folder } : undefined;
+}
+
 /**
- * A project without a name is recognized by its location or by its content. It can therefore be edited or moved, but if
- * both happen at once, nothing distinguishes it from another project.
+ * Identifies an entry point by its place in its package, which stays the same when a deployment goes to a new folder.
+ * It also tells apart two containers that both have their code in `/app`.
+ */
+function locationOf(entryPoint: string): string {
+  const npmPackage = packageOf(path.dirname(entryPoint));
+  if (!npmPackage) return fingerprint(entryPoint);
+  const segments = path.relative(npmPackage.folder, entryPoint).split(path.sep);
+  return fingerprint(JSON.stringify([npmPackage.name, ...segments]));
+}
+
+/**
+ * A project without a name is recognized by its location or by its content. If both change at once, nothing
+ * distinguishes it from another project.
  */
 export function identityOf(config: Config, environment: string | undefined, storedName: string): ProjectIdentity {
   const { folder, ...portableConfig } = config;
   const entryPoint = path.resolve(folder, config.main);
-  const location = fingerprint(entryPoint);
+  const location = locationOf(entryPoint);
 
   const transfers = (config.migrations ?? []).flatMap((migration) => migration.transferred_classes ?? []);
   const formerProjects = transfers
@@ -30,8 +51,12 @@ export function identityOf(config: Config, environment: string | undefined, stor
     .map((transfer) => transfer.from_script);
 
   if (config.name === undefined) {
-    const content = fingerprint(JSON.stringify({ ...portableConfig, main: readFileSync(entryPoint, "utf8") }));
-    return { project_fingerprints: [location, content], former_projects: formerProjects };
+    const fingerprints = [location];
+    // The bundler also accepts an entry point without its extension.
+    if (statSync(entryPoint, { throwIfNoEntry: false })?.isFile()) {
+      fingerprints.push(fingerprint(JSON.stringify({ ...portableConfig, main: readText(entryPoint) })));
+    }
+    return { project_fingerprints: fingerprints, former_projects: formerProjects };
   }
 
   // A project keeps its data when it is given a name. An environment is a separate project in the same location.

@@ -191,8 +191,7 @@ export class Project {
   #declare(fetch: Fetch): Map<string, DeclaredClass> {
     const { environment, prefix, sleepAfterMs } = this.#options;
     const declared = new Map<string, DeclaredClass>();
-    const declare = (storedName: string, Class?: ObjectClass) => {
-      const name = this.#prefixed(storedName);
+    const declare = (storedName: string, Class?: ObjectClass, name = this.#prefixed(storedName)) => {
       declared.set(name, {
         // This describes the class to the server. `raw` turns off the server's automatic messages to clients.
         announcement: { class: name, raw: true, reset: true, ...identityOf(this.#config, environment, storedName) },
@@ -200,8 +199,12 @@ export class Project {
       });
     };
 
-    // Clients use the binding's name in `/agents/…` URLs, so that name is declared too.
-    if (!prefix) for (const { name } of ownBindings(this.#config)) declare(toKebabCase(name));
+    // Clients use the binding's name in `/agents/…` URLs, so that name is declared too. It is transferred with its class.
+    if (!prefix) {
+      for (const { name, class_name: className } of ownBindings(this.#config)) {
+        declare(this.#storedNames.get(className)!, undefined, toKebabCase(name));
+      }
+    }
     for (const [name, storedName] of this.#storedNames) declare(storedName, this.#classOf(name));
     if (this.#config.kv_namespaces?.length) declare(this.#kvClass, KvStore);
     return declared;
