@@ -3,7 +3,8 @@
 //! A parked task is replayed, so a step that encloses the wait runs again from its first line. The
 //! library cannot see whether the step's function had an effect before the wait. It only sees
 //! whether the function awaited something else before it first used the task. That is probably a
-//! request, so a strict worker stops.
+//! request, so a strict worker stops. A later delay may come from the task itself, for example from
+//! `acquire`, so it is only reported.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -63,7 +64,8 @@ pub fn restart_warnings(state: &AttemptState) -> Vec<Warning> {
         let mut inner_records = replay.records.inside(key);
         let has_inner_step = inner_records.any(|record| record.kind == RecordKind::Step);
         let stops = step_try.has_awaited_other_work;
-        if scope.idempotency_key.is_none() && (stops || !has_inner_step) {
+        let may_repeat_work = stops || step_try.has_delayed_operation || !has_inner_step;
+        if scope.idempotency_key.is_none() && may_repeat_work {
             warnings.push(Warning::step_restarted(name, stops));
         }
     }

@@ -58,6 +58,11 @@ impl Operation {
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
             let is_anchored = is_in_handler && state.anchored_polls > 0;
+            let outer = state.replay.scope_mut(parent);
+            if let Some(step_try) = &mut outer.step_try {
+                step_try.has_delayed_operation |= is_in_handler && !is_anchored && outer.open == 0;
+            }
+
             let key = state.replay.enter(parent, identity, is_anchored)?;
             // If the next operation begins right after this one, its position is also the same in
             // every replay.

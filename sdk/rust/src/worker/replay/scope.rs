@@ -123,6 +123,8 @@ pub struct StepTry {
     pub has_timeout: bool,
     pub has_used_task: bool,
     pub has_awaited_other_work: bool,
+    /// True if the function awaited something else just before any of its operations.
+    pub has_delayed_operation: bool,
 }
 
 #[derive(Default)]

@@ -5,7 +5,7 @@ use log::{Level, Log, Metadata, Record};
 use crate::worker::attempt::handle::CURRENT_SCOPE;
 
 /// Stores a log line with the current task and step. Does nothing outside a handler. Call this
-/// function directly or from a `tracing` layer.
+/// function where your logger or `tracing` layer writes its output, after it has removed secrets.
 pub fn log_to_task(level: Level, line: &str) {
     let level = match level {
         Level::Error => "error",
@@ -20,11 +20,14 @@ pub fn log_to_task(level: Level, line: &str) {
 
 /// Wraps your logger, so that the log lines of a handler are also stored with its task.
 ///
-/// The stored line is the message that reaches this wrapper. To keep secrets out of the task's log,
-/// put your redacting logger around `TaskLogger`, and not inside it. If you redact in a formatter,
-/// call [`log_to_task`] from that formatter instead of using this wrapper.
+/// The `log` crate does not let a wrapper see what the inner logger writes.
+#[deprecated(
+    note = "this stores the secrets that the wrapped logger redacts. Call `log_to_task` where your \
+            logger writes its output"
+)]
 pub struct TaskLogger<L>(pub L);
 
+#[expect(deprecated, reason = "released programs use this type")]
 impl<L: Log> Log for TaskLogger<L> {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         self.0.enabled(metadata)
