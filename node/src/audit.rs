@@ -36,6 +36,12 @@ pub struct AuditChange {
     pub is_uncertain: bool,
 }
 
+/// Whether the log's filter lets the audit lines through.
+#[must_use]
+pub fn is_logged() -> bool {
+    tracing::enabled!(tracing::Level::INFO)
+}
+
 /// Finds the id of the new record in the data of a response.
 #[must_use]
 pub fn created_id(data: &serde_json::Value) -> Option<String> {

@@ -12,6 +12,13 @@ before(async () => {
 });
 after(() => server.end());
 
+test("a node warns if its log level hides the audit log", async (t) => {
+  const quiet = await Server.start({ set: ["log.level=warn"] });
+  t.after(() => quiet.end());
+  assert.match(quiet.logs, /hides the audit log/);
+  assert.doesNotMatch(server.logs, /hides the audit log/);
+});
+
 function linesOf({ headers }) {
   const lines = server.logs.split("\n").slice(0, -1);
   const id = headers.get("x-request-id");

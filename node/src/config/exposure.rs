@@ -1,4 +1,4 @@
-//! Detects a configuration in which anyone on the network can register an agent or read the metrics.
+//! Detects a configuration that exposes the node or its database to anyone on the network.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,20 @@ pub const PUBLIC_METRICS_WARNING: [&str; 2] = [
     "Set http.metrics_listen to an address that only your monitoring can reach.",
 ];
 
+/// The warning about an unverified database, followed by advice on how to verify it.
+pub const UNVERIFIED_DATABASE_WARNING: [&str; 2] = [
+    "PostgreSQL's certificate is not verified, so another machine could pose as the database.",
+    "Add sslmode=verify-full to store.url, or set store.tls_ca.",
+];
+
 impl Config {
+    /// Whether the database is on another machine, and its certificate would not be verified.
+    #[must_use]
+    pub fn has_unverified_database(&self) -> bool {
+        let postgres = self.store.postgres();
+        postgres.is_some_and(|postgres| postgres.skips_remote_verification())
+    }
+
     /// Whether registration is open, and other machines can reach the node.
     #[must_use]
     pub fn allows_remote_registration(&self) -> bool {

@@ -34,7 +34,9 @@ use muster_protocol::webhooks::WebhookSettings;
 use serde::{Deserialize, Serialize};
 
 pub use self::agents::{AgentsConfig, WhoHosts};
-pub use self::exposure::{OPEN_REGISTRATION_WARNING, PUBLIC_METRICS_WARNING};
+pub use self::exposure::{
+    OPEN_REGISTRATION_WARNING, PUBLIC_METRICS_WARNING, UNVERIFIED_DATABASE_WARNING,
+};
 pub use self::files::FilesConfig;
 pub(crate) use self::layers::load_unchecked;
 #[cfg(test)]

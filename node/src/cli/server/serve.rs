@@ -38,6 +38,16 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
         tracing::warn!("{}", config::PUBLIC_METRICS_WARNING.join(" "));
     }
 
+    if config.has_unverified_database() {
+        tracing::warn!("{}", config::UNVERIFIED_DATABASE_WARNING.join(" "));
+    }
+
+    if !crate::audit::is_logged() {
+        tracing::warn!(
+            "`log.level` hides the audit log. To keep it, add `muster_node::audit=info`."
+        );
+    }
+
     let connections_max = config.limits.connections_max;
     let low_file_limit = raise_open_file_limit().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;

@@ -151,6 +151,10 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 let [detail, advice] = config::PUBLIC_METRICS_WARNING;
                 report.warn("metrics", detail, advice);
             }
+            if config.has_unverified_database() {
+                let [detail, advice] = config::UNVERIFIED_DATABASE_WARNING;
+                report.warn("store", detail, advice);
+            }
 
             check_operator_token(&mut report);
             check_file_descriptors(&config, &mut report);

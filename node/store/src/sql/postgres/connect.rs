@@ -26,6 +26,14 @@ pub struct PostgresSettings<'a> {
     pub skips_migration: bool,
 }
 
+impl PostgresSettings<'_> {
+    /// Whether the database is on another machine, and its certificate would not be verified.
+    #[must_use]
+    pub fn skips_remote_verification(&self) -> bool {
+        self.tls_ca.is_none() && super::url::skips_remote_verification(self.url)
+    }
+}
+
 /// The parts of a [`ConnectionTarget`] that come from files. They are reloaded when the files
 /// change, and each new connection uses the latest values.
 pub struct ConnectionSecrets {

@@ -4,12 +4,13 @@
 //! Error messages never include the URL or a parameter's value, because either may contain a
 //! password.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_postgres::Config;
-use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
+use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
 
 use super::tls::{PostgresTls, VerifyMode};
 
@@ -85,6 +86,25 @@ pub(super) fn parse(url: &str) -> Result<(Config, PostgresTls), String> {
     }
 
     Ok((config, parser.tls))
+}
+
+/// Returns whether the URL names a server on another machine, and would accept any certificate from
+/// it. With `sslmode=disable`, the operator has explicitly chosen to trust the network.
+pub(super) fn skips_remote_verification(url: &str) -> bool {
+    let Ok((config, tls)) = parse(url) else {
+        return false;
+    };
+    let is_remote = |host: &Host| match host {
+        Host::Tcp(name) => {
+            name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        }
+        Host::Unix(_) => false,
+    };
+
+    let is_verified = tls.verify != VerifyMode::Optional || tls.roots.is_some();
+    !is_verified
+        && config.get_ssl_mode() != SslMode::Disable
+        && config.get_hosts().iter().any(is_remote)
 }
 
 /// Returns the path in the URL's `passfile` parameter.
@@ -284,9 +304,22 @@ impl UrlOptions {
 
 #[cfg(test)]
 mod tests {
-    use tokio_postgres::config::Host;
-
     use super::*;
+
+    #[test]
+    fn only_a_remote_server_with_an_unchecked_certificate_is_reported() {
+        for (url, is_reported) in [
+            ("postgres://db.test/app", true),
+            ("postgres://db.test/app?sslmode=require", true),
+            ("postgres://db.test/app?sslmode=verify-full", false),
+            ("postgres://db.test/app?sslrootcert=ca.pem", false),
+            ("postgres://db.test/app?sslmode=disable", false),
+            ("postgres://[::1]/app", false),
+            ("postgres:///app", false),
+        ] {
+            assert_eq!(skips_remote_verification(url), is_reported, "{url}");
+        }
+    }
 
     #[test]
     fn delimiters_in_a_password_or_a_parameter_stay_where_they_are() {
