@@ -5,7 +5,7 @@ import { after, before, test } from "node:test";
 import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
 import { sized } from "../harness/size.mjs";
-import { call, isStepCount, say, scriptedModel, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { call, isStepCount, say, scriptedModel, streamText, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
 
 const codesOf = (warnings) => warnings.map(({ code }) => code);
@@ -128,8 +128,8 @@ test("a message list that omits content causes a warning", async () => {
     const history = await task.history();
     if (task.text === "convert") history.openai();
     if (task.text.startsWith("call ")) {
-      await task.write({ type: "tool_call", id: "a", name: "look", arguments: task.text.slice(5), done: true });
-      await task.write({ type: "tool_result", call: "a", output: "seen" });
+      await task.part({ type: "tool_call", id: "a", name: "look", arguments: task.text.slice(5), done: true });
+      await task.part({ type: "tool_result", call: "a", output: "seen" });
     }
   }
   comparison.server.serve(new Worker().task("lists", handler));
@@ -145,5 +145,31 @@ test("a message list that omits content causes a warning", async () => {
     await comparison.server.run("lists", first, options).catch(() => {});
     const { warnings } = await comparison.server.run("lists", second, options);
     assert.deepEqual(codesOf(warnings), expected, options.conversation);
+  }
+});
+
+test("a tool's direct model call causes a warning, unless the tool reports usage or calls run()", async () => {
+  const prompt = "go";
+  const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
+  const callingOnce = (name) => scriptedModel(({ results }) => (results.length > 0 ? say("Done.") : call(name)));
+  const direct = () => streamText({ model: scriptedModel(() => say("Hi.")), prompt }).text;
+  const tools = {
+    direct,
+    reported: () => direct().then(() => currentTask().use({ tokens: 15, cached_tokens: undefined })),
+    nested: () => run(currentTask(), { model: callingOnce("pay"), tools: { pay }, prompt }),
+  };
+  function handler(task) {
+    const work = { inputSchema: z.object({}), execute: tools[task.text] };
+    return run(task, { model: callingOnce("work"), tools: { work }, stopWhen: isStepCount(5) });
+  }
+  comparison.server.serve(new Worker().task("delegating", handler));
+
+  for (const [text, expected, answers] of [
+    ["direct", ["usage_missing"], []],
+    ["reported", [], []],
+    ["nested", [], [true]],
+  ]) {
+    const { warnings } = await comparison.server.run("delegating", text, { answers });
+    assert.deepEqual(codesOf(warnings), expected, text);
   }
 });

@@ -154,9 +154,12 @@ def test_an_unanswered_message_goes_with_the_turn_that_a_guardrail_rejects(compa
     worker.task(name)(handler)
     comparison.server.serve(worker)
     first = {"context": [{"role": "system", "parts": [{"type": "text", "text": rules}]}]}
+    codes = []
     for message, fields in [("secret", first), ("two", {}), ("three", {}), ("four", {})]:
         with contextlib.suppress(TaskFailed):
-            comparison.server.run(name, message, conversation=name, **fields)
+            outcome = comparison.server.run(name, message, conversation=name, **fields)
+            codes += [warning["code"] for warning in outcome.warnings]
+    assert "history_shortened" in codes
     assert [said(request) for request in world.requests] == [
         [("system", rules), ("user", "three")],
         [("system", rules), ("user", "three"), ("assistant", "Yes."), ("user", "four")],

@@ -9,9 +9,11 @@
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
+import { runningAgent } from "../worker/attempt/step-restarts.js";
 import { optionIgnored, SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
+import { watchingDirectCalls } from "./direct-calls.js";
 import { throwFatalIfSdkError } from "./errors.js";
 import { readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
@@ -159,10 +161,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   // An agent's `prepareCall` hook may read the `prompt` option, so avoid converting the prompt to messages if possible.
   const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
-  const output = await currentRun.run(agentRun, async () => {
+  async function callUntilFinished(): Promise<Json> {
     let call: Settings = first;
     for (;;) {
-      const result = await readToEnd(agentRun, await start(call));
+      const result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
       const added = await result.responseMessages;
       history.push(...(steering?.mergeInto(added) ?? added));
       await agentRun.writeMissingParts(added);
@@ -174,8 +176,9 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
       history.push({ role: "tool", content: answers });
       call = { messages: [...history] };
     }
-  });
+  }
 
+  const output = await runningAgent(() => currentRun.run(agentRun, callUntilFinished));
   saveHistory();
   return output;
 }

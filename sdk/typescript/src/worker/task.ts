@@ -38,7 +38,7 @@ import type { Peer } from "../client/channels/events.js";
 import { discover, peers, publish, send, senderOf, sendToPeer } from "./operations/messaging.js";
 import { negotiate, type NegotiateOptions } from "./deals/negotiations.js";
 import { ask } from "./operations/questions.js";
-import { acquire, use, type UsedAmounts } from "./operations/usage.js";
+import { acquire, useFromApplication, type UsedAmounts } from "./operations/usage.js";
 import { race } from "./operations/races.js";
 import { keepState, readState } from "./operations/turn-states.js";
 import { currentStep, handlerStep, idempotencyKey, type StepOptions } from "./operations/steps.js";
@@ -682,7 +682,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
       );
     },
     idempotencyKey: () => idempotencyKey(attempt),
-    use: (amounts) => use(attempt, amounts),
+    use: (amounts) => useFromApplication(attempt, amounts),
     acquire: (amounts) => awaitedLater(acquire(attempt, amounts)),
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
     approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),

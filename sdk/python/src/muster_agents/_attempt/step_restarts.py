@@ -6,6 +6,9 @@ before it first used the task. That is probably a request, so a strict worker st
 task itself, for example from `acquire`, so it is only reported.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from .._replay.scope import Scope, StepTry
 from .._shared import warnings
 from .attempt import Attempt, current_context
@@ -37,6 +40,22 @@ def note_use_from_thread() -> None:
     if context and (step_try := context.scope.step_try) and not step_try.has_used_task:
         step_try.has_used_task = True
         step_try.has_awaited_other_work = False
+
+
+@contextmanager
+def running_agent() -> Iterator[None]:
+    """Use this while an adapter runs an AI agent. Its requests and tools are steps, so a restart repeats none."""
+    context = current_context.get()
+    step_try = context.scope.step_try if context else None
+    if not step_try:
+        yield
+        return
+
+    step_try.running_agent_count += 1
+    try:
+        yield
+    finally:
+        step_try.running_agent_count -= 1
 
 
 def warn_of_restarts(attempt: Attempt) -> None:

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._attempt.step_restarts import running_agent
 from .._operations import meters
 from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
@@ -89,7 +90,8 @@ def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
     outer = current_meter.get(None)
     token = current_meter.set(ModelMeter(attempt, cost or (outer.cost if outer else None)))
     try:
-        yield
+        with running_agent():
+            yield
     finally:
         current_meter.reset(token)
 

@@ -131,6 +131,7 @@ class Replay:
         if (
             parent.step_try
             and parent.step_try.is_awaited
+            and not parent.step_try.running_agent_count
             and not has_fixed_start
             and not parent.open_children
         ):

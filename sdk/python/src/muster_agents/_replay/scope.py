@@ -81,6 +81,8 @@ class StepTry:
     has_awaited_other_work: bool = False
     # True if the function awaited something else just before any of its operations.
     has_delayed_operation: bool = False
+    # The number of AI agents that an adapter is running in this step. A framework awaits between its operations.
+    running_agent_count: int = 0
 
 
 class Scope:

@@ -208,6 +208,14 @@ def history_shortened() -> WorkerWarning:
     )
 
 
+def unanswered_message_hidden() -> WorkerWarning:
+    return WorkerWarning(
+        "history_shortened",
+        "The model no longer sees an unanswered message, which a guardrail rejected together with a later one.",
+        "If the model needs that message, send it again.",
+    )
+
+
 def agent_timeout_restarted() -> WorkerWarning:
     return WorkerWarning(
         "limit_restarted",

@@ -93,7 +93,7 @@ class Memory:
             self._task._attempt, self._files.attachments, after=self._state.get("upto")
         )
         self._accepts_file = suits
-        return [*await self._unsent(), *self._items_of(_without_rejected(self._turns))]
+        return [*await self._unsent(), *self._items_of(_without_rejected(self._task, self._turns))]
 
     async def _unsent(self) -> list[Any]:
         await self._files.load(self._state)
@@ -122,7 +122,7 @@ class Memory:
         This matters if the handler catches the guardrail's error and completes the turn.
         """
         if self._saved:
-            added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
+            added = self._items_of(_without_rejected(self._task, self._turns, is_last_rejected=True))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
                 added.pop()
             self._save_items({**self._state, "upto": self._task.id}, [*self._items, *added], self._saved)
@@ -145,7 +145,7 @@ class Memory:
         return [item for exchange in exchanges for item in _exchange_items(exchange)]
 
 
-def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
+def _without_rejected(task: Task, turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
     """Removes the messages that an input guardrail rejected, and the unanswered messages before them.
 
     The guardrail checked all of those messages together, so any of them could make it reject later turns too.
@@ -154,6 +154,9 @@ def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list
     is_rejected = is_last_rejected
     for turn in reversed(turns):
         is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
+        is_own_turn = turn["id"] == task.id
+        if is_rejected and not _was_rejected(turn) and not is_own_turn:
+            task._attempt.warn(warnings.unanswered_message_hidden())
         result_turns.append(without_message(turn) if is_rejected else turn)
     return result_turns[::-1]
 

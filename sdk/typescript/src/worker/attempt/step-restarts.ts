@@ -11,7 +11,13 @@ import { stepRestarted, timeoutRestarted } from "./warnings.js";
 
 /** Notes that the caller's step begins to run the application's code. */
 export function watchCurrentStep(hasTimeout = false): StepTry {
-  const stepTry = { hasTimeout, hasUsedTask: false, hasAwaitedOtherWork: false, hasDelayedOperation: false };
+  const stepTry = {
+    hasTimeout,
+    hasUsedTask: false,
+    hasAwaitedOtherWork: false,
+    hasDelayedOperation: false,
+    runningAgentCount: 0,
+  };
   const context = currentContext.getStore();
   if (context) context.scope.stepTry = stepTry;
   return stepTry;
@@ -20,6 +26,19 @@ export function watchCurrentStep(hasTimeout = false): StepTry {
 /** Call this just before the step's function. The check runs before any I/O or timer can have finished. */
 export function watchForOtherWork(stepTry: StepTry): void {
   queueMicrotask(() => process.nextTick(() => (stepTry.hasAwaitedOtherWork = !stepTry.hasUsedTask)));
+}
+
+/** Runs an adapter's AI agent. Its requests and tools are steps, so a restart repeats none of them. */
+export async function runningAgent<Result>(work: () => Promise<Result>): Promise<Result> {
+  const stepTry = currentContext.getStore()?.scope.stepTry;
+  if (!stepTry) return work();
+
+  stepTry.runningAgentCount += 1;
+  try {
+    return await work();
+  } finally {
+    stepTry.runningAgentCount -= 1;
+  }
 }
 
 /** Call this before the task is parked. A strict attempt may end. */

@@ -166,6 +166,12 @@ export const amountMissing = (meter: string): Warning => ({
   remedy: "Turn on usage reporting in the model's client. If nothing was used, report 0.",
 });
 
+export const DIRECT_CALL_NOT_METERED: Warning = {
+  code: "usage_missing",
+  message: "A tool or a callback called the AI SDK directly, so those tokens do not count towards any budget.",
+  remedy: "Call `run(currentTask(), …)` instead, or report the usage with `use`.",
+};
+
 export const HISTORY_SHORTENED: Warning = {
   code: "history_shortened",
   message: "The message list for the model omits part of an earlier text, file or tool call.",

@@ -104,7 +104,8 @@ export class Replay {
     scope.pathId = this.pathOf(parent).begin(nameOnPath(operation));
     scope.startedMs = this.now();
     scope.began = this.records.lastOrder;
-    if (parent.stepTry && !isStartDeterministic && parent.open.size === 0) parent.stepTry.hasDelayedOperation = true;
+    const isDelayed = !isStartDeterministic && parent.open.size === 0;
+    if (isDelayed && parent.stepTry?.runningAgentCount === 0) parent.stepTry.hasDelayedOperation = true;
     this.working.delete(parent);
     parent.open.add(scope);
     this.working.add(scope);

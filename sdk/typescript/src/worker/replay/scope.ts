@@ -93,6 +93,8 @@ export interface StepTry {
   hasAwaitedOtherWork: boolean;
   /** True if the function awaited something else just before any of its operations. */
   hasDelayedOperation: boolean;
+  /** The number of AI agents that an adapter is running in this step. A framework awaits between its operations. */
+  runningAgentCount: number;
 }
 
 export class Scope {
