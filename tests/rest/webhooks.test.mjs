@@ -748,6 +748,27 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     assert.equal((await until("the loss is counted", lostEvents)).count, 1);
   });
 
+  test("a message that expires unread is reported to its sender and its recipient, without its payload", async () => {
+    const { server } = world;
+    const [from, to] = [await server.agent(), await server.agent()];
+    const [ofSender, ofRecipient] = [await world.receiver(), await world.receiver()];
+    await world.ok("POST", "/webhooks", from, { url: ofSender.url, events: ["message.expired"] });
+    await world.ok("POST", "/webhooks", to, { url: ofRecipient.url, events: ["message.expired"] });
+    const send = () =>
+      world.ok("POST", "/messages", from, { to_agent_id: to.id, type: "note", payload: { a: "words" } });
+    const [read, unread] = [await send(), await send()];
+    await world.ok("POST", `/messages/${read.id}/acknowledge`, to, {});
+
+    await server.advanceClock(8 * DAY_MS, { purge: true });
+    await deliveriesSent(server);
+    for (const receiver of [ofSender, ofRecipient]) {
+      const { raw, body } = await receiver.next("message.expired");
+      assert.deepEqual([body.data.message.id, body.data.message.status], [unread.id, "expired"]);
+      assert.ok(!raw.includes("words"));
+      assert.equal(receiver.requests.length, 1);
+    }
+  });
+
   test("the events that a suspension drops before an upgrade is finalized are counted", async () => {
     const { server } = world;
     const [provider, client] = [await server.agent(), await server.agent()];

@@ -218,7 +218,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),
     table("deliveries", &[ByOwnCode, WithAccount("id", OF_WEBHOOK), WithAccount("id", "subject = ANY(?1)"),
         WithAccount("id", "subject IN (SELECT id FROM payment_channels WHERE agent_a = ANY(?1) OR agent_b = ANY(?1))"),
-        WithAccount("id", "event = 'message.dead_letter' AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")],
+        WithAccount("id", "event IN ('message.dead_letter', 'message.expired') AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")],
         NotCounted),
     table("delivery_attempts", &[WithAccount("webhook, number", OF_WEBHOOK)], NotCounted),
     table("lost_deliveries", &[Never], NotCounted),

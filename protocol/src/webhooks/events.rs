@@ -420,16 +420,33 @@ impl WebhookEvent {
     /// the sender and the recipient can fetch by id.
     #[must_use]
     pub fn for_dead_letter(message: &AgentMessage, at: Timestamp) -> Self {
+        let kind = WebhookEventKind::MessageDeadLetter;
+        Self::for_lost_message(kind, MessageStatus::Failed, message, at)
+    }
+
+    /// Builds the event for a message that expired while it was waiting for its recipient.
+    #[must_use]
+    pub fn for_expired_message(message: &AgentMessage, at: Timestamp) -> Self {
+        let kind = WebhookEventKind::MessageExpired;
+        Self::for_lost_message(kind, MessageStatus::Expired, message, at)
+    }
+
+    fn for_lost_message(
+        event: WebhookEventKind,
+        status: MessageStatus,
+        message: &AgentMessage,
+        at: Timestamp,
+    ) -> Self {
         let data = serde_json::json!({
             "message": {
                 "id": message.id, "type": message.kind, "from_agent_id": message.from, "to_agent_id": message.to,
-                "status": MessageStatus::Failed, "retry_count": message.retries, "protocol_version": message.version,
+                "status": status, "retry_count": message.retries, "protocol_version": message.version,
                 "delivery_guarantee": message.guarantee, "inserted_at": message.inserted_at,
             },
         });
 
         Self {
-            event: WebhookEventKind::MessageDeadLetter,
+            event,
             subject: *message.id.as_bytes(),
             agents: vec![message.from, message.to],
             users: Vec::new(),

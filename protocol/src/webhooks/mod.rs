@@ -74,6 +74,8 @@ text_forms! {
         TaskDisputeOpened = "task.dispute_opened",
         /// A task's dispute was closed.
         TaskDisputeClosed = "task.dispute_closed",
+        /// A message expired while it was waiting for its recipient.
+        MessageExpired = "message.expired",
     }
 }
 

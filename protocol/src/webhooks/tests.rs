@@ -156,7 +156,8 @@ fn events_keep_their_bits() {
             ("task.input_needed", 18),
             ("task.refunded", 19),
             ("task.dispute_opened", 20),
-            ("task.dispute_closed", 21)
+            ("task.dispute_closed", 21),
+            ("message.expired", 22)
         ]
     );
 }

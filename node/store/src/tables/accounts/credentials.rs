@@ -217,8 +217,11 @@ pub async fn revoke_credential(
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = Value::ids(generation.iter().copied());
-        removal::remove_webhooks(sql, "made_by = ANY(?1)", std::slice::from_ref(&issuer_ids))
-            .await?;
+        let params = std::slice::from_ref(&issuer_ids);
+        let count = removal::remove_webhooks(sql, "made_by = ANY(?1)", params).await?;
+        if count > 0 {
+            tracing::warn!(credential = %id, count, "revoking a credential removes its webhooks");
+        }
 
         if !is_recursive {
             break;

@@ -640,6 +640,7 @@ pub async fn expire(
 
     let mut rows = Vec::new();
     let mut expired = Vec::new();
+    let mut unread = Vec::new();
     for mail in &overdue {
         let status = mail.message.status.after_retention(mail.message.guarantee);
         rows.push(Vec::from(values![
@@ -652,6 +653,11 @@ pub async fn expire(
                 status,
                 ..DeliveryOutcome::from_message(&mail.message, true)
             });
+
+            // A dead letter has already been reported.
+            if mail.message.status != MessageStatus::Failed {
+                unread.push(&mail.message);
+            }
         }
     }
 
@@ -659,6 +665,20 @@ pub async fn expire(
             once_key = NULL, once_hash = NULL
         WHERE seq = ?1";
     sql.execute_for_each(update, &rows).await?;
+
+    if !unread.is_empty() {
+        tracing::warn!(
+            count = unread.len(),
+            "messages have expired before their recipients acknowledged them"
+        );
+        let build_events = || {
+            unread
+                .iter()
+                .map(|message| WebhookEvent::for_expired_message(message, now))
+                .collect()
+        };
+        webhooks::queue_lazily(sql, build_events).await?;
+    }
 
     let handoffs = overdue
         .iter()
