@@ -105,6 +105,7 @@ function registrationOf(
     capability,
     slots,
     handler: sharedType || input || output ? withType(handler, type) : handler,
+    ownHandler: handler,
     inputSchema: inputSchemaOf(type),
   };
 }

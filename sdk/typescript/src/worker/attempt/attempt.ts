@@ -113,6 +113,8 @@ export class Attempt {
   readonly messageIds = new Set<string | undefined>();
   /** Whether the handler has run an AI agent that reads steering messages. */
   hasSteeredAgent = false;
+  /** The application's own handler function, which tells the AI SDK adapter what variables belong to this attempt. */
+  handler: unknown;
   /** The values that `task.keep` has saved for later turns of the conversation, by name. */
   readonly states = new Map<string, unknown>();
   /** Wakes the supervisor, blocked writers and message listeners. Operations are woken individually with `wake`. */

@@ -105,6 +105,8 @@ export interface Registration extends HandlerOptions {
   capability: string;
   slots: number;
   handler: Handler;
+  /** The function that the application has registered, without the library's wrappers. */
+  ownHandler?: unknown;
   inputSchema?: object | undefined;
   // Whether to tell the server that the agent accepts direct messages from peers that are not agents.
   acceptsPeers?: boolean;
@@ -415,6 +417,7 @@ export class Consumer implements Transport, ChannelListener {
 
     const handler = (): Promise<unknown> => {
       if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
+      attempt.handler = this.#registration.ownHandler;
       return callHandler(this.#registration, createWorkerTask(attempt));
     };
 
