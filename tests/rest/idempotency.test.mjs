@@ -268,6 +268,24 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual([next.status, next.headers.get(REPLAYED)], [201, null]);
     assert.notEqual(next.data.id, first.data.id);
   });
+
+  test("a queued task, a priced task and a hiring are warned that their key has expired", async () => {
+    const { server, client, provider } = world;
+    const post = (path, name, body) =>
+      server.ok("POST", `/api/v1${path}`, { key: client.key, body, headers: key(name) });
+    const orderAll = async () => [
+      (await post("/tasks", "queued", { capability: "code" })).id,
+      (await post("/tasks", "priced", { ...world.body(), price: "1" })).id,
+      (await post(`/agents/${provider.id}/hire`, "hired", { price: "1", queue: true })).task.id,
+    ];
+
+    const earlier = await orderAll();
+    await server.advanceClock(DAY_MS + 61_000);
+    for (const [index, id] of (await orderAll()).entries()) {
+      const { warnings } = await server.ok("GET", `/api/v1/tasks/${id}`, { key: client.key });
+      assert.ok(warnings.find(({ code }) => code === "key_expired").message.includes(earlier[index]));
+    }
+  });
 });
 
 onNodeWithParties(

@@ -23,6 +23,7 @@ use muster_protocol::tasks::cleanups::progress::{
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::files::TaskFiles;
@@ -73,11 +74,12 @@ impl TaskContinuation {
         {
             let kept_records = records.iter().filter(|step| inherited.reuses(step));
             if let Some(warning) = repeat_warning(&cleanups, kept_records, task.created_at) {
-                let label = [("code", warning.metric_label())];
-                let counters = &self.context.metrics.task_warnings;
-                counters.get_or_create(&label).inc();
-                record.warnings.push(warning);
+                self.warn(record, warning);
             }
+        }
+
+        if request.from.is_none() || inheritance.is_some() {
+            Box::pin(self.warn_of_unfinished_order(&mut task, previous)).await?;
         }
 
         let has_retry_point = request.from.is_some() || !undone.is_empty();
@@ -115,6 +117,46 @@ impl TaskContinuation {
             },
             bytes,
         ))
+    }
+
+    fn warn(&self, record: &mut QueueRecord, warning: TaskWarning) {
+        let label = [("code", warning.metric_label())];
+        let counters = &self.context.metrics.task_warnings;
+        counters.get_or_create(&label).inc();
+        record.warnings.push(warning);
+    }
+
+    /// Warns `task` if a hiring or handoff of `previous` has not finished. No step record names such
+    /// a child, so a replay does not continue it.
+    async fn warn_of_unfinished_order(
+        &self,
+        task: &mut Task,
+        previous: &Task,
+    ) -> Result<(), Refusal> {
+        let previous_record = previous.queue.as_ref();
+        if !previous_record.is_some_and(|record| record.links.has_children) {
+            return Ok(());
+        }
+        let Some((child, client_side)) = self.context.store.unfinished_order(previous.id).await?
+        else {
+            return Ok(());
+        };
+
+        let warning = TaskWarning::from_server(
+            "child_not_resumed",
+            format!(
+                "The hiring or handoff {child} of the earlier task {} did not finish, and this task does \
+                 not resume it.",
+                previous.id
+            ),
+            "Unless the handler orders the work again, retry the earlier task's hirings and handoffs \
+             separately. A child from `task.call` is resumed automatically.",
+            task.created_at,
+        );
+        if let Some(record) = &mut task.queue {
+            self.warn(record, warning.private_to(client_side));
+        }
+        Ok(())
     }
 
     /// Keeps `task` from starting until the cleanups of the task `previous` have ended. A cleanup

@@ -126,6 +126,7 @@ impl Hirings {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }
 
+        self.factory.prepare_for_expired_key(&mut task).await?;
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_provider_offline(&mut task, may_queue);

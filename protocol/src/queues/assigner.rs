@@ -101,6 +101,8 @@ pub struct Assigner<'a> {
     /// tasks that need it in this batch. Those are the tasks that receive an event or start waiting
     /// for one.
     pub inboxes: HashMap<TaskId, EventInbox>,
+    /// The expired idempotency keys that new jobs reuse, each with the task that had the key.
+    pub expired_keys: HashMap<RequestHash, TaskId>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: RuleAdmission<'a>,
     result: BatchResult,
@@ -152,6 +154,7 @@ impl<'a> Assigner<'a> {
                 .collect(),
             relations: TaskRelations::default(),
             inboxes: HashMap::new(),
+            expired_keys: HashMap::new(),
             admission: RuleAdmission::new(rules, batch.now),
             result: BatchResult::default(),
         }
@@ -652,6 +655,11 @@ impl<'a> Assigner<'a> {
 
         for job in &mut new_jobs {
             self.admission.rules().set_fair_tag(job);
+
+            let key = job.task().and_then(|task| task.payment.request_hash);
+            if let Some(earlier) = key.and_then(|key| self.expired_keys.get(&key)) {
+                job.warn_of_expired_key(*earlier);
+            }
         }
 
         for mut job in in_fair_order(new_jobs) {

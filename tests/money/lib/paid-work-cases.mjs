@@ -218,4 +218,24 @@ export const PAID_WORK_CASES = {
     assert.equal((await handOff("twice")).data.id, first.data.id);
     for (const late of [await hire("late"), await handOff("late")]) assertRefused(late, 409, "TASK_NOT_ACTIVE");
   },
+
+  async "a retry is warned of a hiring or handoff that it does not resume"(market) {
+    const { backend, planner, seller } = market;
+    const orders = [
+      (parent_task_id) => market.ok(planner, `POST /agents/${seller.id}/hire`, { parent_task_id }),
+      (parent_task_id) => market.handOff({ parent_task_id }),
+      (id) => market.buy({ task: { id } }, "4"),
+    ];
+
+    const codes = [];
+    for (const order of orders) {
+      const { task } = await market.plan();
+      await order(task.id);
+      await market.cancel(task, backend);
+      const retry = await market.ok(backend, `POST /tasks/${task.id}/retry`);
+      codes.push(retry.warnings?.map(({ code }) => code));
+      await act(market.worker, "complete", await market.worker.next());
+    }
+    assert.deepEqual(codes, [["child_not_resumed"], ["child_not_resumed"], undefined]);
+  },
 };

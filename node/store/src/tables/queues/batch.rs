@@ -234,11 +234,11 @@ async fn decide(
         .copied()
         .filter(|agent| !batch.claim_counts.contains_key(agent))
         .collect();
-    let (mut jobs, candidates, claims, used_keys) = try_join4(
+    let (mut jobs, candidates, claims, keys) = try_join4(
         locks::lock_for_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, agents_without_claim_count),
-        idempotency_keys::find_used(sql, batch),
+        idempotency_keys::look_up(sql, batch),
     )
     .await?;
 
@@ -254,7 +254,8 @@ async fn decide(
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
-    assigner.mark_duplicate_jobs(used_keys);
+    assigner.mark_duplicate_jobs(keys.used);
+    assigner.expired_keys = keys.expired;
     assigner.inboxes = inboxes;
     apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
     assigner.request_counters_after_events();

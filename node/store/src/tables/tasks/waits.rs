@@ -26,7 +26,7 @@ use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::record::progress::Checkpoint;
-use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
@@ -263,6 +263,21 @@ async fn children_among(
     .await
 }
 
+async fn unfinished_order(
+    sql: &Sql<'_>,
+    parent: TaskId,
+) -> Result<Option<(TaskId, Side)>, SqlFailure> {
+    let query = "SELECT id, client, client_owner FROM tasks t
+        WHERE parent = ?1 AND status NOT IN ('completed', 'failed')
+            AND (hiring IS NOT NULL OR (SELECT 1 FROM handoffs WHERE task = t.id AND declined_at IS NULL) = 1)
+        LIMIT 1";
+    let read = |row: &mut Row<'_>| {
+        let (child, agent, owner) = (row.take()?, row.take()?, row.take()?);
+        Ok((child, Side { agent, owner }))
+    };
+    sql.optional(query, &values![parent], read).await
+}
+
 /// Returns the children that are queued, or that have a queued descendant. The search does not go
 /// below a running task, because that task's worker makes the same check for its own children.
 async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, SqlFailure> {
@@ -434,6 +449,11 @@ impl WaitStore for SqlStore {
 
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
         self.read(transaction!(|sql| checkpoint(sql, task).await))
+            .await
+    }
+
+    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<(TaskId, Side)>> {
+        self.read(transaction!(|sql| unfinished_order(sql, parent).await))
             .await
     }
 

@@ -25,23 +25,32 @@ use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.
-pub async fn release_expired_key(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailure> {
+/// Returns that older task.
+pub async fn release_expired_key(sql: &Sql<'_>, task: &Task) -> Result<Option<TaskId>, SqlFailure> {
     let Some(request) = &task.payment.request_hash else {
-        return Ok(());
+        return Ok(None);
     };
 
-    let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
+    let release_key =
+        "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2 RETURNING id";
     let expired_before = task.created_at.plus_ms(-KEY_RETENTION_MS);
-    sql.execute(release_key, &values![request, expired_before])
-        .await
-        .map(drop)
+    sql.optional(release_key, &values![request, expired_before], |row| {
+        row.take()
+    })
+    .await
 }
 
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.
 /// `floor` is a lower bound on the positions in that queue.
-pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
+pub async fn create_job(
+    sql: &Sql<'_>,
+    mut job: Job,
+    floor: i64,
+) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    release_expired_key(sql, &task).await?;
+    if let Some(earlier) = release_expired_key(sql, &task).await? {
+        job.warn_of_expired_key(earlier);
+    }
 
     // A queue interleaves the tasks of different fairness groups, usually one group per client.
     if job.needs_position() {

@@ -32,6 +32,31 @@ impl Job {
             "Send one request for each message, or send the texts as parts of one message.",
             created_at,
         );
+        self.warn_at_creation(warning);
+    }
+
+    /// Warns a new task that the task `earlier` had the same idempotency key, which has expired.
+    /// The client may reuse its keys on purpose, but it may also have repeated its request late.
+    pub fn warn_of_expired_key(&mut self, earlier: TaskId) {
+        let Some(task) = self.task() else {
+            return;
+        };
+
+        let warning = TaskWarning::from_server(
+            "key_expired",
+            format!(
+                "The task {earlier} had the same idempotency key. That key expired after 24 hours, so \
+                 this is a second task."
+            ),
+            "If you repeated the request, cancel this task. Otherwise, give each task its own key.",
+            task.created_at,
+        );
+        let client_side = task.client_side();
+        self.warn_at_creation(warning.private_to(client_side));
+    }
+
+    /// Adds a warning to a task that is not stored yet.
+    fn warn_at_creation(&mut self, warning: TaskWarning) {
         if self.store_warning(&warning) {
             self.as_created = self.task().cloned().map(Arc::new);
             self.effects.push(JobEffect::Warned(Box::new(warning)));
