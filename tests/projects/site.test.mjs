@@ -255,7 +255,17 @@ describe("a project's objects", { concurrency: true }, () => {
     await writeFile(path.join(moved, "wrangler.jsonc"), config({ name: "shop" }));
     assert.equal(await addFrom(moved), 3);
     const migrations = [{ transferred_classes: [{ from: "Note", from_script: "shop", to: "Note" }] }];
-    assert.equal(await addFrom(await folderWith({ name: "store", migrations })), 4);
+    const store = await folderWith({
+      name: "store",
+      migrations,
+      kv_namespaces: [{ binding: "CACHE" }],
+      main: "mail.mjs",
+    });
+    const withEmail =
+      'import site from "./worker.mjs"; export * from "./worker.mjs"; export default { ...site, email() {} };';
+    await writeFile(path.join(store, "mail.mjs"), withEmail);
+    assert.equal(await addFrom(store), 4);
+    assert.match(world.hosting.logs, /KV data of shop stays there.*email\(\) handler is never called/s);
     assert.equal((await showClass(world, "note")).project, "store");
   });
 

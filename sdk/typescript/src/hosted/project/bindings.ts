@@ -135,7 +135,11 @@ export function reportMissing(config: Config): void {
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
   }
 
-  if (config.migrations?.some((migration) => migration.transferred_classes?.some(({ from, to }) => from !== to))) {
+  const transfers = (config.migrations ?? []).flatMap((migration) => migration.transferred_classes ?? []);
+  if (transfers[0] && config.kv_namespaces?.length) {
+    warn(`\`transferred_classes\` does not move KV namespaces. The KV data of ${transfers[0].from_script} stays there`);
+  }
+  if (transfers.some(({ from, to }) => from !== to)) {
     warn(
       "Muster ignores an entry of `transferred_classes` whose `from` and `to` differ. Transfer the class under its " +
         "old name, and then rename it with `renamed_classes`",

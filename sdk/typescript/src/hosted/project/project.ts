@@ -16,7 +16,7 @@ import { ObjectRun } from "../objects/object-run.js";
 import { DurableObject, env } from "../objects/workers.js";
 import { promiseTry } from "../storage.js";
 import { Assets } from "./assets.js";
-import { addUserBindings, addVariables, reportMissing } from "./bindings.js";
+import { addUserBindings, addVariables, reportMissing, warn } from "./bindings.js";
 import { loadProject } from "./bundle.js";
 import { checkClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
 import { type Config, hasBehaviour } from "./config.js";
@@ -165,6 +165,11 @@ export class Project {
   #checkExports(): void {
     const { main, name, services = [] } = this.#config;
     checkClasses(this.#storedNames, (exported) => this.#classOf(exported));
+    const handlers = this.#module.default as { email?: unknown; prototype?: { email?: unknown } } | undefined;
+    if (handlers?.email ?? handlers?.prototype?.email) {
+      warn("Muster receives no email, so the project's email() handler is never called");
+    }
+
     // A service binding to a missing entry point causes only a warning. The project still works until it uses that
     // binding.
     for (const { service, entrypoint } of services) {
