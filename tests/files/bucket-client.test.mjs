@@ -25,6 +25,7 @@ class MockAws {
   lifetimeMs = 3_600_000;
   /** Returns the status and code with which a request fails. The status 0 cuts the connection. */
   failure = () => undefined;
+  deletionHeaders = {};
 
   static async start(t) {
     const aws = new MockAws();
@@ -47,7 +48,8 @@ class MockAws {
     if (method === "GET" && !this.objects.has(url)) return fail(404, "NoSuchKey");
     if (method === "PUT") this.objects.set(url, body);
     if (method === "DELETE") this.objects.delete(url);
-    response.writeHead(200, { etag: '"1"' }).end(method === "GET" ? this.objects.get(url) : "");
+    const extraHeaders = method === "DELETE" ? this.deletionHeaders : {};
+    response.writeHead(200, { etag: '"1"', ...extraHeaders }).end(method === "GET" ? this.objects.get(url) : "");
   }
 
   #credentials({ pathname, searchParams }, headers) {
@@ -61,6 +63,7 @@ class MockAws {
   async startNode(t, env) {
     const server = await Server.start({ set: this.settings, env });
     t.after(() => server.end());
+    this.node = server;
     return new Files(server, await server.agent());
   }
 
@@ -148,6 +151,23 @@ test("the doctor finds each missing permission and incomplete credentials", asyn
     assert.match(await aws.doctor(KEYS), /^fail.*the bucket returned 403 Forbidden AccessDenied$/, denied);
   }
   assert.match(await aws.doctor({ AWS_ACCESS_KEY_ID: "id" }), /^fail.*AWS_SECRET_ACCESS_KEY is not/);
+});
+
+test("a bucket that keeps deleted objects is reported", async (t) => {
+  const aws = await MockAws.start(t);
+  const versioned = { "x-amz-delete-marker": "true", "x-amz-version-id": "3" };
+  for (const [headers, finding] of [
+    [{ "x-amz-version-id": "3" }, /^ok/],
+    [{ ...versioned, "x-amz-version-id": "null" }, /^ok/],
+    [versioned, /^warn.*versioning enabled/],
+  ]) {
+    aws.deletionHeaders = headers;
+    assert.match(await aws.doctor(KEYS), finding);
+  }
+
+  const files = await aws.startNode(t, KEYS);
+  await files.ask("DELETE", `/${(await files.upload("a")).id}`);
+  await until("the node warns", () => /versioning enabled/.test(aws.node.logs));
 });
 
 test("the most specific region wins, and every prefix names the same objects as in earlier releases", async (t) => {

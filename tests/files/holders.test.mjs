@@ -105,6 +105,23 @@ describe("a task's files", () => {
     assert.equal(String(await as(fleet.client).read(file)), "draft");
   });
 
+  test("stay with the other tasks of a chain of retries, which a deletion names", async () => {
+    const { fleet, worker } = await working();
+    const ids = [(await fleet.give()).id];
+    for (const isRetried of [true, true, false]) {
+      await act(worker, "fail", await worker.next(), { error: "Lost.", retry: false });
+      if (isRetried) ids.push((await fleet.ok(fleet.client, `POST /${ids.at(-1)}/retry`)).id);
+    }
+
+    const [first, second, third] = ids;
+    const { remaining_copies } = await fleet.ok(fleet.client, `DELETE /${second}`);
+    assert.deepEqual(remaining_copies.toSorted(), [first, third].toSorted());
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: fleet.client.key };
+    const { stderr } = await muster(["task", "delete", first], { env });
+    assert.match(stderr, new RegExp(`delete them too: ${third}\n`));
+    assert.deepEqual(await fleet.ok(fleet.client, `DELETE /${third}`), { removed: true });
+  });
+
   test("that arrive inline are stored once, and released programs get what they sent", async () => {
     const { fleet, worker, as } = await working();
     const chat = new Chat(fleet);
@@ -220,6 +237,22 @@ describe("a task's files", () => {
     await schedules.ok("DELETE", "/report");
     await passDays(6);
     assert.deepEqual([await exists(scheduled), await exists(sent)], [false, false]);
+  });
+
+  test("stay, without being shared, while the middle of a text names them", async () => {
+    const { fleet, worker, as } = await working();
+    const [named, linked] = [await as(fleet.client).upload("a"), await as(fleet.client).upload("b")];
+    const foreign = await as(await fleet.agent()).upload("c");
+    const task = await fleet.give({ input: `Compare ${named.url} with ${foreign.url}.` });
+    await fleet.ok(fleet.client, `POST /${task.id}/events`, { name: "scan", body: { url: `see ${linked.url}` } });
+    const claim = await worker.next();
+    assert.deepEqual([await as(worker.agent).status(named), await as(worker.agent).status(linked)], [404, 404]);
+    await act(worker, "complete", claim);
+
+    await passDays(2);
+    assert.deepEqual(await Promise.all([named, linked, foreign].map(exists)), [true, true, false]);
+    await fleet.ok(fleet.client, `DELETE /${task.id}`);
+    assert.deepEqual(await Promise.all([named, linked].map(exists)), [false, false]);
   });
 
   test("that an event, an answer or a step refers to reach the worker and a retry, and go with the task", async () => {

@@ -21,6 +21,7 @@ use smol_str::SmolStr;
 
 use super::Erasure;
 use crate::ports::store::erasure::{TaskErasureStep, TaskSelection};
+use crate::ports::store::if_found;
 use crate::runtime::pacing::Pacer;
 
 /// The maximum number of capability names that an erasure collects. Analytics stores fewer names
@@ -60,17 +61,23 @@ pub(super) fn ignore_if_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result
 }
 
 impl Erasure {
-    /// Erases one task with its descendants.
+    /// Erases one task with its descendants. Returns the tasks that still have a copy of its data,
+    /// because retries link them to it. They are not erased, because a client may delete a failed
+    /// task and still need the result of its retry.
     ///
     /// # Errors
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
     /// open, or if the payment for the task or a descendant is disputed.
-    pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
+    pub async fn erase_task(&self, task: &Task) -> Result<Vec<TaskId>, Refusal> {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
         self.require_no_disputes(TaskSelection::One(task.id))
             .await?;
+
+        // The links are deleted with the task, so read them first.
+        let linked_tasks = self.core.store.tasks_linked_by_retries(task.id).await?;
+
         if let Some(conversation) = task.conversation_if_turn() {
             let open_turns = self
                 .core
@@ -88,7 +95,24 @@ impl Erasure {
             .await?;
         // Delete the files that were attached only to the erased tasks.
         self.core.files.delete_released(vec![task.client]).await?;
-        Ok(self.core.journals.clear().await?)
+        self.core.journals.clear().await?;
+
+        Box::pin(self.tasks_with_content(linked_tasks)).await
+    }
+
+    /// Leaves out the tasks that were deleted, or whose content was erased with their conversation.
+    async fn tasks_with_content(&self, ids: Vec<TaskId>) -> Result<Vec<TaskId>, Refusal> {
+        let mut remaining = Vec::new();
+        for id in ids {
+            let Some(task) = if_found(self.core.store.task_without_input(id).await)? else {
+                continue;
+            };
+            let is_erased = task.queue.is_some_and(|record| record.is_erased);
+            if !is_erased {
+                remaining.push(id);
+            }
+        }
+        Ok(remaining)
     }
 
     /// Erases the selected tasks. Open tasks are cancelled first, and tasks in review are paid.

@@ -5,6 +5,8 @@
 mod settings;
 mod transport;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -34,12 +36,19 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(45),
 };
 
+pub const VERSIONING_WARNING: &str =
+    "The bucket has versioning enabled, so it keeps the files that Muster deletes or erases.";
+pub const VERSIONING_ADVICE: &str =
+    "Suspend versioning and delete the old versions, or add a lifecycle rule that expires them.";
+
 pub struct S3Bucket {
     client: AmazonS3,
     /// The text that is put in front of each object's name. It is the part of the setting
     /// `files.prefix` after the last slash. For example, if the setting is `a/b/c-`, this field is
     /// `c-`. The rest, `a/b`, goes into the S3 client's URL.
     name_prefix: String,
+    keeps_deleted_objects: Arc<AtomicBool>,
+    versioning_warning: Once,
 }
 
 fn unavailable_error(error: object_store::Error) -> StoreError {
@@ -72,8 +81,14 @@ impl S3Bucket {
             return Ok(None);
         };
 
+        let keeps_deleted_objects = Arc::new(AtomicBool::new(false));
+        let transport = S3Transport {
+            connector: Connector::new(roots()),
+            keeps_deleted_objects: keeps_deleted_objects.clone(),
+        };
+
         let client = settings::builder(name, files, &config::environment()?)?
-            .with_http_connector(S3Transport(Connector::new(roots())))
+            .with_http_connector(transport)
             .with_retry(RETRIES)
             // The payload needs no signed hash, because each piece already ends in a checksum.
             .with_unsigned_payload(true)
@@ -91,7 +106,15 @@ impl S3Bucket {
         Ok(Some(Self {
             client,
             name_prefix,
+            keeps_deleted_objects,
+            versioning_warning: Once::new(),
         }))
+    }
+
+    /// Returns whether one of the deletions so far has shown that the bucket keeps old versions.
+    #[must_use]
+    pub fn keeps_deleted_objects(&self) -> bool {
+        self.keeps_deleted_objects.load(Ordering::Relaxed)
     }
 
     fn path(&self, name: &str) -> StoreResult<Path> {
@@ -137,6 +160,12 @@ impl FileBucket for S3Bucket {
 
     async fn delete(&self, file: FileId, number: u64) -> StoreResult<()> {
         let path = self.path(&format!("{file}/{number}"))?;
-        none_if_missing(self.client.delete(&path).await).map(drop)
+        none_if_missing(self.client.delete(&path).await)?;
+
+        if self.keeps_deleted_objects() {
+            self.versioning_warning
+                .call_once(|| tracing::warn!("{VERSIONING_WARNING} {VERSIONING_ADVICE}"));
+        }
+        Ok(())
     }
 }

@@ -103,14 +103,14 @@ pub fn files_in(document: &Json) -> Vec<FileId> {
 /// What a mention of a file asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mention {
-    /// The file must not expire. This is all that a string in another field than `url` asks for,
-    /// because the string may be text that the document's sender has only passed on.
+    /// The file must not expire. This is all that a reference asks for unless it begins a `url`
+    /// field, because it may be text that the document's sender has only passed on.
     Keep,
     /// The document's recipient may also read the file.
     Share,
 }
 
-/// The files that some documents mention. Every JSON string that begins with a reference counts.
+/// The files that some documents mention. A reference counts anywhere in a JSON string.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MentionedFiles(BTreeMap<FileId, Mention>);
 
@@ -126,14 +126,16 @@ impl MentionedFiles {
 
     /// Adds the files that a JSON text mentions.
     pub fn add_from(&mut self, json: &[u8]) {
-        for start in memmem::find_iter(json, QUOTED_SCHEME) {
-            let rest = &json[start + QUOTED_SCHEME.len()..];
+        for start in memmem::find_iter(json, SCHEME) {
+            let rest = &json[start + SCHEME.len()..];
             let id = String::from_utf8_lossy(rest.get(..ID_BYTES).unwrap_or_default());
             let Ok(file) = id.parse::<FileId>() else {
                 continue;
             };
 
-            let mention = if ends_with_field(&json[..start], "\"url\"") {
+            let before_string = json[..start].strip_suffix(b"\"");
+            let is_url = before_string.is_some_and(|before| ends_with_field(before, "\"url\""));
+            let mention = if is_url {
                 Mention::Share
             } else {
                 Mention::Keep

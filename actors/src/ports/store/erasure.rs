@@ -106,6 +106,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     ) -> StoreResult<Option<ExpiredTasks>>;
     /// Returns the open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of a task's retries, of the tasks that it retries, and of their other retries.
+    async fn tasks_linked_by_retries(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Returns some of the tasks with an open dispute that erasing this selection would delete.
     async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.

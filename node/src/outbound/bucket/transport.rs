@@ -2,6 +2,8 @@
 
 use std::error::Error;
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -91,13 +93,33 @@ fn error_from_response(service: &str, response: &Response<Bytes>) -> HttpError {
     )
 }
 
+/// Returns whether this response to a deletion says that the bucket has only hidden the object
+/// behind a *delete marker*. A version id alone would prove nothing, because some services send one
+/// without keeping versions. The id is `null` while versioning is suspended, and a new object is
+/// then really deleted.
+fn has_kept_deleted_object(response: &Response<Bytes>) -> bool {
+    let headers = response.headers();
+    let has_marker = headers
+        .get("x-amz-delete-marker")
+        .is_some_and(|value| value == "true");
+    let has_version = headers
+        .get("x-amz-version-id")
+        .is_some_and(|value| value != "null");
+    has_marker && has_version
+}
+
 #[derive(Clone)]
-pub(super) struct S3Transport(pub(super) Connector);
+pub(super) struct S3Transport {
+    pub(super) connector: Connector,
+    /// Set once the bucket has kept a deleted object. The S3 client does not pass on the headers
+    /// that show this.
+    pub(super) keeps_deleted_objects: Arc<AtomicBool>,
+}
 
 impl S3Transport {
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
         let response = self
-            .0
+            .connector
             .send(request)
             .await
             .map_err(|error| with_causes(&error))?;
@@ -147,6 +169,9 @@ impl HttpService for S3Transport {
 
         match tokio::time::timeout(TIMEOUT, self.exchange(Request::from_parts(head, body))).await {
             Ok(Ok(response)) if response.status().is_success() => {
+                if has_kept_deleted_object(&response) {
+                    self.keeps_deleted_objects.store(true, Ordering::Relaxed);
+                }
                 Ok(response.map(HttpResponseBody::from))
             }
             Ok(Ok(response)) => Err(error_from_response(service, &response)),

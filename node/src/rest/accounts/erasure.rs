@@ -15,7 +15,7 @@ use crate::auth::Caller;
 use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::agents::require_own_agent;
 use crate::rest::common::extract::{AgentInPath, Id, Operator, State};
-use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 use crate::rest::tasks::{TaskRole, require_role};
 
 /// The progress of an erasure.
@@ -32,6 +32,19 @@ pub struct ErasedResponse {
     /// 404 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,
+}
+
+/// Confirms the deletion of a task.
+#[derive(Serialize, ToSchema)]
+#[schema(as = RemovedTask)]
+pub struct RemovedTaskResponse {
+    /// Always true.
+    removed: bool,
+    /// The tasks that still have a copy of the deleted task's data: its retries, the tasks that it retried, and their
+    /// other retries. Lists at most 20 tasks, and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_copies: Vec<TaskId>,
 }
 
 async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
@@ -60,11 +73,14 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
 /// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
 /// A task in review is paid first. A task whose payment is disputed cannot be deleted.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+    responses((status = 200, body = Envelope<RemovedTaskResponse>), ErrorResponses))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = require_role(&app, &caller, id, TaskRole::Client).await?;
-    app.erasure.erase_task(&task).await?;
-    ApiResponse::ok(&RemovedResponse { removed: true })
+    let remaining_copies = app.erasure.erase_task(&task).await?;
+    ApiResponse::ok(&RemovedTaskResponse {
+        removed: true,
+        remaining_copies,
+    })
 }
 
 /// Deletes all conversations, tasks and files of one of the calling agent's end users.

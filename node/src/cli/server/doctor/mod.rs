@@ -17,7 +17,7 @@ use crate::cli::common::output;
 use crate::cli::{ConfigArguments, RunError, ServerArguments, print};
 use crate::config::{self, Config, OPEN_REGISTRATION_WARNING};
 use crate::http::connection_slots::{SPARE_DESCRIPTORS, connections_for_open_files};
-use crate::outbound::bucket::S3Bucket;
+use crate::outbound::bucket::{S3Bucket, VERSIONING_ADVICE, VERSIONING_WARNING};
 
 /// A smaller clock difference causes no warning, because it could be a measurement error.
 const SKEW_WARN_MS: i64 = 2_000;
@@ -206,6 +206,9 @@ async fn check_bucket(config: &Config, report: &mut DoctorReport) {
     match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
         Ok(None) => {}
         Ok(Some(bucket)) => match Box::pin(bucket.probe()).await {
+            Ok(()) if bucket.keeps_deleted_objects() => {
+                report.warn("bucket", VERSIONING_WARNING, VERSIONING_ADVICE);
+            }
             Ok(()) => report.ok("bucket", "a test object was written, read and deleted"),
             Err(error) => report.fail("bucket", error, advice),
         },

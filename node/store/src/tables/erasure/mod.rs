@@ -22,6 +22,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
 
 use super::idempotency;
+use super::tasks::retries;
 use crate::sql::{Value, transaction, values};
 use crate::{Backend, SqlStore};
 
@@ -90,6 +91,11 @@ impl ErasureStore for SqlStore {
 
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| tasks::open_relatives(sql, task).await))
+            .await
+    }
+
+    async fn tasks_linked_by_retries(&self, task: TaskId) -> StoreResult<Vec<TaskId>> {
+        self.read(transaction!(|sql| retries::linked_tasks(sql, task).await))
             .await
     }
 

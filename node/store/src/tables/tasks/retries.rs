@@ -16,6 +16,7 @@
 
 mod events;
 
+use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
 use muster_protocol::base::ids::TaskId;
 
 use self::events::RetryTransfer;
@@ -49,6 +50,19 @@ pub async fn current_retry(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>
         .one(&current_query("?1::uuid"), &values![task], |row| row.take())
         .await?;
     Ok(Some(current).filter(|current| *current != task))
+}
+
+/// Returns some of the other tasks that are linked to a task by retries, oldest first. These are the
+/// earlier tasks, the later retries and the forks.
+pub async fn linked_tasks(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, SqlFailure> {
+    let query = "WITH RECURSIVE earlier (id) AS (SELECT ?1::uuid
+            UNION SELECT l.task FROM earlier JOIN retry_links l ON l.retry = earlier.id),
+        linked (id) AS (SELECT id FROM earlier
+            UNION SELECT l.retry FROM linked JOIN retry_links l ON l.task = linked.id)
+        SELECT id FROM linked WHERE id <> ?1 AND (SELECT 1 FROM tasks WHERE tasks.id = linked.id) IS NOT NULL
+        ORDER BY id LIMIT ?2";
+    sql.many(query, &values![task, LISTED_RECORDS_MAX], |row| row.take())
+        .await
 }
 
 /// Returns the later tasks of a task's chain that still exist, in order. Forks are excluded.
