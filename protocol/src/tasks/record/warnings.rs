@@ -31,6 +31,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "background_error",
     "budget_not_inherited",
     "child_input_changed",
+    "child_not_resumed",
     "cleanup_failed",
     "cleanup_repeated",
     "cleanup_skipped",
@@ -38,8 +39,11 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_withdrawn",
     "error_not_restored",
     "history_shortened",
+    "event_not_returned",
+    "event_unread",
     "input_field_ignored",
     "input_varies",
+    "key_expired",
     "limit_restarted",
     "listener_unbound",
     "memory_conflict",
@@ -64,6 +68,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "step_restarted",
     "step_still_running",
     "summary_unusable",
+    "undo_not_run",
     "usage_missing",
 ];
 /// The metric's label for all codes that are not in [`KNOWN_CODES`].
