@@ -19,7 +19,11 @@ const asksFor =
     const asked = { id: "sure", schema: { type: "boolean" }, call: isTool ? call.id : undefined, ...question };
     return end("release", { questions: [asked] });
   };
-const scripts = { ask: asksFor({ kind: "input", prompt: "Delete?" }), tool: asksFor({ kind: "tool" }) };
+const scripts = {
+  approve: asksFor({ kind: "approval", prompt: "Delete?" }),
+  ask: asksFor({ kind: "input", prompt: "Delete?" }),
+  tool: asksFor({ kind: "tool" }),
+};
 
 async function setUp() {
   const fleet = await world.fleet();
@@ -47,6 +51,24 @@ test("A2A", async () => {
   await assert.rejects(client.sendMessage(a2aMessage("maybe", { taskId })), /must be yes or no/);
   const answered = await client.sendMessage(a2aMessage("No, thanks", { taskId }));
   assert.equal(artifactText(answered.artifacts[0]), "got false");
+});
+
+test("an answer that only resembles an approval is rejected, and the question stays open", async () => {
+  const doors = await setUp();
+  const client = await doors.a2a();
+  const { id: taskId } = await client.sendMessage(a2aMessage("approve"));
+  await assert.rejects(client.sendMessage(a2aMessage("Sure!", { taskId })), /true or false for an approval/);
+  const answered = await client.sendMessage(a2aMessage("yes", { taskId }));
+  assert.equal(artifactText(answered.artifacts[0]), "got true");
+
+  const agent = doors.agent();
+  await say(agent, "approve");
+  const resume = (payload) => agent.runAgent({ resume: [{ interruptId: "sure", status: "resolved", payload }] });
+  for (const payload of ["yes", { approved: "true" }, { confirmed: true }]) {
+    await assert.rejects(resume(payload), /true or false for an approval/);
+  }
+  await resume(true);
+  assert.equal(contents(agent).at(-1), "got true");
 });
 
 test("OpenAI Responses, also if the request is repeated", async () => {

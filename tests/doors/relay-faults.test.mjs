@@ -108,6 +108,18 @@ test("the task has a warning for dropped request fields, a truncated answer and 
   }
 });
 
+test("the turn after a failed one has a warning if the relay shortens the history", async () => {
+  const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
+  const server = await recording(world.open, (response, { body }) => {
+    if (body.messages.at(-1).content !== "again") return response.writeHead(400).end("{}");
+    return response.end(sse(delta({ content: "a" }), delta({}, "stop"), usage, "[DONE]"));
+  });
+  const site = await behind("openai", server);
+  const chat = site.doors.chat();
+  for (const text of ["long".repeat(10_000), "again"]) await chat.sendMessage({ text });
+  assert.match(String(await warningsOf(site)), /^history_shortened: /);
+});
+
 test("a model gets the messages that a backend changes in a tool round, and only an end user's allowed fields", async () => {
   const server = await openAiServer(world.open);
   const { doors, fleet } = await behind("openai", server, "--end-user-fields", "tools, max_tokens");

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::object::{Object, as_text};
 use crate::base::json::Json;
+use crate::base::schema_input::ScalarSchema;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion};
 
@@ -111,6 +112,14 @@ pub(super) fn error_answer(question: &TaskQuestion, error: &str) -> TaskAnswer {
     }
 }
 
+/// Returns whether the text is a way to say yes, such as "sure". Unless a protocol defines such a
+/// text as an approval, it is too vague to grant one, and its sender did not mean to deny one.
+pub(super) fn sounds_like_yes(text: &str) -> bool {
+    let schema = serde_json::json!({ "type": "boolean" });
+    let decision = ScalarSchema::of(&schema).and_then(|boolean| boolean.parse(text));
+    decision == Some(serde_json::Value::Bool(true))
+}
+
 /// Converts the text that a person has typed into an answer. For an approval, only `yes` approves.
 #[must_use]
 pub fn text_answer(question: &TaskQuestion, text: &str) -> TaskAnswer {
@@ -119,6 +128,10 @@ pub fn text_answer(question: &TaskQuestion, text: &str) -> TaskAnswer {
             .trim()
             .trim_end_matches(['.', '!'])
             .eq_ignore_ascii_case("yes");
+        if !is_yes && sounds_like_yes(text) {
+            // The task rejects a value that is not a boolean, and its question stays open.
+            return value_answer(question, &text);
+        }
         return TaskAnswer {
             reason: (!is_yes).then(|| text.to_owned()),
             ..value_answer(question, &is_yes)

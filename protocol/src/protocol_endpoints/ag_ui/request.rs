@@ -18,7 +18,9 @@ use crate::protocol_endpoints::history::{
     ChatMessage, NewUserMessage, at_message_index, parse_tool_call, split_task_id, turn_name,
 };
 use crate::protocol_endpoints::object::{Object, as_text, object};
-use crate::protocol_endpoints::questions::{error_answer, own_call_id, value_answer};
+use crate::protocol_endpoints::questions::{
+    error_answer, own_call_id, sounds_like_yes, value_answer,
+};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion};
 
@@ -28,6 +30,18 @@ pub struct RunInput {
     pub options: Object,
     messages: Vec<Object>,
     resume: Vec<Object>,
+}
+
+/// Returns whether an entry of `resume` seems meant to grant an approval, but has the wrong form.
+fn is_malformed_approval(entry: &Object) -> bool {
+    let payload = entry.object("payload");
+    let decision = payload
+        .get("approved")
+        .or(payload.get("confirmed"))
+        .or(entry.get("payload"));
+    entry.text("status") == "resolved"
+        && !approves(entry)
+        && decision.is_some_and(|value| sounds_like_yes(&as_text(value)))
 }
 
 /// Returns whether an entry of `resume` grants an approval.
@@ -166,6 +180,10 @@ impl RunInput {
         };
 
         let parsed_answer = match question.kind {
+            // The task rejects a value that is not a boolean, and its question stays open.
+            QuestionKind::Approval if is_malformed_approval(entry) => {
+                value_answer(question, &entry.json("payload"))
+            }
             QuestionKind::Approval => TaskAnswer {
                 reason: entry.object("payload").string("reason"),
                 ..value_answer(question, &approves(entry))

@@ -11,7 +11,10 @@ fn only_yes_approves_and_other_text_is_the_reason() {
     for text in ["yes", " Yes! ", "YES."] {
         assert_eq!(answer(text), json!({ "question": "ok", "value": true }));
     }
-    for text in ["sure", "true", "yes, but less", ""] {
+    for text in ["sure", "true"] {
+        assert_eq!(answer(text), json!({ "question": "ok", "value": text }));
+    }
+    for text in ["no", "yes, but less", ""] {
         assert_eq!(
             answer(text),
             json!({ "question": "ok", "value": false, "reason": text })

@@ -23,7 +23,10 @@ impl TaskQuestion {
     /// Fails if the answer must be rejected. The error describes the valid answers.
     pub fn checked_answer(&self, value: &Json) -> Result<Json, String> {
         if !self.accepts_value(value) {
-            return Err("true or false for an approval".into());
+            return Err(
+                "true or false for an approval, or \"yes\" where a protocol sends answers as text"
+                    .into(),
+            );
         }
 
         let schema = self.answer_schema();

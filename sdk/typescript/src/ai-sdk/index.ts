@@ -161,7 +161,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   // An agent's `prepareCall` hook may read the `prompt` option, so avoid converting the prompt to messages if possible.
   const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
-  async function callUntilFinished(): Promise<Json> {
+  async function callUntilFinished(): Promise<unknown> {
     let call: Settings = first;
     for (;;) {
       const result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));

@@ -141,7 +141,7 @@ fn only_resolved_with_true_or_approved_true_approves() {
     for (status, payload, is_approved) in [
         ("resolved", json!(true), true),
         ("resolved", json!({ "approved": true }), true),
-        ("resolved", json!("true"), false),
+        ("resolved", json!("no"), false),
         ("resolved", json!({}), false),
         ("resolved", json!(null), false),
         ("cancelled", json!(true), false),
