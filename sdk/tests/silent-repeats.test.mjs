@@ -49,6 +49,42 @@ test("a schema that adds a function, or that accepts an input only once, is not 
   assert.deepEqual([model.warningCodes, other.warningCodes], [[], []]);
 });
 
+test("a step that gets the result of other arguments is reported unless it has an id", async () => {
+  const model = new TaskModel();
+  await model.runTwice(async (task) => {
+    await task.step("same", String, 1);
+    await task.step({ name: "identified", id: 1 }, String, task.attempt);
+    assert.equal(await task.step("save", String, task.attempt), "1");
+    await park(task);
+  });
+  assert.deepEqual([model.warningCodes, model.warnings.length], [["step_input_changed"], 1]);
+  assert.match(model.warnings[0].message, /'save'/);
+});
+
+test("a cleanup whose input changes is reported", async () => {
+  const model = new TaskModel();
+  model.routes.cleanups = () => ({ id: "cleanup" });
+  await model.runTwice(async (task) => {
+    await task.defer("release", task.attempt);
+    await park(task);
+  });
+  assert.deepEqual(model.warningCodes, ["step_not_replayed"]);
+});
+
+test("output fields that the schema drops are reported, but renamed fields are not", async () => {
+  async function warningsWith(parseUser) {
+    const output = { "~standard": { validate: ({ users }) => ({ value: { users: users.map(parseUser) } }) } };
+    const model = new TaskModel();
+    await model.run(withType(() => ({ users: [{ id: 1, hash: "secret" }] }), { capability: "job", output }));
+    return model.warnings;
+  }
+
+  const [warning] = await warningsWith(({ id }) => ({ id }));
+  assert.equal(warning.code, "output_field_undeclared");
+  assert.match(warning.message, /'users\[\]\.hash'/);
+  assert.deepEqual(await warningsWith(({ id, hash }) => ({ id, digest: hash })), []);
+});
+
 test("a step that has awaited other work stays on the worker while it acquires", async () => {
   const model = new TaskModel();
   const waits = [3_000, 0];

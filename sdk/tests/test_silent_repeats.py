@@ -70,6 +70,27 @@ class SilentRepeats(HandlerTest):
         await self.task.attempt(typed)
         self.assertEqual(self.task.warnings[1:], ["input_varies"])
 
+    async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
+        async def order(task):
+            await task.step("same", self.effect, "same")
+            await task.step(Step("identified", id=1), self.effect, task.attempt)
+            await task.step("save", self.effect, task.attempt)
+            await self.pause(task)
+
+        await self.task.attempt(order)
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual((self.effects, self.task.warnings), (["same", 1, 1], ["step_input_changed"]))
+
+    async def test_a_cleanup_whose_input_changes_is_reported(self):
+        async def order(task):
+            task._attempt.api.request = mock.AsyncMock(return_value={"id": "cleanup"})
+            await task.defer("release", task.attempt)
+            await self.pause(task)
+
+        await self.task.attempt(order)
+        await self.task.attempt(order)
+        self.assertEqual(self.task.warnings, ["step_not_replayed"])
+
     async def test_a_validator_that_accepts_an_input_only_once_does_not_fail_the_task(self):
         @dataclasses.dataclass
         class Ticket:

@@ -19,6 +19,7 @@ from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
 from .._attempt.stop_reports import is_timeout, may_have_awaited_request
 from .._replay.race_order import Backoff
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -121,6 +122,8 @@ class StepRun:
     is_blocked_by_drain: bool = False
     # The step's function and arguments, through which a replay finds the class of a recorded error.
     nearby: Sequence[object] = ()
+    # Whether the application chose the step's function and arguments. An adapter's arguments may vary by design.
+    has_application_arguments: bool = False
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         try:
@@ -142,6 +145,8 @@ class StepRun:
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
+                if self._has_changed_input(operation, record):
+                    attempt.warn(warnings.step_input_changed(record["name"]))
                 return await self._replay_outcome(scope, record)
 
             encoded = await self._run_with_retries(scope, record)
@@ -153,6 +158,16 @@ class StepRun:
             if self.step.undo is not None:
                 attempt.stop_reports.forget_result(scope.key)
             return decode_result(encoded, self.declared)
+
+    def _has_changed_input(self, operation: Operation, record: Record) -> bool:
+        """Returns whether a step without an id got the record of other arguments, because of its position."""
+        if operation.matching != "step" or not (self.has_application_arguments or operation.is_effect):
+            return False
+        # A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
+        if not record.get("attempt") or "digest" not in record:
+            return False
+        recorded_hash = record["digest"].removeprefix(PARTIAL_PREFIX)
+        return recorded_hash != (operation.digest or "").removeprefix(PARTIAL_PREFIX)
 
     async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
         await self.attempt.finish(scope, changes)

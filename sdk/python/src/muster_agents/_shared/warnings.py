@@ -29,6 +29,16 @@ def child_input_changed(target: str) -> WorkerWarning:
     )
 
 
+def step_input_changed(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_input_changed",
+        f"A replay passed other arguments to '{name}' than an earlier attempt did. The earlier outcome was "
+        "used, and the new arguments had no effect.",
+        "Compute values that change, such as the time or the rows of a query, in a step. If the difference "
+        "does not matter, give the step an `id`.",
+    )
+
+
 def step_after_failure(name: str) -> WorkerWarning:
     return WorkerWarning(
         "step_after_failure",

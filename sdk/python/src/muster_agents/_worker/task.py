@@ -711,7 +711,15 @@ async def run_step(
             return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
         return run(call)
 
-    step_run = StepRun(attempt, step, work, declared, is_blocked_by_drain=is_from_application, nearby=nearby)
+    step_run = StepRun(
+        attempt,
+        step,
+        work,
+        declared,
+        is_blocked_by_drain=is_from_application,
+        nearby=nearby,
+        has_application_arguments=is_watched,
+    )
     return await step_run.run(operation)
 
 

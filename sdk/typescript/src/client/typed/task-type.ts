@@ -111,11 +111,11 @@ export async function decodeInput(
 }
 
 /**
- * Validates the JSON form of an output, which is what callers receive. The parsed value is discarded, because each
- * caller applies the schema's transforms itself.
+ * Validates the JSON form of an output, which is what callers receive. Returns the parsed value, which must not be
+ * sent, because each caller applies the schema's transforms itself.
  */
-export async function checkOutput({ output }: TaskType, json: unknown): Promise<void> {
-  if (output) valueOf("output", await validateJson(output, json));
+export async function checkOutput({ output }: TaskType, json: unknown): Promise<unknown> {
+  return output ? valueOf("output", await validateJson(output, json)) : json;
 }
 
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {

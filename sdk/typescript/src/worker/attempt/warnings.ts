@@ -33,6 +33,22 @@ export const childInputChanged = (target: string): Warning => ({
   stops: true,
 });
 
+export const stepInputChanged = (name: string): Warning => ({
+  code: "step_input_changed",
+  message:
+    `A replay passed other arguments to '${name}' than an earlier attempt did. The earlier outcome was used, and ` +
+    "the new arguments had no effect.",
+  remedy:
+    "Compute values that change, such as the time or the rows of a query, in a step. If the difference does not " +
+    "matter, give the step an `id`.",
+});
+
+export const outputFieldUndeclared = (paths: string[]): Warning => ({
+  code: "output_field_undeclared",
+  message: `The output schema ignores the fields ${listed(paths)}, but the client receives them.`,
+  remedy: "Return the result of the schema's `parse` method, or add the fields to the schema.",
+});
+
 export const stepAfterFailure = (name: string): Warning => ({
   code: "step_after_failure",
   message:

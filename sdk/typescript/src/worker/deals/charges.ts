@@ -12,7 +12,7 @@ import { checkedAmount } from "../replay/encoding.js";
 import { asFatalRejection, Fatal } from "../errors.js";
 import { isFinished, ROOT } from "../replay/records.js";
 import { orderStep } from "../operations/race-waits.js";
-import { replayOutcome, requestOperation, retryOrThrow } from "../operations/steps.js";
+import { replayOutcome, requestOperation, retryOrThrow, warnIfInputChanged } from "../operations/steps.js";
 
 /** Whether the agent submitted this task to itself. Such a task is free, because an agent cannot pay itself. */
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
@@ -62,7 +62,11 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
   };
 
   await attempt.operation(operation, async (scope, record) => {
-    if (isFinished(record)) return replayOutcome(attempt, scope, record);
+    if (isFinished(record)) {
+      warnIfInputChanged(attempt, operation, record);
+      return replayOutcome(attempt, scope, record);
+    }
+
     // In `task.race`, only the first branch to finish wins. Before charging, wait until it is certain that no other
     // branch has already won.
     if (scope.participant) await orderStep(attempt, scope, scope.participant);

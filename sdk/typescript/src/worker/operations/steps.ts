@@ -15,7 +15,7 @@ import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
 import { asRecorded } from "../replay/earlier-ids.js";
 import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
-import { stepAfterFailure, stepStillRunning } from "../attempt/warnings.js";
+import { stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
@@ -120,7 +120,7 @@ export function handlerStep(
     watchForOtherWork(watchCurrentStep(options.timeoutMs !== undefined));
     return work(...args);
   }
-  return step(attempt, options, watchedWork, args);
+  return step(attempt, options, watchedWork, args, true);
 }
 
 export async function step(
@@ -128,6 +128,7 @@ export async function step(
   options: StepOptions & { schema?: Schema },
   work: (...args: unknown[]) => unknown,
   args: unknown[],
+  hasHandlerArguments = false,
 ): Promise<unknown> {
   const { name, schema, undo } = options;
   warnOfUnknown("a step", options, STEP_OPTIONS, [], attempt.reportUnknown);
@@ -135,7 +136,7 @@ export async function step(
   if (capabilityOfUndo) attempt.isStrict = true;
 
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
-  const settings = { ...options, runsUserCode: true, capabilityOfUndo };
+  const settings = { ...options, runsUserCode: true, hasHandlerArguments, capabilityOfUndo };
   const operation = withEarlierName(attempt, operationOf(options, args));
   if (!schema) return runOnce(attempt, operation, run, settings);
 
@@ -203,7 +204,16 @@ interface RunOptions extends Partial<StepOptions> {
   isExemptFromBudget?: boolean;
   /** Whether the step runs the application's code, which may take any amount of time. */
   runsUserCode?: boolean;
+  /** Whether the handler chose the step's arguments. An adapter's arguments may vary by design. */
+  hasHandlerArguments?: boolean;
   capabilityOfUndo?: string | undefined;
+}
+
+/** Warns if a step without an id got the finished record of other arguments, because of its position. */
+export function warnIfInputChanged(attempt: Attempt, { recognition, digest }: Operation, record: StepRecord): void {
+  // A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
+  if (recognition !== "step" || !record.attempt || record.digest === undefined) return;
+  if (record.digest !== digest) attempt.warn(stepInputChanged(record.name));
 }
 
 /**
@@ -217,7 +227,10 @@ export function runOnce(
   options: RunOptions,
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
-    if (isFinished(record)) return replayOutcome(attempt, scope, record);
+    if (isFinished(record)) {
+      if (options.hasHandlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record);
+      return replayOutcome(attempt, scope, record);
+    }
 
     const { participant } = scope;
     // If an earlier attempt ended during the delay between two tries, wait for the rest of the delay.

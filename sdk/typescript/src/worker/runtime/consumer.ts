@@ -11,7 +11,7 @@ import type { Api } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import type { WorkerPart } from "../../client/tasks/parts.js";
 import type { Accepted, Parsed, Schema } from "../../client/typed/schema.js";
-import { checkOutput, type TaskType } from "../../client/typed/task-type.js";
+import type { TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../../client/values.js";
 import { Attempt } from "../attempt/attempt.js";
 import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
@@ -23,6 +23,7 @@ import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
 import { declaredFields, typedInput } from "../attempt/typed-input.js";
+import { checkTypedOutput } from "../attempt/typed-output.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
 import type { InterruptedHandlers } from "./interrupted-handlers.js";
@@ -154,7 +155,7 @@ export function withType(handler: (task: WorkerTask, input: unknown) => unknown,
     // An undo has no input. It reads `task.undoing` instead.
     const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, declared, task.input);
     const output = await collectOutput(await handler(task, input), task);
-    await checkOutput(type, output);
+    await checkTypedOutput(attemptOf(task), type, output);
     return output;
   };
 }
