@@ -64,6 +64,22 @@ describe("retries", () => {
     assert.ok(second.warnings[0].message.includes(first.id));
   });
 
+  test("a retry is warned that it starts without the checkpoint, unless it asks for that", async () => {
+    for (const [body, codes] of [
+      [undefined, ["checkpoint_not_inherited"]],
+      [{ from: 0 }, []],
+    ]) {
+      const fleet = await world.fleet();
+      const worker = await fleet.worker();
+      const task = await fleet.give();
+      assert.equal((await worker.say("renew", await worker.next(), { checkpoint: { sent: 3 } })).reason, undefined);
+      await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+
+      const { data: retry } = await fleet.ask(fleet.client, `POST /${task.id}/retry`, body);
+      assert.deepEqual(retry.warnings?.map(({ code }) => code) ?? [], codes);
+    }
+  });
+
   test("an approval inside a finished step or race needs `from`, and the number in the error asks again", async () => {
     for (const kind of ["step", "race"]) {
       const { worker, claim, cancel, retry } = await claimed();

@@ -258,6 +258,9 @@ impl TaskRetries {
         if request.from.is_some() {
             let overlap = self.checks.overlap_warning(&original, now).await?;
             record.warnings.extend(overlap);
+        } else {
+            let restart = Box::pin(self.checks.checkpoint_warning(&original, now)).await?;
+            record.warnings.extend(restart);
         }
 
         self.factory.set_queue_record(&mut task, record).await?;

@@ -207,6 +207,35 @@ impl RetryChecks {
         )))
     }
 
+    /// Returns a warning if the worker of `original` saved its progress in a checkpoint. A retry
+    /// inherits only step records, so it repeats that work.
+    pub(super) async fn checkpoint_warning(
+        &self,
+        original: &Task,
+        now: Timestamp,
+    ) -> Result<Option<TaskWarning>, Refusal> {
+        let record = original.queue.as_ref();
+        if record.is_some_and(|record| record.replay.is_some()) {
+            return Ok(None);
+        }
+        let checkpoint = self.context.store.worker_checkpoint(original.id).await?;
+        if checkpoint.is_none() {
+            return Ok(None);
+        }
+
+        let message = format!(
+            "The earlier task {} saved a checkpoint, but this task starts without it and may repeat its work.",
+            original.id
+        );
+        let remedy = "Save progress in step records, which a retry keeps. To start again on purpose, retry with `from` set to 0.";
+        Ok(Some(TaskWarning::from_server(
+            "checkpoint_not_inherited",
+            message,
+            remedy,
+            now,
+        )))
+    }
+
     /// Rejects a retry that would share a callback URL with an earlier retry that is still open.
     ///
     /// A callback URL delivers to only one task, so two open tasks cannot both inherit the step
