@@ -188,7 +188,8 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     const long = await busy.order({ how: "hang" });
     await becomes(long.contents, ["first"]);
     await (await until("its host is known", () => hosts.find(({ logs }) => logs.includes(`task ${long.id}`)))).kill();
-    assert.deepEqual((await busy.outcome(long, "completed")).output, { again: true });
+    const { output, warnings } = await busy.outcome(long, "completed");
+    assert.deepEqual([output, warnings.map(({ code }) => code)], [{ again: true }, ["output_not_taken_back"]]);
     await becomes(long.contents, ["first", "again"]);
     for (const task of tasks) assert.equal(runsOf(task, hosts), 1);
   });

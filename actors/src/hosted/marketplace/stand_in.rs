@@ -60,6 +60,11 @@ const RULE_NOT_ENFORCED: &str = r#"{
     "message": "A rule limits how many tasks like this one may run or start, but it cannot delay a task that is addressed to a hosted agent.",
     "remedy": "Submit the task to a capability instead."
 }"#;
+const OUTPUT_NOT_TAKEN_BACK: &str = r#"{
+    "code": "output_not_taken_back",
+    "message": "The hosted agent was interrupted and began this task again. Readers still see the output of the interrupted run.",
+    "remedy": "Submit the task to a capability, whose queue restarts the stream."
+}"#;
 
 /// Resolves to the chunk's sequence number once the chunk is stored.
 type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
@@ -184,11 +189,12 @@ impl StandIn {
                 return Ok(Err(InstanceFailure::NotRun));
             }
         }
-        if limits.bypasses_rule
-            && let Err(refusal) = Box::pin(self.warn_of_bypassed_rule(task.id)).await
-        {
-            let reason = refusal.message_or_default();
-            tracing::warn!(task = %task.id, reason, "cannot store the warning rule_not_enforced");
+        if limits.bypasses_rule {
+            Box::pin(self.warn(task.id, RULE_NOT_ENFORCED)).await?;
+        }
+        // Only a task from a queue has attempts, which restart its stream.
+        if is_retry && attempt.is_none() {
+            Box::pin(self.warn_of_kept_output(task)).await?;
         }
 
         let conversation = match task.conversation_if_turn() {
@@ -271,14 +277,33 @@ impl StandIn {
         ))
     }
 
-    /// Reports the warning in the same way as a worker would.
-    async fn warn_of_bypassed_rule(&self, task_id: TaskId) -> Result<(), Refusal> {
+    /// Warns if a task begins again after it has streamed output. A task that has steps is replayed
+    /// instead, and its finished steps stream nothing again.
+    async fn warn_of_kept_output(&self, task: &Task) -> Result<(), Refusal> {
+        let core = &self.services.core;
+        let has_steps = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.replay.is_some());
+        if has_steps || core.store.stream_head(task.id, 0, 0).await?.last_seq == 0 {
+            return Ok(());
+        }
+
+        self.warn(task.id, OUTPUT_NOT_TAKEN_BACK).await
+    }
+
+    /// Reports a warning as a worker does, which also works for a task that has no queue record yet.
+    /// If the warning cannot be stored, it is logged and the task still runs.
+    async fn warn(&self, task_id: TaskId, warning: &str) -> Result<(), Refusal> {
         let mut request = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
-        request.warnings.push(parse_object(RULE_NOT_ENFORCED)?);
+        request.warnings.push(parse_object(warning)?);
         let action = WorkerAction::Wait(Box::new(request));
 
         let calls = &self.services.core.queues.calls;
-        calls.call(self.agent.into(), task_id, None, action).await?;
+        if let Err(refusal) = calls.call(self.agent.into(), task_id, None, action).await {
+            let reason = refusal.message_or_default();
+            tracing::warn!(task = %task_id, warning, reason, "cannot store a task's warning");
+        }
         Ok(())
     }
 
