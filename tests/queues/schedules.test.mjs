@@ -35,6 +35,10 @@ describe("schedules", () => {
   ]);
   const nowMs = async () => Date.parse((await world.advance(0)).now);
   const skipTo = async (time) => world.advance(Date.parse(time) - (await nowMs()));
+  const listed = (fleet, list) => world.server.ok("GET", `/api/v1/admin/${list}`, credentialOf(fleet.owner));
+  const isAlerted = async (fleet) => (await listed(fleet, "alerts")).some(({ type }) => type === "failing_schedules");
+  const failingNames = async (fleet) =>
+    (await listed(fleet, "schedules?status=failing")).map(({ name }) => name).sort();
   const hasOutcomes = (schedules, name, outcomes) => becomes(() => schedules.outcomes(name), outcomes);
   async function scheduling(user) {
     const fleet = await world.fleet();
@@ -112,10 +116,11 @@ describe("schedules", () => {
       const [, first] = (await schedules.show(name)).runs;
       assert.equal((await fleet.show({ id: first.task_id })).status, expected);
     }
+    assert.deepEqual(await failingNames(fleet), ["usual"]);
   });
 
   test("run only the newest time after an outage, and none that is too late; after_ms is a debounce", async () => {
-    const { schedules } = await scheduling();
+    const { fleet, schedules } = await scheduling();
     const { next_times: times } = await schedules.set("hourly", { every_ms: HOUR_MS });
     await schedules.set("punctual", { after_ms: HOUR_MS, late_ms: 60_000 });
     await schedules.set("quiet", { after_ms: 4 * HOUR_MS });
@@ -123,6 +128,7 @@ describe("schedules", () => {
     await hasOutcomes(schedules, "hourly", ["missed", "started"]);
     assert.equal((await schedules.show("hourly")).runs[0].due_at, times[2]);
     await hasOutcomes(schedules, "punctual", ["missed"]);
+    assert.deepEqual(await failingNames(fleet), ["hourly", "punctual"]);
     await schedules.set("quiet", { after_ms: 4 * HOUR_MS });
     await world.advance(3 * HOUR_MS);
     assert.deepEqual(await schedules.outcomes("quiet"), []);
@@ -142,15 +148,10 @@ describe("schedules", () => {
     await hasOutcomes(schedules, "free", ["started"]);
     await hasOutcomes(schedules, "dear", ["refused"]);
     assert.match((await schedules.show("dear")).runs[0].reason, /^insufficient_balance/);
-    const listed = (list) => world.server.ok("GET", `/api/v1/admin/${list}`, credentialOf(fleet.owner));
-    const isAlerted = async () => (await listed("alerts")).some(({ type }) => type === "failing_schedules");
-    await becomes(isAlerted, true);
-    assert.deepEqual(
-      (await listed("schedules?status=failing")).map(({ name }) => name),
-      ["dear"],
-    );
+    await becomes(() => isAlerted(fleet), true);
+    assert.deepEqual(await failingNames(fleet), ["dear"]);
     await schedules.ok("PATCH", "/dear", { paused: true });
-    await becomes(isAlerted, false);
+    await becomes(() => isAlerted(fleet), false);
     assert.deepEqual(await schedules.outcomes("paused"), []);
     const run = await schedules.ok("POST", "/paused/run");
     assert.equal((await fleet.show({ id: run.task_id })).schedule.name, "paused");
@@ -201,6 +202,10 @@ describe("schedules", () => {
     await world.advance(HOUR_MS);
     const tasks = () => fleet.ok(fleet.client, "GET ?limit=100");
     await becomes(async () => (await tasks()).length, 0.9 * OPEN_MAX);
+    assert.deepEqual(await failingNames(fleet), []);
+    await world.advance(16 * 60_000);
+    await becomes(() => isAlerted(fleet), true);
+    assert.equal((await failingNames(fleet)).length, OPEN_MAX / 10);
     const [last] = (await tasks()).toSorted((a, b) => b.created_at.localeCompare(a.created_at));
     const reply = await new Chat(fleet, "daily").send("hello", { external_client: last.external_client });
     const other = await new Chat(fleet).send("hello");
@@ -212,6 +217,7 @@ describe("schedules", () => {
     worker.on("/task.assigned", (claim) => shout(claim, worker));
     for (const claim of claims) await shout(claim, worker);
     await becomes(async () => (await tasks()).length, OPEN_MAX + 2);
+    await becomes(() => isAlerted(fleet), false);
   });
 
   async function chatting() {

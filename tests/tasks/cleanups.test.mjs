@@ -15,11 +15,11 @@ describe("cleanups", () => {
   const world = onQueues(["queue.open_per_owner_max=3"]);
 
   /** One agent with a socket for the fleet's tasks, and one for their cleanups. */
-  async function setUp(agentOptions) {
+  async function setUp(agentOptions, cleanerOptions) {
     const fleet = await world.fleet();
     const agent = await fleet.agent({ capabilities: [fleet.capability, RELEASE], ...agentOptions });
     const worker = await fleet.worker({ agent, capabilities: [fleet.capability], records: {}, slots: 2 });
-    const cleaner = await fleet.worker({ agent, capabilities: [RELEASE], slots: 5, min_price: "1" });
+    const cleaner = await fleet.worker({ agent, capabilities: [RELEASE], slots: 5, min_price: "1", ...cleanerOptions });
     const post = (path, { task, attempt }, step, body) =>
       fleet.ask(agent, `POST /${task.id}/${path}`, { attempt, step: keyOf(step), ...body });
     const tryDefer = (claim, step, more) =>
@@ -216,6 +216,29 @@ describe("cleanups", () => {
     await fleet.ok(worker.agent, `POST /${unserved}/cancel`, {});
     assert.equal((await cleanUp()).input, "a");
     assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
+  });
+
+  test("the cleanup after a cancelled one waits for those further ahead, and for the cancelled one to stop", async () => {
+    const reporting = { records: { reports_stops: true } };
+    const { fleet, agent, worker, cleaner, claimed, defer, list } = await setUp({}, reporting);
+    const claim = await claimed();
+    for (const step of ["last", "middle", "first"]) await defer(claim, step);
+    await act(worker, "complete", claim);
+    const [last, middle, first] = (await list(claim.task)).map(({ task_id }) => task_id);
+    const running = await cleaner.next();
+    async function assertLastWaits() {
+      await world.advance(5_000);
+      assert.notEqual(await fleet.refusal(agent, `POST /${last}/claim`), undefined);
+      assert.equal((await fleet.ok(agent, `GET /${last}`)).status, "pending");
+    }
+
+    await fleet.ok(agent, `POST /${middle}/cancel`, {});
+    await assertLastWaits();
+    await fleet.ok(agent, `POST /${first}/cancel`, {});
+    await assertLastWaits();
+    await fleet.ok(agent, `POST /${first}/stopped`, { attempt: running.attempt });
+    await world.advance(30_000);
+    assert.equal((await cleaner.next()).task.id, last);
   });
 
   test("late attempts, nested cleanups and oversized ones are refused", async () => {

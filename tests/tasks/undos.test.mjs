@@ -41,6 +41,13 @@ describe("undos and ordered cleanups", () => {
     await saga.run(completed, 1, "charge");
     await act(saga.worker, "complete", completed);
     assert.equal((await saga.cleanups(completed.task))[0].status, "skipped");
+    assert.deepEqual(await saga.warnings(completed.task), []);
+
+    const raced = await saga.claimed();
+    await saga.begin(raced, 1, "charge");
+    await saga.post(raced, "renew", { records: [record(1, "charge", { revision: 2, status: "withdrawn" })] });
+    await act(saga.worker, "complete", raced);
+    await warned(saga, raced.task, "undo_not_run");
 
     const order = await failedOrder(saga);
     assert.deepEqual(await saga.undo(), { step: "ship", key: "key of ship", finished: false });

@@ -134,9 +134,10 @@ impl TurnView {
             context,
             parts: None,
             questions: task.open_questions().cloned().collect(),
-            is_waiting_for_budget: task
-                .budget()
-                .is_some_and(|(_, state)| !state.stopped_tasks.is_empty()),
+            is_waiting_for_budget: !task.status.is_final()
+                && task
+                    .budget()
+                    .is_some_and(|(_, state)| !state.stopped_tasks.is_empty()),
             last_seq: 0,
             created_at: task.created_at,
             existed: false,

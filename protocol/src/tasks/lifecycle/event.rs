@@ -180,6 +180,8 @@ pub enum Signal {
     /// The task was waiting for earlier tasks to end, and may now start. A turn waits for the
     /// earlier turns of its conversation, and a cleanup waits for the previous cleanup.
     PredecessorsEnded,
+    /// The cleanup ahead of this one was cancelled. Both are cleanups of the task with this id.
+    CleanupAheadCancelled(TaskId),
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
     /// The client has sent a steering message, which another transaction has already stored.

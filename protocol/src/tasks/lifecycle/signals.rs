@@ -173,8 +173,15 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         }
     }
 
-    if let Some(next_cleanup) = job.next_cleanup() {
-        signals.push((next_cleanup, Signal::PredecessorsEnded));
+    if let Some(cleanup) = job.task().and_then(Task::cleanup)
+        && let Some(next_cleanup) = cleanup.next
+    {
+        let signal = if outcome.status == TaskStatus::Cancelled {
+            Signal::CleanupAheadCancelled(cleanup.task_id)
+        } else {
+            Signal::PredecessorsEnded
+        };
+        signals.push((next_cleanup, signal));
     }
     if let Some(parent) = links.parent() {
         signals.push((parent, Signal::ChildEnded(job.id, has_completed)));

@@ -1,10 +1,7 @@
 //! Puts a [`Hold`] on a task, and reads the hold.
 
 use super::Task;
-use super::hold::{AwaitedCleanup, CleanupProgress, Hold};
-
-/// The delay before the first check of a hold.
-const FIRST_CHECK_MS: i64 = 20;
+use super::hold::{AwaitedCleanup, CleanupProgress, FIRST_CHECK_MS, Hold};
 
 impl Task {
     /// Puts a hold on a task that is not stored yet. The task's deadline is paused meanwhile.

@@ -10,12 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::ids::TaskId;
 
+/// The delay before the first check of a hold.
+pub(crate) const FIRST_CHECK_MS: i64 = 20;
+
 /// What a held task waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
     /// The task is a cleanup. The steps and cancelled children of this ended task must stop first.
     Steps(TaskId),
+    /// The task is a cleanup of this ended task, and the cleanup ahead of it was cancelled. That
+    /// cleanup, or one further ahead, may still be running.
+    CleanupsAhead(TaskId),
     /// The task is a retry.
     Cleanups(CleanupWait),
 }
@@ -59,7 +65,7 @@ impl Hold {
     pub const fn cleanup_wait(&self) -> Option<&CleanupWait> {
         match self {
             Self::Cleanups(wait) => Some(wait),
-            Self::Steps(_) => None,
+            Self::Steps(_) | Self::CleanupsAhead(_) => None,
         }
     }
 

@@ -300,7 +300,7 @@ impl TaskWaits {
 
         let reason = match self.hold.as_deref() {
             Some(Hold::Steps(_)) => "steps",
-            Some(Hold::Cleanups(_)) => "cleanup",
+            Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_)) => "cleanup",
             None => "turn",
         };
         vec![reason.into()]

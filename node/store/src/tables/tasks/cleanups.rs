@@ -11,13 +11,15 @@
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::cleanups::progress::{ERASED_AGENT, StoredCleanup, skip_warning};
+use muster_protocol::tasks::cleanups::progress::{
+    ERASED_AGENT, StoredCleanup, abandoned_step_warning, skip_warning,
+};
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
@@ -102,7 +104,7 @@ pub async fn save_and_submit(
 
     let mut new_jobs = Vec::new();
     let mut submitted_rows = Vec::new();
-    let mut warnings = HashMap::new();
+    let mut warnings = Vec::new();
     for ((job, task), rows) in ended_tasks.into_iter().zip(pending_by_task) {
         // When an account is erased, its agents are banned first, and the erasure relies on no new
         // tasks being created for those agents.
@@ -111,8 +113,14 @@ pub async fn save_and_submit(
             if row.is_agent_allowed {
                 pending.push((row.cleanup, row.owner));
             } else if let Some(warning) = skip_warning(task, &row.cleanup, row.owner, now) {
-                warnings.insert(job.id, warning);
+                warnings.push((job.id, warning));
             }
+        }
+
+        if task.status == TaskStatus::Completed
+            && let Some(number) = abandoned_step_with_undo(sql, task.id, &pending).await?
+        {
+            warnings.push((job.id, abandoned_step_warning(number, now)));
         }
 
         let may_still_run = job.interrupted_attempt().is_some()
@@ -139,8 +147,8 @@ pub async fn save_and_submit(
         }
     }
 
-    for job in jobs {
-        if let Some(warning) = warnings.remove(&job.id) {
+    for (task, warning) in warnings {
+        if let Some(job) = jobs.iter_mut().find(|job| job.id == task) {
             job.warn(warning, now);
         }
     }
@@ -210,6 +218,29 @@ fn read_undone_step(row: &mut Row<'_>) -> Result<Option<UndoneStep>, SqlFailure>
         Cell::Null => Ok(None),
         cell => cell.document_or_report(Damage::somewhere_in("cleanups")),
     }
+}
+
+/// Returns the number of a step that has an undo among `pending`, and that the handler has abandoned.
+/// A step whose error the handler has caught does not count, because the handler knows of the error.
+async fn abandoned_step_with_undo(
+    sql: &Sql<'_>,
+    task: TaskId,
+    pending: &[(PendingCleanup, Option<UserId>)],
+) -> Result<Option<u32>, SqlFailure> {
+    let numbers: Vec<i64> = pending
+        .iter()
+        .filter_map(|(cleanup, _)| cleanup.undoes.as_ref())
+        .map(|step| step.number.into())
+        .collect();
+    if numbers.is_empty() {
+        return Ok(None);
+    }
+
+    let query =
+        "SELECT number FROM steps WHERE task = ?1 AND number = ANY(?2) AND status = 'withdrawn'
+        ORDER BY number LIMIT 1";
+    let parameters = [task.into(), Value::Ints(numbers)];
+    sql.optional(query, &parameters, |row| row.take()).await
 }
 
 /// A cleanup that has yet to be submitted, with the facts about the agent that registered it.

@@ -4,13 +4,14 @@
 //! The checks take no locks. What they wait for only ever ends, so an outdated answer merely keeps a
 //! task waiting until its next check.
 
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::progress_of;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::hold::Hold;
 
 use super::{cleanups, stopping};
-use crate::sql::{Sql, SqlFailure};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// Renews or lifts the holds of those `jobs` that are held.
 pub async fn review(sql: &Sql<'_>, jobs: &mut [Job], now: Timestamp) -> Result<(), SqlFailure> {
@@ -34,6 +35,10 @@ async fn review_one(
             let work = stopping::running_work(sql, ended_task).await?;
             job.review_steps_hold(&work, now);
         }
+        Hold::CleanupsAhead(ended_task) => {
+            let is_any_ahead = has_cleanup_ahead(sql, ended_task, job.id, now).await?;
+            job.review_cleanups_ahead(ended_task, is_any_ahead, now);
+        }
         Hold::Cleanups(wait) => {
             let mut awaited = Vec::new();
             for task in wait.tasks {
@@ -43,4 +48,31 @@ async fn review_one(
         }
     }
     Ok(())
+}
+
+/// Returns whether a cleanup that must run before `cleanup` is open, or was cancelled and has yet to
+/// stop. The cleanups of one owner run newest first.
+async fn has_cleanup_ahead(
+    sql: &Sql<'_>,
+    ended_task: TaskId,
+    cleanup: TaskId,
+    now: Timestamp,
+) -> Result<bool, SqlFailure> {
+    let query = "SELECT t.id, t.ended_at IS NULL FROM cleanups c JOIN tasks t ON t.id = c.submitted
+        WHERE c.task = ?1 AND c.number > (SELECT number FROM cleanups WHERE task = ?1 AND submitted = ?2)
+            AND coalesce(t.client_owner, t.client) = (SELECT coalesce(client_owner, client) FROM tasks WHERE id = ?2)
+            AND (t.ended_at IS NULL OR EXISTS (SELECT 1 FROM stopping_attempts a WHERE a.task = t.id))";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let ahead: Vec<(TaskId, bool)> = sql.many(query, &values![ended_task, cleanup], read).await?;
+
+    for (task, is_open) in ahead {
+        if is_open {
+            return Ok(true);
+        }
+        let work = stopping::running_work(sql, task).await?;
+        if work.awaited_until.is_some_and(|until| until > now) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

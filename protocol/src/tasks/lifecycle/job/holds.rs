@@ -5,6 +5,7 @@
 //! the job if the hold is gone, and copies the changes to the task's record.
 
 use super::{Job, JobSubject};
+use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::cleanups::stopping::{RunningWork, StopProgress, early_start_warning};
 use crate::tasks::lifecycle::state::JobPhase;
@@ -37,6 +38,22 @@ impl Job {
                 self.lift_hold(now);
             }
         }
+    }
+
+    /// Reviews the hold of a cleanup that follows a cancelled one. Once no cleanup is ahead, this one
+    /// is the first, and so must wait for the steps of `ended_task`.
+    pub fn review_cleanups_ahead(
+        &mut self,
+        ended_task: TaskId,
+        is_any_ahead: bool,
+        now: Timestamp,
+    ) {
+        if is_any_ahead {
+            return self.renew_hold(CLEANUPS_CHECK_INTERVAL_MS_MAX, now);
+        }
+
+        self.state.waits.hold = Some(Box::new(Hold::Steps(ended_task)));
+        self.renew_hold(CHECK_INTERVAL_MS_MIN, now);
     }
 
     /// Reviews the hold of a retry. If an undo has failed, the job's next timeout fails the job.

@@ -36,9 +36,12 @@ impl Job {
         };
         let task = self.task()?;
 
-        // A later attempt of an open task may register a cleanup.
-        let may_be_awaited =
-            !task.status.is_final() || task.has_cleanups() || task.parent().is_some();
+        // A later attempt of an open task may register a cleanup. A cancelled cleanup is awaited by
+        // the next one.
+        let may_be_awaited = !task.status.is_final()
+            || task.has_cleanups()
+            || task.parent().is_some()
+            || self.next_cleanup().is_some();
         may_be_awaited.then_some(attempt)
     }
 

@@ -15,6 +15,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{JobEffect, Signal};
 use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::budget::RuleQuestion;
+use crate::tasks::record::hold::{FIRST_CHECK_MS, Hold};
 use crate::tasks::record::questions::Respondent;
 
 pub(super) fn apply(
@@ -45,6 +46,12 @@ pub(super) fn apply(
 
         Signal::Warn(warning) => effects.push(JobEffect::Warned(warning.clone())),
         Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
+        Signal::CleanupAheadCancelled(ended_task) => {
+            if matches!(state.phase, JobPhase::BehindEarlierTask(_)) {
+                state.waits.hold = Some(Box::new(Hold::CleanupsAhead(*ended_task)));
+                state.phase = JobPhase::Delayed(now.plus_ms(FIRST_CHECK_MS));
+            }
+        }
         Signal::BlockedByRule { lane, rule } => {
             parking::enter_wait_lane(state, effects, *lane, rule)
         }

@@ -241,3 +241,19 @@ impl EventInboxes {
         receivers
     }
 }
+
+/// Returns the names of the events that the losing branches of a race have consumed, at any depth.
+pub fn consumed_by_losers(race: &str, records: &Records) -> Vec<String> {
+    let losers = records
+        .inside(race)
+        .filter(|record| record.status.is_open());
+    let mut unvisited: Vec<&Record> = losers.collect();
+    let mut names = Vec::new();
+    while let Some(record) = unvisited.pop() {
+        if record.event.is_some() {
+            names.push(record.name.clone());
+        }
+        unvisited.extend(records.inside(&record.key));
+    }
+    names
+}

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::children::{ChildTask, ChildTracker};
-use super::event_queues::EventInboxes;
+use super::event_queues::{EventInboxes, consumed_by_losers};
 use super::outcomes::{Outcomes, WaitOutcome};
 use super::warnings::ReportedWarnings;
 use crate::amount::Amount;
@@ -206,12 +206,16 @@ impl AttemptState {
     }
 
     /// Cancels the unfinished operations in the losing branches of a race, and puts back the events
-    /// that those branches received but did not use.
-    pub fn withdraw_losers(&mut self, race: &str) {
+    /// that those branches received but did not use. Returns the names of the events that stay
+    /// consumed.
+    pub fn withdraw_losers(&mut self, race: &str) -> Vec<String> {
         for key in self.events.withdraw_inside(race, &mut self.replay.records) {
             self.wake(&key);
         }
+
+        let consumed_names = consumed_by_losers(race, &self.replay.records);
         self.replay.withdraw_inside(race);
+        consumed_names
     }
 
     /// Wakes the operations that wait for events with this name.

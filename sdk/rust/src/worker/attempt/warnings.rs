@@ -130,6 +130,16 @@ impl Warning {
         Self::new("race_uncertain", message, remedy)
     }
 
+    pub fn event_not_returned(name: &str) -> Self {
+        let message = format!(
+            "A branch received an event '{name}', began another operation and then lost its race. The event \
+             stays consumed, although the branch may not have finished processing it."
+        );
+        let remedy =
+            "Put only the receive call into the branch, and process the event after the race.";
+        Self::new("event_not_returned", message, remedy)
+    }
+
     pub fn input_field_ignored(unknown: &[String], absent: &[String]) -> Self {
         let message = format!(
             "The input has the unknown fields {}, and lacks the optional fields {}.",

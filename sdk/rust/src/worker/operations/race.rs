@@ -219,7 +219,10 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
     }
 
     // Cancel the questions, child tasks and sleeps that the losing branches left open.
-    attempt.state.lock().withdraw_losers(key);
+    let consumed_names = attempt.state.lock().withdraw_losers(key);
+    for name in consumed_names {
+        attempt.warn(&Warning::event_not_returned(&name))?;
+    }
     if attempt.state.lock().replay.records.has_pending() {
         race.save().await?;
     }
