@@ -69,6 +69,34 @@ test("a replay restores what tools and callbacks have changed in their contexts"
   assert.deepEqual(world.results, [[[{ name: "tea" }], 3, 5, 2]]);
 });
 
+test("a replay restores the handler's arrays, and reports an assignment or a credential that it lacks", async () => {
+  const shared = [];
+  async function turn(world, text, task) {
+    const items = [];
+    const client = new Cart();
+    const alias = shared;
+    let total = 0;
+    function execute() {
+      items.push("tea");
+      alias.push("this task");
+      if (text === "assign") total += 3;
+      if (text === "refresh") client._token = "hunter2";
+      return "added";
+    }
+    await world.run(agentWith(world, { add: { inputSchema: z.object({}).loose(), execute } }), {
+      memory: null,
+      prompt: "go",
+    });
+    await task.approve("Pay?");
+    return [items, total, client._token ?? null];
+  }
+  const world = await comparison.onMuster({ turns: ["push", "assign", "refresh"], script: calling("add"), turn });
+  assert.deepEqual(world.results, Array(3).fill([["tea"], 0, null]));
+  const codes = world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
+  assert.deepEqual(codes, [[], ["run_state_changed"], ["run_state_changed"]]);
+  assert.equal(shared.length, 3);
+});
+
 test("a replay fails if a tool has put a value into its context that cannot be restored", async () => {
   const add = ({ cart }) => cart.items.push(new Cart());
   const world = await comparison.onMuster(withContext({ add }, () => null));

@@ -25,6 +25,7 @@ class Cart:
     def __init__(self):
         self.items = []
         self._total = 0
+        self.count = 0
 
 
 class Database:
@@ -77,7 +78,12 @@ def check_restored_changes(comparison, call_tools):
             shared.items[:] = ["another task"]
         await task.approve("Pay?")
         cart = context["cart"]
-        return [task.attempt, [item.name for item in cart.items], cart._total, context["database"].query()]
+        return [
+            task.attempt,
+            [item.name for item in cart.items],
+            cart._total,
+            context["database"].query(),
+        ]
 
     outcome = outcome_of(comparison, handler)
     assert outcome.result == [2, ["tea"], 3, 1]
@@ -98,6 +104,59 @@ def check_unstorable_change(comparison, call_tools):
     assert "cart.discount" in str(failure)
 
 
+def check_handler_variables(comparison, call_tools):
+    cache = {}
+
+    def tool_for(names):
+        async def remember(_):
+            names.append("tea")
+
+        return remember
+
+    async def handler(world, task):
+        cart, names, total = Cart(), [], 0
+        alias = cache
+
+        async def add(_):
+            nonlocal total
+            total += 3
+            cart.items.append("tea")
+            alias["tea"] = "this task"
+
+        await asyncio.gather(call_tools(world, task, {}, [add, tool_for(names)]))
+        if task.attempt == 1:
+            cache.clear()
+        await task.approve("Pay?")
+        return [task.attempt, cart.items, names, total]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"], ["tea"], 3]
+    assert cache == {}
+    assert "run_state_changed" not in [warning["code"] for warning in outcome.warnings]
+
+
+def check_credentials(comparison, call_tools):
+    records = []
+
+    async def refresh(context):
+        context["client"]._token = "hunter2"
+        context["client"]._expires_at = 100
+        context["other"]._value = "a81f3c0d9e7b4a5c8d2e6f10"
+
+    async def handler(world, task):
+        context = {"client": Cart(), "other": Cart()}
+        await call_tools(world, task, context, [refresh])
+        records.append(str(list(task._attempt.replay.records.all())))
+        await task.approve("Pay?")
+        return hasattr(context["client"], "_expires_at")
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result is False
+    assert "client._token" in records[0]
+    assert "hunter2" not in records[0] and "a81f3c0d" not in records[0]
+    assert "run_state_changed" in [warning["code"] for warning in outcome.warnings]
+
+
 def crash_between_parallel_tools(comparison, call_tools, in_threads=False):
     """Both tools change the same values, and the worker stops when only the fast one is recorded."""
 
@@ -108,6 +167,7 @@ def crash_between_parallel_tools(comparison, call_tools, in_threads=False):
         def change(context, name, amount):
             context["cart"].items.append(name)
             context["cart"]._total += amount
+            context["cart"].count += 1
 
         async def crash_after_fast_tool():
             await until(lambda: "cart.items" in str(list(attempt.replay.records.all())))
@@ -143,7 +203,10 @@ def crash_between_parallel_tools(comparison, call_tools, in_threads=False):
 
 
 def check_parallel_changes(comparison, call_tools):
-    assert crash_between_parallel_tools(comparison, call_tools).result == [["fast", "slow"], 8]
+    assert crash_between_parallel_tools(comparison, call_tools).result == [
+        ["fast", "slow"],
+        8,
+    ]
 
 
 def check_inseparable_changes(comparison, call_tools):
@@ -152,4 +215,11 @@ def check_inseparable_changes(comparison, call_tools):
     assert "may already include the same change" in str(failure)
 
 
-CHECKS = [check_restored_changes, check_unstorable_change, check_parallel_changes, check_inseparable_changes]
+CHECKS = [
+    check_restored_changes,
+    check_handler_variables,
+    check_credentials,
+    check_unstorable_change,
+    check_parallel_changes,
+    check_inseparable_changes,
+]

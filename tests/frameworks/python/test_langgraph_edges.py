@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
-from context_cases import check_inseparable_changes, check_restored_changes, check_unstorable_change
+from context_cases import CHECKS, check_parallel_changes
 from langchain.agents import create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
@@ -30,12 +30,20 @@ class Appended(TypedDict):
 @pytest.mark.parametrize("state", [MessagesState, Appended])
 def test_messages_that_are_dicts_or_tuples_are_shown_once(bench, state):
     def look(_):
-        call = {"role": "ai", "content": "", "tool_calls": [{"id": "c1", "name": "look", "args": {}}]}
+        call = {
+            "role": "ai",
+            "content": "",
+            "tool_calls": [{"id": "c1", "name": "look", "args": {}}],
+        }
         result = {"role": "tool", "content": "sun", "tool_call_id": "c1"}
         return {"messages": [call, result, ("ai", "Sunny. ")]}
 
     weather = sequence(state, look=look).compile()
-    graph = sequence(state, weather=weather, end=lambda _: {"messages": [{"role": "ai", "content": "Bye."}]})
+    graph = sequence(
+        state,
+        weather=weather,
+        end=lambda _: {"messages": [{"role": "ai", "content": "Bye."}]},
+    )
 
     async def handler(task):
         await run(task, graph.compile())
@@ -113,12 +121,14 @@ async def call_nodes(world, task, context, tools):
 
         return node
 
-    await run(task, beside(**{tool.__name__: as_node(tool) for tool in tools}), context=context)
+    await run(
+        task,
+        beside(**{tool.__name__: as_node(tool) for tool in tools}),
+        context=context,
+    )
 
 
-@pytest.mark.parametrize(
-    "check", [check_restored_changes, check_unstorable_change, check_inseparable_changes]
-)
+@pytest.mark.parametrize("check", [check for check in CHECKS if check is not check_parallel_changes])
 def test_changes_to_the_context(comparison, check):
     check(comparison, call_nodes)
 
@@ -238,7 +248,12 @@ def test_a_subgraph_s_question_for_the_owner_never_reaches_the_client(bench):
 
 @pytest.mark.parametrize(
     ("change", "stream", "is_warned"),
-    [("copy", True, True), ("remove", True, True), ("none", True, False), ("copy", False, False)],
+    [
+        ("copy", True, True),
+        ("remove", True, True),
+        ("none", True, False),
+        ("copy", False, False),
+    ],
 )
 def test_a_guardrail_that_replaces_a_streamed_answer_causes_a_warning(bench, change, stream, is_warned):
     @after_agent

@@ -1,14 +1,27 @@
 """What a replay of a pydantic-ai agent has to repeat or to notice, and what is refused since it could do neither."""
 
+import asyncio
 from dataclasses import dataclass, field, replace
 from datetime import date
 
 import pytest
 from comparison import IS_FULL_SIZE
-from context_cases import CHECKS, outcome_of
+from context_cases import CHECKS, outcome_of, until
 from pydantic import BaseModel
-from pydantic_ai import Agent, FunctionToolset, ModelRetry, NativeOutput, RunContext, Tool
-from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, durable_operation
+from pydantic_ai import (
+    Agent,
+    FunctionToolset,
+    ModelRetry,
+    NativeOutput,
+    RunContext,
+    Tool,
+)
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    HandleDeferredToolCalls,
+    Hooks,
+    durable_operation,
+)
 from pydantic_ai.models import ModelRequestContext
 from pydantic_ai_patterns import Chat, approved, model, pattern, replies, together, tool
 from pydantic_graph import End
@@ -93,6 +106,31 @@ def test_changes_to_deps(comparison, check):
     check(comparison, call_tools)
 
 
+def test_tools_that_are_not_steps_run_in_parallel_and_change_deps_once(comparison):
+    async def handler(world, task):
+        deps = {"started": [], "items": []}
+
+        async def wait_for_peer(ctx: RunContext):
+            ctx.deps["started"].append(1)
+            await asyncio.wait_for(until(lambda: len(ctx.deps["started"]) == 2), 20)
+
+        async def add(ctx: RunContext):
+            await asyncio.sleep(0.05)
+            ctx.deps["items"].append("tea")
+
+        tools = [
+            Tool(add),
+            *(Tool(wait_for_peer, name=name, durable=False) for name in ("first", "second")),
+        ]
+        await run(task, Agent(model(world), tools=tools), deps=deps)
+        await task.approve("Pay?")
+        return deps
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == {"started": [1, 1], "items": ["tea"]}
+    assert "run_state_changed" not in [warning["code"] for warning in outcome.warnings]
+
+
 @dataclass
 class Notes(AbstractCapability):
     outputs: list = field(default_factory=list)
@@ -120,7 +158,9 @@ def test_a_replay_restores_the_changes_of_a_failed_tool_and_of_a_validator(compa
     assert outcome_of(comparison, handler).result == [2, ["tea"], [["Done.", 1]]]
 
 
-def test_a_validator_whose_output_cannot_be_stored_is_reported_and_changes_deps_once(comparison):
+def test_a_validator_whose_output_cannot_be_stored_is_reported_and_changes_deps_once(
+    comparison,
+):
     async def handler(world, task):
         outputs = []
         agent = Agent(model(world))
@@ -130,7 +170,10 @@ def test_a_validator_whose_output_cannot_be_stored_is_reported_and_changes_deps_
         return len(outputs)
 
     outcome = Chat(comparison, replies(), handler).send("one")
-    assert (outcome.result, [warning["code"] for warning in outcome.warnings]) == (1, ["step_restarted"])
+    assert (outcome.result, [warning["code"] for warning in outcome.warnings]) == (
+        1,
+        ["step_restarted"],
+    )
 
 
 def test_a_replay_stops_at_a_tool_that_has_changed_a_toolset(comparison):
@@ -227,6 +270,10 @@ REFUSED = {
 
 @pytest.mark.parametrize("message", REFUSED)
 def test_it_is_refused_at_the_start(comparison, message):
-    chat = Chat(comparison, replies(), lambda world, task: run(task, Agent(model(world)), **REFUSED[message]))
+    chat = Chat(
+        comparison,
+        replies(),
+        lambda world, task: run(task, Agent(model(world)), **REFUSED[message]),
+    )
     assert message in str(chat.failure("one"))
     assert chat.world.requests == []

@@ -12,6 +12,7 @@ import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, ToolCallTracker } from "./calls.js";
 import type { Roots } from "./context/changes.js";
 import { TrackedStep } from "./context/steps.js";
+import { HandlerVariables } from "./context/variables.js";
 import type { Cost } from "./usage.js";
 
 /**
@@ -39,6 +40,7 @@ export class AgentRun {
   /** How many steps with each name and id have run the application's code. */
   readonly #stepCounts = new Map<string, number>();
   readonly #running = new Set<Promise<unknown>>();
+  readonly #variables: HandlerVariables;
   #id = "";
   #failure: { error: unknown } | undefined;
 
@@ -54,6 +56,7 @@ export class AgentRun {
     const outer = current?.attempt === attempt ? current : undefined;
 
     this.attempt = attempt;
+    this.#variables = new HandlerVariables(attempt);
     this.approver = approver ?? outer?.approver ?? "client";
     this.cost = cost ?? outer?.cost;
     this.isQuiet = quiet ?? outer !== undefined;
@@ -89,13 +92,16 @@ export class AgentRun {
     }
   }
 
-  /** Like `step`, for a tool or a callback. A replay restores its changes to the contexts. */
-  async trackedStep<Result>(options: { name: string; id: string }, work: () => Promise<Result>): Promise<Result> {
+  /** Like `step`, for the tool or callback `code`. A replay restores its changes to the contexts and to variables. */
+  async trackedStep<Result>(
+    { code, ...options }: { name: string; id: string; code: unknown },
+    work: () => Promise<Result>,
+  ): Promise<Result> {
     const operationName = `step:${options.name}@${this.#id}:${options.id}`;
     const position = (this.#stepCounts.get(operationName) ?? 0) + 1;
     this.#stepCounts.set(operationName, position);
     const record = recordsNamed(this.attempt, operationName).find(({ key }) => key.endsWith(`#${position}`));
-    const tracked = new TrackedStep(this.attempt, options.name, this.contexts);
+    const tracked = new TrackedStep(this.attempt, options.name, this.contexts, this.#variables.usedBy(code));
 
     this.throwIfFailed();
     try {

@@ -156,7 +156,7 @@ type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;
 function recordedRepair(run: AgentRun, repair: Repair): Repair {
   return async (options) => {
     const step = { name: "repairToolCall", id: options.toolCall.toolCallId };
-    return valueOf(await run.trackedStep(step, () => outcomeOf(() => repair(options))));
+    return valueOf(await run.trackedStep({ ...step, code: repair }, () => outcomeOf(() => repair(options))));
   };
 }
 
@@ -169,7 +169,7 @@ function withRecordedCallbacks(run: AgentRun, settings: Fields): Settings {
     if (!CALLBACK.test(name) || typeof callback !== "function") return [name, callback];
     const notify = callback as (event: unknown) => unknown;
     const inStep = (event: { toolCall?: { toolCallId: string } }): Promise<void> =>
-      run.trackedStep({ name, id: event.toolCall?.toolCallId ?? "" }, async () => {
+      run.trackedStep({ name, id: event.toolCall?.toolCallId ?? "", code: callback }, async () => {
         await outcomeOf(() => notify(event));
       });
     return [name, inStep];

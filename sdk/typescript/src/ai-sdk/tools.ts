@@ -28,7 +28,9 @@ export const recordedTools = (run: AgentRun, tools: ToolSet): ToolSet =>
 export function recordedApproval(run: AgentRun, approval: Approval): Approval {
   if (typeof approval === "function") {
     return (options) =>
-      run.trackedStep({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
+      run.trackedStep({ name: "toolApproval", id: options.toolCall.toolCallId, code: approval }, async () =>
+        approval(options),
+      );
   }
   const entries = Object.entries(approval).map(([name, rule]) => [name, recordedRule(run, "toolApproval", rule)]);
   return Object.fromEntries(entries) as Approval;
@@ -37,14 +39,14 @@ export function recordedApproval(run: AgentRun, approval: Approval): Approval {
 function recordedRule(run: AgentRun, name: string, rule: unknown): unknown {
   if (typeof rule !== "function") return rule;
   const decide: Decide = (input, options) =>
-    run.trackedStep({ name, id: options.toolCallId }, async () => await (rule as Decide)(input, options));
+    run.trackedStep({ name, id: options.toolCallId, code: rule }, async () => await (rule as Decide)(input, options));
   return decide;
 }
 
 function recordedCallback(run: AgentRun, name: string, callback: unknown): unknown {
   if (typeof callback !== "function") return callback;
   return (event: { toolCallId: string }) =>
-    run.trackedStep({ name, id: event.toolCallId }, async () => {
+    run.trackedStep({ name, id: event.toolCallId, code: callback }, async () => {
       await (callback as (event: unknown) => unknown)(event);
     });
 }
@@ -66,7 +68,7 @@ function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
     // Get the part that marks the call's arguments as complete, unless the stream already has that part.
     const call = run.calls.complete(id, name, input);
     run.calls.markResult(id);
-    const recorded = await run.trackedStep({ name, id }, async () => {
+    const recorded = await run.trackedStep({ name, id, code: tool.execute }, async () => {
       await run.write(call);
       return executeAndWrite(run, name, tool, input, options);
     });

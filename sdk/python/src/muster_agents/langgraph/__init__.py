@@ -101,7 +101,7 @@ async def run(
     # LangGraph would convert a dict to the graph's context class, and the nodes would then change that copy.
     if "context" in options:
         options["context"] = _coerce_context(graph.context_schema, options["context"])
-    contexts = NodeContexts(task._attempt, config, options)
+    contexts = NodeContexts(task._attempt, graph, config, options)
 
     graph_memory = Memory(task, graph, input, memory, thread if chosen_thread else None)
     graph_run = GraphRun(

@@ -1,4 +1,5 @@
-"""Records what a graph's nodes change in the run's `context` and `configurable`, and restores it in a replay.
+"""Records what a graph's nodes change in the run's `context` and `configurable`, and in the handler's variables.
+A replay restores these changes.
 
 A node's changes are stored in the row of its writes. Any thread may call this module.
 """
@@ -12,19 +13,22 @@ from .._attempt.attempt import Attempt
 from .._frameworks.context.changes import Root
 from .._frameworks.context.steps import restore
 from .._frameworks.context.tracker import Call, RecordedChanges, Tracker
+from .._frameworks.context.variables import HandlerVariables
 from .._shared.errors import ReplayDiverged
 from .._shared.values import Object
+from ._memory import Graph
 from ._records import Row
 
 
 class NodeContexts:
-    def __init__(self, attempt: Attempt, config: RunnableConfig, options: Object) -> None:
+    def __init__(self, attempt: Attempt, graph: Graph, config: RunnableConfig, options: Object) -> None:
         self._attempt = attempt
         self._tracker = Tracker()
         self._lock = threading.Lock()
         # Graphs commonly share these objects between tasks, so a replay does not insist on their first values.
         values = {**config.get("configurable", {}), "context": options.get("context")}
         self._roots = {name: Root(value, "warn") for name, value in values.items()}
+        self._roots |= HandlerVariables(attempt.stop.handler, self._tracker.inspector).used_by(graph.nodes)
         self._is_tracking = self._tracker.tracks(self._roots)
         self._running: dict[str, Call] = {}
         # The changes that wait for their node's writes. A node that LangGraph has retried has several.

@@ -14,7 +14,7 @@ from agents import RunContextWrapper
 from pydantic_core import to_jsonable_python
 
 from .._frameworks.context.changes import Root
-from .._frameworks.context.steps import TrackedStep, begin_tracking
+from .._frameworks.context.steps import TrackedStep, begin_tracking, variables_used_by
 from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
@@ -95,14 +95,20 @@ class Steps:
         id: object = None,
         extras: Object | None = None,
         hooks: object = None,
+        code: object = None,
     ) -> Any:
         """Runs `work` as a step. `id` distinguishes parallel steps with the same name.
 
         Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay. So are the
-        changes to `hooks`, the object whose method `work` calls.
+        changes to `hooks`, the object whose method `work` calls, and to the handler's variables that the
+        application's `code` uses.
         """
         extras = {} if extras is None else extras
-        roots = {"context": Root(self._context, "overwrite"), "self": Root(hooks, "warn")}
+        roots = {
+            "context": Root(self._context, "overwrite"),
+            "self": Root(hooks, "warn"),
+            **variables_used_by(code),
+        }
         # A model does not receive the context.
         tracked = TrackedStep(self.task._attempt, f"the step {name!r}", {} if name == "model" else roots)
 
@@ -145,7 +151,7 @@ class Steps:
         @functools.wraps(function, updated=())
         async def recorded(*args: Any, **kwargs: Any) -> Any:
             work = functools.partial(call_maybe_async, function, *args, **kwargs)
-            return await self.run(name, work, id_of and id_of(*args, **kwargs), hooks=hooks)
+            return await self.run(name, work, id_of and id_of(*args, **kwargs), hooks=hooks, code=function)
 
         return recorded
 

@@ -154,7 +154,7 @@ class Tools:
                 await view.show_result(id, output)
             return output
 
-        output = await self._steps.run(f"tool {id}", execute, extras=extras)
+        output = await self._steps.run(f"tool {id}", execute, extras=extras, code=tool.on_invoke_tool)
         if "usage" in extras:
             shared_usage.add(deserialize_usage(extras["usage"]))
         # If the tool failed, the output is the error's text. This flag keeps the SDK from validating that

@@ -8,13 +8,14 @@ import dataclasses
 import enum
 import hashlib
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
 from pydantic_ai.capabilities.abstract import leaf_capabilities
 
 from .._frameworks.context.changes import Root, Roots
-from .._frameworks.context.steps import TrackedStep
+from .._frameworks.context.steps import TrackedStep, variables_used_by
 from .._shared import warnings
 from .._shared.encoding import SCALARS, is_model
 from ._steps import StepResult, Steps
@@ -44,9 +45,14 @@ class ChangeDetector:
     # how to avoid the change.
     subject: str
     advice: str
+    # The function that the step runs, or an object that contains it.
+    code: Any = None
+    # Returns whether a tool that is not a step has run at the same time, and may have changed the toolsets.
+    has_unrecorded_peer: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
-        self.tracked = TrackedStep(self.steps.task._attempt, self.subject, roots_of(self.ctx))
+        roots = {**roots_of(self.ctx), **variables_used_by(self.code)}
+        self.tracked = TrackedStep(self.steps.task._attempt, self.subject, roots)
 
     def toolset_digest(self) -> str:
         names: list[str] = []
@@ -61,9 +67,12 @@ class ChangeDetector:
 
     def since(self, toolset_digest: str) -> StepResult:
         """Warns if the tools have changed, and returns the fields for the step's result."""
-        roots = {change["label"].partition(".")[0] for change in self.tracked.changes if change["is_data"]}
+        needed = [
+            change for change in self.tracked.changes if change["is_data"] and not change.get("is_optional")
+        ]
+        roots = {change["label"].partition(".")[0] for change in needed}
         changed = {f"`{root}`": _RECORDED for root in sorted(roots)}
-        if (digest := self.toolset_digest()) != toolset_digest:
+        if (digest := self.toolset_digest()) != toolset_digest and not self.has_unrecorded_peer():
             self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
             changed[_TOOLSET] = digest
         return {"changed": changed} if changed else {}

@@ -52,6 +52,7 @@ class RecordOutput(AbstractCapability[Any]):
             ctx,
             "an output function or validator",
             "return the changed data as part of the output",
+            handler,
         )
         has_run = False
         # Contains the processed output, unless this is a replay or the output was rejected.

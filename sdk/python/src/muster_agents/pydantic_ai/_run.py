@@ -124,6 +124,7 @@ class RecordRun(AbstractCapability[Any]):
             ctx,
             f"the operation {name!r}",
             "return the new value, and apply it in the calling code",
+            body,
         )
         text = await RecordedCall(changes, work).run(name, ctx.tool_call_id, *with_context(None))
         return codec.load(json.loads(text))

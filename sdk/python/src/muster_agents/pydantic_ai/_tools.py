@@ -53,7 +53,7 @@ class RecordTools(AbstractCapability[Any]):
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        return _RecordedToolset(toolset, self.steps, self.view)
+        return _RecordedToolset(toolset, self.steps, self.view, set())
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         # Show the model's response only if its tool calls have no results yet. If they have results, the
@@ -93,16 +93,14 @@ class RecordTools(AbstractCapability[Any]):
 class _RecordedToolset(WrapperToolset[Any]):
     steps: Steps
     view: View
+    # The `ctx.run_step` values at which the agent has called a tool with `durable=False`.
+    with_unrecorded_calls: set[int]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         tools = dict(await self.wrapped.get_tools(ctx))
         for name, tool in tools.items():
             if tool.args_validator_func and tool.tool_def.durable is not False:
                 tools[name] = replace(tool, args_validator_func=partial(self._validate, tool))
-            elif tool.tool_def.durable is False:
-                # A replay runs this tool again. If it ran beside a recorded tool, its changes to `deps` or to the
-                # toolsets could be taken for the recorded tool's.
-                tools[name] = replace(tool, tool_def=replace(tool.tool_def, sequential=True))
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
@@ -111,7 +109,8 @@ class _RecordedToolset(WrapperToolset[Any]):
         The validator may read data that the tool then changes. A second validation could therefore reject a
         call that has already run.
         """
-        changes = ChangeDetector(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
+        subject = f"the `args_validator` of {tool.tool_def.name!r}"
+        changes = ChangeDetector(self.steps, ctx, subject, _ADVICE, tool.args_validator_func)
         await RecordedCall(changes, partial(run_args_validator, tool, arguments)).run(
             f"validate {ctx.tool_call_id}"
         )
@@ -119,11 +118,18 @@ class _RecordedToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        if tool.tool_def.durable is False:
-            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+        def has_unrecorded_peer() -> bool:
+            return ctx.run_step in self.with_unrecorded_calls
 
         id = str(ctx.tool_call_id)
-        changes = ChangeDetector(self.steps, ctx, f"the tool {name!r}", _ADVICE)
+        changes = ChangeDetector(
+            self.steps, ctx, f"the tool {name!r}", _ADVICE, _code_of(tool), has_unrecorded_peer
+        )
+        if tool.tool_def.durable is False:
+            self.with_unrecorded_calls.add(ctx.run_step)
+            return await changes.tracked.observe_unrecorded(
+                partial(self.wrapped.call_tool, name, tool_args, ctx, tool)
+            )
 
         async def call_watched(step_context: RunContext[Any]) -> Any:
             watch_current_step()
@@ -157,6 +163,15 @@ class _RecordedToolset(WrapperToolset[Any]):
         if "failed" in recorded:
             raise ToolFailed(recorded["failed"])
         return _LEGACY_RESULT.load(recorded)
+
+
+def _code_of(tool: Any) -> Any:
+    """Returns the tool's function. For a tool that has none, returns the toolset that runs it."""
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    code = getattr(tool, "call_func", tool.toolset)
+    # A bound method is a new object in each model request, and would be searched again.
+    return getattr(code, "__self__", code)
 
 
 def _value_or_error(result: CallToolResult) -> Any:

@@ -14,20 +14,25 @@ const PATHS_MAX = 8;
 /** Marks the values that the encoding of step results would not restore exactly. */
 const TAG = "$context";
 
-/** The objects that a call receives, by the name of their setting. */
+/** Begins the name of a root that is one of the handler's variables. */
+export const VARIABLE = "variable ";
+
+/** The objects that a call can change, by the name of their setting or variable. */
 export type Roots = Record<string, unknown>;
 
 export interface Change {
   /** The path to the changed member, as text for messages. */
   label: string;
-  /** Whether the path leads only through data, and whether it has a property whose name begins with `_`. */
+  /** Whether the path leads only through the data in a context. */
   isData: boolean;
-  isPrivate: boolean;
+  /** Whether a correct program may do without the change, so that a replay which lacks it only warns. */
+  isOptional: boolean;
   /** The calls that may run again, although the value may include their edits. */
   includes: string[];
   /** The encoded `Update`. It is absent if the new value could not be stored. */
   update?: EncodedResult;
-  /** The path to the changed object, if there is no `update`. */
+  /** If there is no `update`, the reason for that, and the path to the changed object. */
+  loss?: string;
   ownerPath?: (string | number)[];
 }
 
@@ -48,8 +53,11 @@ export interface Route {
   path: unknown[];
   value: unknown;
   isData: boolean;
+  /** Whether the path has a property of an instance whose name begins with `_`. */
   isPrivate: boolean;
 }
+
+export const isVariable = ({ path }: Route): boolean => String(path[0]).startsWith(VARIABLE);
 
 export function extend(route: Route, key: unknown, value?: unknown): Route {
   const isPrivate = route.isPrivate || (typeof key === "string" && key.startsWith("_") && !isData(route.value));
@@ -69,7 +77,7 @@ export const labelOf = ({ path }: Route): string =>
 export function* routesFrom(roots: Roots, membersOf: (value: unknown) => Members | undefined): Generator<Route> {
   const visits = new Map<unknown, number>();
   const pending = Object.entries(roots).map(
-    ([name, value]): Route => ({ path: [name], value, isData: true, isPrivate: false }),
+    ([name, value]): Route => ({ path: [name], value, isData: !name.startsWith(VARIABLE), isPrivate: false }),
   );
 
   for (const route of pending) {

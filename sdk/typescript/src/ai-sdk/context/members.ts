@@ -65,7 +65,32 @@ export class Inspector {
   }
 }
 
-function membersOf(value: object): Members {
+/** Returns the nearest values that the origins lead to. The search follows at most `limit` references. */
+export function reachFrom(origins: unknown[], limit: number): { values: Set<unknown>; isComplete: boolean } {
+  const values = new Set(origins);
+  let remaining = limit;
+  let isComplete = true;
+  for (const value of values) {
+    if (!isObject(value) || isResource(value) || ArrayBuffer.isView(value)) continue;
+    if (types.isModuleNamespaceObject(value)) continue;
+    const size = sizeOf(value);
+    if (size > remaining) {
+      isComplete = false;
+      continue;
+    }
+
+    remaining -= size;
+    for (const child of childrenIn(membersOf(value)).values()) values.add(child);
+  }
+  return { values, isComplete };
+}
+
+function sizeOf(value: object): number {
+  if (Array.isArray(value)) return value.length;
+  return value instanceof Map || value instanceof Set ? value.size : Object.keys(value).length;
+}
+
+export function membersOf(value: object): Members {
   if (Array.isArray(value) || value instanceof Set) return new Map([[CONTENT, [...(value as Iterable<unknown>)]]]);
   if (value instanceof Date) return new Map([[CONTENT, [value.getTime()]]]);
   if (value instanceof Map) return new Map(value as Members);

@@ -1,5 +1,5 @@
-// Records what an agent's tools and callbacks change in `toolsContext` and `runtimeContext`, and makes the same changes
-// in a replay, which creates new contexts and skips the finished steps.
+// Records what an agent's tools and callbacks change in `toolsContext`, `runtimeContext` and the handler's variables.
+// Makes the same changes in a replay, which creates new contexts and skips the finished steps.
 //
 // The changes are stored in the step's record. `tracker.ts` decides which step has made which change.
 
@@ -9,8 +9,10 @@ import type { Attempt } from "../../worker/attempt/attempt.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import { isFinished, type StepRecord } from "../../worker/replay/records.js";
 import type { Scope } from "../../worker/replay/scope.js";
-import type { Roots } from "./changes.js";
+import { type Change, type Roots, VARIABLE } from "./changes.js";
+import { isClient } from "./members.js";
 import { type Call, type RecordedChanges, Tracker } from "./tracker.js";
+import type { UsedVariables } from "./variables.js";
 
 /** The longest wait for recorded steps to be replayed. A new version of the code may no longer run such a step. */
 const REPLAY_MS_MAX = 1_000;
@@ -50,6 +52,14 @@ const observer = createHook({
 
 const executingCall = (): TrackedCall | undefined => creators.get(executionAsyncResource());
 
+const assignmentTo = (name: string): Change => ({
+  label: VARIABLE + name,
+  isData: false,
+  isOptional: true,
+  includes: [],
+  loss: "only a change inside an object or array can be restored, not an assignment to a variable",
+});
+
 /** Run the step's function through `track`, and call `restore` when the step has ended. */
 export class TrackedStep {
   readonly #state: AttemptState;
@@ -59,13 +69,15 @@ export class TrackedStep {
   constructor(
     readonly attempt: Attempt,
     name: string,
-    roots: Roots,
+    contexts: Roots,
+    readonly variables: UsedVariables,
   ) {
     this.#state = states.get(attempt) ?? { tracker: new Tracker(), awaitedOrders: new Map() };
     states.set(attempt, this.#state);
     const outer = currentCall.getStore();
     const parent = outer?.tracker === this.#state.tracker ? outer.call : undefined;
-    this.#call = { key: "", name, roots, parent, slots: new Set() };
+    const roots = { ...contexts, ...variables.roots };
+    this.#call = { key: "", name, roots, shared: variables.shared, warnings: [], parent, slots: new Set() };
   }
 
   async track<Result>(work: () => Promise<Result>): Promise<Result> {
@@ -73,7 +85,8 @@ export class TrackedStep {
     const { tracker } = this.#state;
     const call = this.#call;
     this.#hasRun = true;
-    if (!tracker.tracks(call.roots)) return work();
+    const assignedBefore = this.variables.readAssigned();
+    if (!tracker.tracks(call.roots) && assignedBefore.size === 0) return work();
 
     const scope = attempt.scope();
     call.key = scope.key;
@@ -96,7 +109,7 @@ export class TrackedStep {
       } finally {
         runningCount -= 1;
         if (runningCount === 0) observer.disable();
-        this.#record(scope, hasFailed);
+        this.#record(scope, hasFailed, assignedBefore);
       }
     });
   }
@@ -114,11 +127,19 @@ export class TrackedStep {
     this.attempt.throwIfEnded();
   }
 
-  #record(scope: Scope, hasFailed: boolean): void {
+  #record(scope: Scope, hasFailed: boolean, assignedBefore: Map<string, unknown>): void {
     const { lastOrder } = this.attempt.replay.records;
     const active = executingCall()?.call;
     const recorded = this.#failingTask(() => this.#state.tracker.end(this.#call, active, lastOrder, hasFailed));
-    if (recorded) scope.state.context_changes = JSON.stringify(recorded);
+    for (const warning of this.#call.warnings) this.attempt.warn(warning);
+
+    const changes = recorded?.changes ?? [];
+    for (const [name, value] of this.variables.readAssigned()) {
+      if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) changes.push(assignmentTo(name));
+    }
+    if (changes.length > 0) {
+      scope.state.context_changes = JSON.stringify({ rank: recorded?.rank ?? [lastOrder, 0], changes });
+    }
   }
 
   /** A divergence must fail the task even if the handler catches errors. */

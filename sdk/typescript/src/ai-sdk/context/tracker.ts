@@ -11,6 +11,7 @@ import {
   decodeUpdate,
   encodeUpdate,
   extend,
+  isVariable,
   labelOf,
   outline,
   type Roots,
@@ -18,10 +19,12 @@ import {
   routesFrom,
   storableKey,
   type Update,
+  VARIABLE,
 } from "./changes.js";
+import { hasCredential } from "./credentials.js";
 import { childrenIn, CONTENT, Inspector, isClient, memberIn, type Members, MISSING, writeMember } from "./members.js";
 import { Slot } from "./slots.js";
-import { type Edit, Snapshot } from "./snapshot.js";
+import { commonLength, type Edit, Snapshot } from "./snapshot.js";
 
 /**
  * How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the edits
@@ -29,6 +32,9 @@ import { type Edit, Snapshot } from "./snapshot.js";
  */
 const COMPARISONS_MAX = 2_000_000;
 const SHARED = Symbol("shared");
+const UNSTORABLE = "the new value cannot be stored";
+const UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time";
+const CREDENTIAL = "the change may involve a credential, which Muster does not store";
 
 export interface RecordedChanges {
   /** A higher rank means a later state. A change includes the earlier changes of parallel calls to that value. */
@@ -41,6 +47,10 @@ export interface Call {
   key: string;
   name: string;
   roots: Roots;
+  /** The objects that must not be recorded through a variable, because they outlive the attempt. */
+  shared: ReadonlySet<unknown>;
+  /** What the task must be told when the call has ended. */
+  warnings: Warning[];
   parent: Call | undefined;
   /** The values that the call has changed, directly or through the calls inside it. */
   slots: Set<Slot>;
@@ -92,7 +102,10 @@ export class Tracker {
 
   /** Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable. */
   lookIfParallel(active: Call | undefined): void {
-    if (this.#comparisons > COMPARISONS_MAX || this.#innermostCalls().length < 2) return;
+    if (this.#comparisons > COMPARISONS_MAX) return;
+    // The handler's other code runs in parallel too, and may edit its variables.
+    const rootNames = [...this.#running].flatMap(({ roots }) => Object.keys(roots));
+    if (this.#innermostCalls().length < 2 && !rootNames.some((name) => name.startsWith(VARIABLE))) return;
     this.#look(active);
     this.#comparisons += this.#snapshot.size;
   }
@@ -123,10 +136,8 @@ export class Tracker {
         : this.#reasonForLoss(call, change);
       if (!reason) continue;
 
-      // A private property often holds a cache, and the inside of an instance may be a client's own business. A correct
-      // program can do without those.
       const warning = contextNotRestored(call.name, change.label, reason);
-      const isNeeded = change.isData || (!change.update && !change.isPrivate);
+      const isNeeded = change.update ? change.isData : !change.isOptional;
       if (isNeeded) throw new ReplayDiverged(`${warning.message} ${warning.remedy}`);
       warnings.push(warning);
     }
@@ -148,7 +159,11 @@ export class Tracker {
     const isKnown = active && this.#running.has(active) && this.#comparisons <= COMPARISONS_MAX;
     const authors = isKnown ? [active] : this.#innermostCalls();
     const keys = authors.map(({ key }) => key);
-    for (const edit of edits) this.#slotFor(edit, authors).add(edit, keys);
+    for (const edit of edits) {
+      const slot = this.#slotFor(edit, authors);
+      slot.add(edit, keys);
+      slot.hasUnknownAuthor ||= !active && this.#comparisons <= COMPARISONS_MAX;
+    }
   }
 
   #innermostCalls(): Call[] {
@@ -177,13 +192,31 @@ export class Tracker {
     if (call.slots.size === 0) return undefined;
 
     const changes: Change[] = [];
-    for (const route of routesFrom(call.roots, (owner) => this.#settledMembers(owner))) {
+    for (const route of this.#routesOf(call)) {
       const slots = [...this.#slots.of(route.value).values()].filter((slot) => call.slots.has(slot));
-      const repeatedSlot = slots.find((slot) => repeated.has(slot));
-      if (repeatedSlot) throw repeatedChange(call, labelOf(extend(route, repeatedSlot.key)));
+      for (const slot of slots) {
+        // Adding an item to a set again has no effect.
+        if (!repeated.has(slot) || slot.owner instanceof Set) continue;
+        const target = extend(route, slot.key);
+        if (!isOptional(route, target)) throw repeatedChange(call, labelOf(target));
+        call.warnings.push(contextChangeUncertain(call.name, labelOf(target)));
+      }
       for (const change of changesAt(route, slots)) changes.push(change);
     }
     return changes.length > 0 ? { rank, changes } : undefined;
+  }
+
+  #routesOf({ roots, shared }: Call): Route[] {
+    const entries = Object.entries(roots);
+    const contexts = Object.fromEntries(entries.filter(([name]) => !name.startsWith(VARIABLE)));
+    const variables = Object.fromEntries(entries.filter(([name]) => name.startsWith(VARIABLE)));
+    const routes = [...routesFrom(contexts, (owner) => this.#settledMembers(owner))];
+
+    // The handler usually has its context in a variable too.
+    const inContexts = new Set(routes.map(({ value }) => value));
+    const membersOf = (owner: unknown): Members | undefined =>
+      inContexts.has(owner) || shared.has(owner) ? undefined : this.#settledMembers(owner);
+    return [...routes, ...routesFrom(variables, membersOf)];
   }
 
   /** Returns an object's members as a replay would have them, without the edits of running calls. */
@@ -193,8 +226,8 @@ export class Tracker {
     return members && new Map([...members, ...settled]);
   }
 
-  #reasonForLoss({ roots }: Call, { ownerPath }: Change): string | undefined {
-    return this.#ownerAt(roots, ownerPath ?? []) === SHARED ? undefined : "the new value cannot be stored";
+  #reasonForLoss({ roots }: Call, { ownerPath, loss }: Change): string | undefined {
+    return this.#ownerAt(roots, ownerPath ?? []) === SHARED ? undefined : loss;
   }
 
   /** Returns `SHARED` for an object that outlives the attempt. It still has its changes, and maybe those of others. */
@@ -239,25 +272,57 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
   // An object that has opened a connection will open another one in a replay, unless a restored flag tells it that it
   // is connected already.
   const hasNewClient = slots.some(({ settled }) => isClient(settled));
+  // A token is often accompanied by its expiry time. Restoring only that would keep a replay from getting a token.
+  const isBesideCredential = slots.some((slot) => isCredential(extend(route, slot.key), slot));
+
   const changes: Change[] = [];
   for (const slot of slots) {
     const target = extend(route, slot.key);
     const isFlag = hasNewClient && !target.isData && typeof slot.settled === "boolean";
     if (isFlag || isClient(slot.settled)) continue;
 
-    const { isData, isPrivate } = target;
-    const update = encodeUpdate(slot, route);
-    const details = update ? { update } : { ownerPath: route.path.map(storableKey) };
-    changes.push({ label: labelOf(target), isData, isPrivate, includes: [...slot.includedCalls], ...details });
+    const isUncertain = slot.hasUnknownAuthor && isVariable(route);
+    const update = isBesideCredential || isUncertain ? undefined : encodeUpdate(slot, route);
+    let loss = UNSTORABLE;
+    if (isUncertain) loss = UNCERTAIN_AUTHOR;
+    if (isBesideCredential) loss = CREDENTIAL;
+    changes.push({
+      label: labelOf(target),
+      isData: target.isData,
+      isOptional: !update && (isBesideCredential || isOptional(route, target)),
+      includes: [...slot.includedCalls],
+      ...(update ? { update } : { loss, ownerPath: route.path.map(storableKey) }),
+    });
   }
   return changes;
 }
+
+/** The data in a context is always stored, because the application has put it there for its tools. */
+function isCredential(target: Route, { key, first, settled }: Slot): boolean {
+  if (target.isData) return false;
+  const items = settled as unknown[];
+  const newValue = key === CONTENT ? items.slice(commonLength(first as unknown[], items)) : settled;
+  return hasCredential(target.path, newValue, target.isPrivate);
+}
+
+/** Whether the value may be a cache or a statistic, which a correct program does not depend on. */
+const isOptional = (owner: Route, target: Route): boolean =>
+  !target.isData && (target.isPrivate || isVariable(target) || isClient(owner.value));
 
 /** Whether a value shows the change, as it does if the handler loads it from where the call saved it. */
 function hasAlready(present: unknown, value: unknown): boolean {
   const isList = Array.isArray(present) && Array.isArray(value) && value.length > 0;
   return isDeepStrictEqual(isList ? present.slice(0, value.length) : present, value);
 }
+
+const contextChangeUncertain = (step: string, label: string): Warning => ({
+  code: "run_state_changed",
+  message:
+    `The step '${step}' ran again and changed \`${label}\`, which may also contain a change from its first run, ` +
+    "because a parallel call recorded that value.",
+  remedy: "Let parallel calls change different values, or run them one at a time.",
+  stops: true,
+});
 
 const repeatedChange = ({ name }: Call, label: string): ReplayDiverged =>
   new ReplayDiverged(

@@ -4,19 +4,22 @@ import enum
 import hashlib
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypedDict
 
 from ..._replay.records import RecordChanges
 from ..._replay.results import DeclaredType, decode_result, encode_result
 from ..._shared.encoding import SCALARS
-from .members import CONTENT, MISSING, Inspector, Members, attributes_of, children_in, is_private
+from .members import CELL_VALUE, CONTENT, MISSING, Inspector, Members, attributes_of, children_in, is_private
 from .slots import Slot
 
 # One object may be reachable by several paths. A change to it is recorded once for each path, because in a
 # replay each path may lead to a separate copy. The limit keeps a cycle from causing an endless loop.
 _PATHS_MAX = 8
+
+VARIABLE = "variable "
+"""Begins the name of a root that is one of the handler's variables."""
 
 
 class Root(NamedTuple):
@@ -24,6 +27,8 @@ class Root(NamedTuple):
     # What a replay does if the data in this root differs from what the recorded call started with. For any
     # other object, it always warns, because the object may be a client that has merely counted its requests.
     on_mismatch: Literal["overwrite", "fail", "warn"]
+    # The `id()` of each object that must not be recorded, even if this root leads to it.
+    excluded: Container[int] = ()
 
 
 Roots = Mapping[str, Root]
@@ -40,11 +45,12 @@ class Change(TypedDict, total=False):
     value: RecordChanges
     # The `outline` of the value that the change replaces.
     before: str
-    # Whether the path leads only through data, and whether it has a private attribute.
+    # Whether the path leads only through data.
     is_data: bool
-    is_private: bool
-    # Whether the new value could not be stored.
-    is_lost: bool
+    # Whether a correct program may do without the change, so that a replay which lacks it only warns.
+    is_optional: bool
+    # Why the new value was not stored, if it was not.
+    loss: str
     # The calls that may run again, although the value may include their edits.
     includes: list[str]
 
@@ -64,8 +70,12 @@ class Route:
         return Route((*self.path, key), value, stays_data, self.is_private or has_private_key)
 
     @property
+    def is_variable(self) -> bool:
+        return bool(self.path[0].startswith(VARIABLE))
+
+    @property
     def label(self) -> str:
-        return ".".join(str(key) for key in self.path if key is not CONTENT)
+        return ".".join(str(key) for key in self.path if key not in (CONTENT, CELL_VALUE))
 
 
 def routes_from(
@@ -81,7 +91,7 @@ def routes_from(
         yield route
 
         for key, child in children_in(members_of(route.value) or {}).items():
-            if members_of(child) is not None:
+            if members_of(child) is not None and id(child) not in root.excluded:
                 pending.append(route.to(key, child, inspector))
 
 

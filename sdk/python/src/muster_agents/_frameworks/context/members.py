@@ -27,6 +27,8 @@ MISSING: Any = object()
 """The value of a member that does not exist."""
 CONTENT: Any = object()
 """The key of the only member of a list or set. That member is a copy of all its items."""
+CELL_VALUE = "cell_contents"
+"""The key of the only member of a cell, in which Python keeps a variable that several functions use."""
 
 _SEQUENCES = (list, deque)
 _COLLECTIONS = (dict, tuple, set, *_SEQUENCES)
@@ -90,8 +92,11 @@ class Inspector:
     def is_application_class(self, cls: type) -> bool:
         if issubclass(cls, (type, enum.Enum, BaseException)):
             return False
-        package = cls.__module__.partition(".")[0]
-        return cls in _GENERIC_CLASSES or package in self._calling_packages or not _is_library(package)
+        return cls in _GENERIC_CLASSES or self.is_application_module(cls.__module__)
+
+    def is_application_module(self, name: str) -> bool:
+        package = name.partition(".")[0]
+        return package in self._calling_packages or not _is_library(package)
 
     def members(self, value: Any) -> Members | None:
         """Returns a copy of a value's members, or None if the value is not tracked."""
@@ -99,6 +104,8 @@ class Inspector:
             return None
         if isinstance(value, _COLLECTIONS):
             return data_members(value)
+        if isinstance(value, types.CellType):
+            return _cell_members(value)
         if self.is_application_class(type(value)) and not self.is_shared(value):
             return attributes_of(value)
         return _public_attributes(value) if self.is_data(value) else None
@@ -138,6 +145,13 @@ def data_members(value: Any) -> Members | None:
     if isinstance(value, tuple):
         return dict(enumerate(value))
     return _public_attributes(value) if _is_data(value) else None
+
+
+def _cell_members(cell: types.CellType) -> Members:
+    try:
+        return {CELL_VALUE: cell.cell_contents}
+    except ValueError:
+        return {}
 
 
 def _is_data(value: Any) -> bool:

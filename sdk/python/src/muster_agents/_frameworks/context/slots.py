@@ -38,6 +38,10 @@ class Slot:
     pending: list[_PendingEdit] = field(default_factory=list)
     # The calls that may run again, although `settled` may include their edits.
     included_calls: set[str] = field(default_factory=set)
+    # Whether a call that is not a step may have edited the value. A replay makes that call's edits again.
+    has_unrecorded_author: bool = False
+    # Whether the value was edited while no call was executing, as it is by the handler's own code.
+    has_unknown_author: bool = False
 
     def add(self, edit: Edit, authors: Set[str]) -> None:
         self.latest = edit.after
@@ -72,6 +76,10 @@ class Slot:
         is_appended = self.key is CONTENT and _is_extension(self.first, self.settled)
         return self.settled[len(self.first) :] if is_appended else None
 
+    def is_repeatable(self) -> bool:
+        """Returns whether making the edits a second time would leave the value as it is, as in a set."""
+        return self.key is CONTENT and isinstance(self.settled, set)
+
     def _repeat(self, edit: _PendingEdit, value: Any) -> Any:
         """Returns what the edit would have made of another value, or `_INSEPARABLE` if that is unknown."""
         _, before, after = edit
@@ -86,9 +94,13 @@ class Slot:
             base = 0 if value is MISSING else value
             is_addable = _is_number(base) and (type(base) is int or type(base) is type(after))
             return base + (after - before) if is_addable and type(before) is type(after) else _INSEPARABLE
-        is_overwritten = after is None or isinstance(after, bool | enum.Enum)
-        is_new_text = isinstance(after, str) and not (isinstance(before, str) and before in after)
-        return after if is_overwritten or is_new_text else _INSEPARABLE
+        return after if _is_overwritten(before, after) else _INSEPARABLE
+
+
+def _is_overwritten(before: Any, after: Any) -> bool:
+    if isinstance(after, str):
+        return not (isinstance(before, str) and before in after)
+    return after is None or isinstance(after, bool | enum.Enum)
 
 
 def _is_extension(before: Any, after: Any) -> bool:

@@ -16,6 +16,7 @@ from ..._replay.scope import Scope
 from ..._shared.errors import ReplayDiverged
 from .changes import Change, Roots
 from .tracker import Call, RecordedChanges, Tracker
+from .variables import HandlerVariables
 
 T = TypeVar("T")
 
@@ -37,12 +38,20 @@ class _AttemptState:
 
 _states: WeakKeyDictionary[Attempt, _AttemptState] = WeakKeyDictionary()
 _current_call: ContextVar[Call | None] = ContextVar("muster_context_call", default=None)
+_handler_variables: ContextVar[HandlerVariables] = ContextVar("muster_handler_variables")
 
 
 def begin_tracking(attempt: Attempt) -> None:
     """An adapter calls this at once, while the application's code is still on the stack."""
     if attempt not in _states:
         _states[attempt] = _AttemptState()
+    _handler_variables.set(HandlerVariables(attempt.stop.handler, _states[attempt].tracker.inspector))
+
+
+def variables_used_by(code: Any) -> Roots:
+    """Returns the roots for the handler's variables that a function, a tool or a graph can change."""
+    variables = _handler_variables.get(None)
+    return variables.used_by(code) if variables and code is not None else {}
 
 
 def tracks(attempt: Attempt, roots: Roots) -> bool:
@@ -116,13 +125,35 @@ class TrackedStep:
                 _current_call.reset(token)
             self._record(scope, has_failed)
 
+    async def observe_unrecorded(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs a function that is not a step, so that its changes are not taken for those of a parallel step."""
+        tracker = self._state.tracker
+        call = self._call
+        if not tracker.tracks(call.roots):
+            return await work()
+
+        async def perform() -> T:
+            return await work()
+
+        call.key = f"unrecorded {id(call)}"
+        call.is_recorded = False
+        tracker.begin(call, self._state.active)
+        token = _current_call.set(call)
+        try:
+            result: T = await self._observe(perform())
+            return result
+        finally:
+            with suppress(ValueError):
+                _current_call.reset(token)
+            tracker.end(call, self._attempt.replay.records.last_order, has_failed=False)
+
     def discard_changes(self) -> None:
         """Call this inside the step if a replay will run the function again, and so make the changes itself."""
         self._attempt.scope().state.pop("context_changes", None)
 
     def take_lost_data(self) -> list[Change]:
         """Removes and returns the changes to data that cannot be stored. The caller must fail the step for them."""
-        lost = [change for change in self.changes if change.get("is_lost") and change["is_data"]]
+        lost = [change for change in self.changes if "loss" in change and change["is_data"]]
         if lost:
             state = self._attempt.scope().state
             others = [change for change in self.changes if change not in lost]

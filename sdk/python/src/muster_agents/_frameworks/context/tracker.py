@@ -5,14 +5,16 @@ several agents may share a context. This module does no I/O.
 """
 
 import itertools
-from collections.abc import Iterable
+import types
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from ..._shared import warnings
 from ..._shared.errors import Fatal, ReplayDiverged
-from .changes import Change, Codec, Root, Roots, Route, outline, routes_from
+from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
+from .credentials import has_credential
 from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
 from .slots import Slot
 from .snapshot import Edit, Snapshot
@@ -22,6 +24,9 @@ from .snapshot import Edit, Snapshot
 _COMPARISONS_MAX = 1_000_000
 
 _NO_SUCH_OBJECT = "the replay has no such object"
+_UNSTORABLE = "the new value cannot be stored"
+_CREDENTIAL = "the change may involve a credential, which Muster does not store"
+_UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time"
 
 # The `id()` of an object, and the key of one of its members.
 _Address = tuple[int, Any]
@@ -41,6 +46,8 @@ class Call:
     subject: str
     roots: Roots
     parent: "Call | None" = None
+    # Whether the call is a step. If it is not, a replay runs it again, so its changes must not be restored.
+    is_recorded: bool = True
     # Whether the call's code may run at any time, because it is in a thread or in another asyncio task.
     is_unobserved: bool = True
     # The values that the call has changed, directly or through the calls inside it. The dict is an ordered set.
@@ -68,6 +75,10 @@ class Tracker:
         # For each restored value, the calls whose edits it may already include.
         self._included_calls: dict[_Address, set[str]] = {}
 
+    @property
+    def inspector(self) -> Inspector:
+        return self._inspector
+
     def tracks(self, roots: Roots) -> bool:
         self._adopt(roots)
         return any(self._inspector.members(root.value) is not None for root in roots.values())
@@ -86,7 +97,9 @@ class Tracker:
 
     def look_if_parallel(self, active: Call | None) -> None:
         """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
-        if len(self._innermost_calls()) > 1 and self._comparisons <= _COMPARISONS_MAX:
+        # The handler's other code runs in parallel too, and may edit its variables.
+        has_variables = any(name.startswith(VARIABLE) for call in self._running for name in call.roots)
+        if (has_variables or len(self._innermost_calls()) > 1) and self._comparisons <= _COMPARISONS_MAX:
             self.look(active)
             self._comparisons += self._snapshot.size
 
@@ -97,16 +110,22 @@ class Tracker:
 
         innermost = self._innermost_calls()
         authors = [call for call in innermost if call is active or call.is_unobserved]
+        is_author_unknown = not authors and self._comparisons <= _COMPARISONS_MAX
         if not authors or self._comparisons > _COMPARISONS_MAX:
             authors = innermost
         for edit in edits:
-            self._slot_for(edit, authors).add(edit, {author.key for author in authors})
+            slot = self._slot_for(edit, authors)
+            slot.add(edit, {author.key for author in authors})
+            slot.has_unknown_author |= is_author_unknown
+            slot.has_unrecorded_author |= not all(author.is_recorded for author in authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
         """Returns the call's changes. `last_order` is the `order` of the task's latest record."""
         self.look()
         self._running.remove(call)
         try:
+            if not call.is_recorded:
+                return None
             return self._settle(call, [last_order, next(self._sequence)], has_failed)
         finally:
             if not self._running:
@@ -146,28 +165,54 @@ class Tracker:
         if not slots_by_owner:
             return None
 
+        routes = self._routes_to(call.roots, slots_by_owner.keys())
+        # A token is often accompanied by its expiry time. Restoring only that would keep a replay from getting a token.
+        groups_with_credential = {
+            _group_of(route)
+            for route in routes
+            if any(self._is_credential(route, slot) for slot in slots_by_owner[id(route.value)])
+        }
+
         changes: list[Change] = []
-        for name, root in call.roots.items():
-            for route in routes_from(name, root, self._inspector, self._settled_members):
-                slots = slots_by_owner.get(id(route.value), [])
-                for slot in slots:
-                    if (id(slot.owner), slot.key) in repeated:
-                        self._check_repeated_change(
-                            call, slot, route.to(slot.key, None, self._inspector).label
-                        )
-                changes += self._changes_at(route, slots)
+        for route in routes:
+            slots = slots_by_owner[id(route.value)]
+            for slot in slots:
+                if (id(slot.owner), slot.key) in repeated and not slot.is_repeatable():
+                    self._check_repeated_change(call, slot, route)
+            changes += self._changes_at(route, slots, _group_of(route) in groups_with_credential)
         return {"rank": rank, "changes": changes} if changes else None
 
-    def _check_repeated_change(self, call: Call, slot: Slot, label: str) -> None:
+    def _routes_to(self, roots: Roots, owner_ids: Container[int]) -> list[Route]:
+        routes = [
+            route
+            for name, root in roots.items()
+            for route in routes_from(name, root, self._inspector, self._settled_members)
+            if id(route.value) in owner_ids
+        ]
+        # The handler usually has its context in a variable too.
+        in_contexts = {id(route.value) for route in routes if not route.is_variable}
+        return [route for route in routes if not (route.is_variable and id(route.value) in in_contexts)]
+
+    def _is_credential(self, route: Route, slot: Slot) -> bool:
+        """The data in a context is always stored, because the application has put it there for its tools."""
+        target = route.to(slot.key, None, self._inspector)
+        value = slot.appended_items() or slot.settled
+        return not target.is_data and has_credential(target.path, value, target.is_private, self._inspector)
+
+    def _check_repeated_change(self, call: Call, slot: Slot, route: Route) -> None:
         """Handles a call that changes a restored value, which may include the same change from its first run."""
-        # If a list had none of the new items, they are repeated only if they vary from run to run.
+        target = route.to(slot.key, None, self._inspector)
+        if not (_is_optional(route, target) or self._has_only_new_items(slot)):
+            raise _repeated_change(call, target.label)
+        call.found_warnings.append(warnings.context_change_uncertain(call.subject, target.label))
+
+    def _has_only_new_items(self, slot: Slot) -> bool:
+        """If a list had none of the appended items, they are repeated only if they vary from run to run."""
         with suppress(Fatal):
             if new_items := slot.appended_items():
                 restored = [self._codec.encode(item) for item in slot.first]
-                if not any(self._codec.encode(item) in restored for item in new_items):
-                    call.found_warnings.append(warnings.context_change_uncertain(call.subject, label))
-                    return
-        raise _repeated_change(call, label)
+                return not any(self._codec.encode(item) in restored for item in new_items)
+        return False
 
     def _settled_members(self, owner: Any) -> Members | None:
         """Returns an object's members as a replay would have them, without the edits of running calls."""
@@ -176,23 +221,26 @@ class Tracker:
         slots = ((key, self._slots.get((id(owner), key))) for key in members)
         return members | {key: slot.settled for key, slot in slots if slot}
 
-    def _changes_at(self, route: Route, slots: list[Slot]) -> list[Change]:
+    def _changes_at(self, route: Route, slots: list[Slot], is_beside_credential: bool) -> list[Change]:
         changes: list[tuple[Slot, Change]] = []
         has_new_resource = False
         for slot in slots:
             target = route.to(slot.key, None, self._inspector)
-            change: Change = {
-                "label": target.label,
-                "is_data": target.is_data,
-                "is_private": target.is_private,
-            }
-            try:
-                change |= self._codec.describe(slot, route)
-            except Fatal:
-                if not target.is_data and is_resource(slot.settled):
-                    has_new_resource = True
-                    continue
-                change["is_lost"] = True
+            change: Change = {"label": target.label, "is_data": target.is_data}
+            if slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
+                change |= {"loss": _UNCERTAIN_AUTHOR, "is_optional": True}
+            elif is_beside_credential and not target.is_data:
+                change |= {"loss": _CREDENTIAL, "is_optional": True}
+            else:
+                try:
+                    change |= self._codec.describe(slot, route)
+                except Fatal:
+                    if not target.is_data and is_resource(slot.settled):
+                        has_new_resource = True
+                        continue
+                    change |= {"loss": _UNSTORABLE, "is_optional": _is_optional(route, target)}
+
+            if "loss" in change:
                 # The path itself may be what cannot be stored, so only its root is certain.
                 change["path"] = self._codec.encode(list(route.path[:1]))
                 with suppress(Fatal):
@@ -218,9 +266,7 @@ class Tracker:
         found_warnings = []
         for change in recorded["changes"]:
             if reason := self._restore_change(call, change, recorded["rank"]):
-                # A private attribute often holds a cache, and the inside of an object may be a client's own
-                # business. A correct program can do without those.
-                is_needed = change["is_data"] or (change.get("is_lost") and not change["is_private"])
+                is_needed = not change["is_optional"] if "loss" in change else change["is_data"]
                 warning = warnings.context_not_restored(call.subject, change["label"], reason)
                 if is_needed:
                     raise ReplayDiverged(f"{warning.message} {warning.remedy}")
@@ -246,8 +292,10 @@ class Tracker:
         # An object that outlives the attempt still has the change, and maybe those of other tasks.
         if not change["is_data"] and any(map(self._inspector.is_shared, owners)):
             return None
-        if change.get("is_lost"):
-            return "the new value cannot be stored"
+        if any(id(owner) in root.excluded for owner in owners):
+            return None
+        if "loss" in change:
+            return change["loss"]
 
         members = self._inspector.members(owners[-1])
         key = self._codec.decode(change["key"]) if "key" in change else CONTENT
@@ -279,6 +327,19 @@ class Tracker:
         self._ranks[address] = (owner, rank)
         self._included_calls[address] = set(change.get("includes", ())) - outer_keys
         return None
+
+
+def _is_optional(owner: Route, target: Route) -> bool:
+    """Returns whether the value may be a cache or a statistic, which a correct program does not depend on."""
+    if target.is_data:
+        return False
+    # An object that holds a connection is a client.
+    return target.is_private or target.is_variable or is_resource(owner.value)
+
+
+def _group_of(route: Route) -> int | None:
+    """Identifies the values that belong together: the members of one object, or the handler's own variables."""
+    return None if isinstance(route.value, types.CellType) else id(route.value)
 
 
 def _has_already(present: Any, value: Any) -> bool:
