@@ -18,11 +18,14 @@ use crate::test_node::{TestNode, parse};
 
 async fn notify(node: &TestNode, task: TaskId, name: &str) -> Result<TaskId, Refusal> {
     let event = NewEvent::from_client(name.into(), None, None, &node.core.limits)?;
-    Ok(
-        Box::pin(node.core.tasks.events.send(&node.task(task).await, event))
-            .await?
-            .task_id,
+    Ok(Box::pin(
+        node.core
+            .tasks
+            .events
+            .send(&node.task(task).await, event, None),
     )
+    .await?
+    .task_id)
 }
 
 async fn event_names(node: &TestNode, task: TaskId) -> Vec<String> {
@@ -293,7 +296,7 @@ async fn a_callback_is_withheld_only_from_the_retry_that_repeats_its_work() {
     TestNode::on_both_stores(async |node| {
         let task = node.submit(json!({})).await;
         let callback = NewEvent::from_callback("done".into(), CallbackRequest::default(), &node.core.limits).unwrap();
-        Box::pin(node.core.tasks.events.send(&node.task(task).await, callback)).await.unwrap();
+        Box::pin(node.core.tasks.events.send(&node.task(task).await, callback, None)).await.unwrap();
         let operations = json!([{ "name": "url of done" }, { "name": "render" }, { "name": "done", "kind": "event", "event": 1 }]);
         node.fail(node.record(node.claim().await.unwrap(), operations).await).await;
         for (from, expected) in [("render", 0), ("done", 1)] {
