@@ -372,7 +372,10 @@ async fn a_node_renews_its_membership_while_calls_hold_all_their_connections() {
         })
         .await;
     assert!(matches!(renewed, Ok(Ok(_))), "{renewed:?}");
-    assert_eq!(server.query("busy", "SELECT count(*) FROM cluster_members"), "1");
+    assert_eq!(
+        server.query("busy", "SELECT count(*) FROM cluster_members"),
+        "1"
+    );
     store.close().await;
 }
 
