@@ -22,6 +22,10 @@ use crate::base::time::Timestamp;
 
 /// The error type of a task that a warning has stopped, because its worker is strict.
 pub const STRICT_STOP: &str = "strict_stop";
+/// The code of the warning about a price that is not in escrow.
+pub const PRICE_UNPAID: &str = "price_unpaid";
+/// The code of the warning about a message whose earlier handler had already recorded steps.
+pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
 /// The codes that have a series of their own in the metric. A worker may send any other code.
 pub const KNOWN_CODES: &[&str] = &[
@@ -38,7 +42,9 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_skipped",
     "cleanup_started_early",
     "cleanup_withdrawn",
+    "credential_stored",
     "error_not_restored",
+    "handler_restarted",
     "history_shortened",
     "event_not_returned",
     "input_field_ignored",
@@ -59,6 +65,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "question_for_other_owner",
     "question_not_in_chat",
     "race_uncertain",
+    "records_shared",
     "result_keys_changed",
     "retry_overlaps",
     "rule_not_enforced",
@@ -257,6 +264,25 @@ impl TaskWarning {
             at: self.at,
         }
     }
+}
+
+/// Returns whether this is the error of a task that a strict worker was not allowed to begin.
+#[must_use]
+pub fn is_stop_before_claim(error: &Json) -> bool {
+    #[derive(Deserialize)]
+    struct StopError {
+        r#type: String,
+        details: StopDetails,
+    }
+    #[derive(Deserialize)]
+    struct StopDetails {
+        warning: String,
+    }
+
+    error.parse::<StopError>().is_ok_and(|error| {
+        error.r#type == STRICT_STOP
+            && [PRICE_UNPAID, HANDLER_RESTARTED].contains(&error.details.warning.as_str())
+    })
 }
 
 /// Something about a task that may need attention.
