@@ -351,7 +351,7 @@ impl Presence {
         let _ = self.inbox.push_always(command);
     }
 
-    /// Disconnects stalled watchers, and sends the other nodes a digest (a checksum of this node's
+    /// Disconnects stalled watchers, and sends other nodes a digest (a checksum of this node's
     /// entries) so that they can detect missed changes. This must be called once a second.
     pub fn every_second(&self) {
         let _ = self.inbox.push_always(PresenceCommand::SecondElapsed);

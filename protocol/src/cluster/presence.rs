@@ -13,13 +13,14 @@
 //! * The writer serves such a request from a bounded history. If the history is too short, or the
 //!   changes are larger than the state, it sends a snapshot in pieces instead. The replica
 //!   assembles the pieces separately and applies them all at once.
-//! * The writer sends a digest (its version and a hash of its entries) every second, and whenever
+//! * The writer sends a digest (its version and a hash of its entries) regularly, and whenever
 //!   messages may have been lost. From the digest, a replica notices that it is behind or wrong.
 //!
 //! The transport preserves order and reports losses ([`PresenceReplicator::reset`]), but
 //! correctness does not depend on that. Lost, repeated or late messages only delay replication.
 
 mod channels;
+mod digest_schedule;
 mod local_entries;
 mod replica;
 mod state;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use self::channels::{ChannelReplicator, SUMMARIES_TOPIC, is_channel};
+use self::digest_schedule::DigestSchedule;
 use self::local_entries::LocalEntries;
 use self::replica::PeerReplica;
 pub use self::state::{EntryChange, PresenceEntryId, PresenceState};
@@ -257,6 +259,7 @@ pub struct PresenceReplicator {
     /// Local events that have not been sent to the peers yet.
     unsent_events: Vec<WatcherEvent>,
     too_large: u64,
+    digest_schedule: DigestSchedule,
 }
 
 impl PresenceReplicator {
@@ -270,6 +273,7 @@ impl PresenceReplicator {
             limits,
             unsent_events: Vec::new(),
             too_large: 0,
+            digest_schedule: DigestSchedule::default(),
         }
     }
 
@@ -383,6 +387,7 @@ impl PresenceReplicator {
 
     /// Sends all peers the local changes since the last call.
     pub fn push(&mut self, out: &mut ReplicationEffects) {
+        let earlier_message_count = out.messages.len();
         out.counts.too_large += std::mem::take(&mut self.too_large);
         self.channels.summarize(&mut self.local);
         let mut messages = self
@@ -403,19 +408,28 @@ impl PresenceReplicator {
         }
 
         self.channels.push(out);
+        if out.messages.len() > earlier_message_count {
+            self.digest_schedule.record_activity();
+        }
     }
 
-    /// Sends a digest to all peers, and expires abandoned snapshot transfers. Call this every
-    /// second.
+    /// Sends a digest to the peers that are due one, and expires abandoned snapshot transfers. Call
+    /// this every second.
     pub fn send_digests(&mut self, out: &mut ReplicationEffects) {
         self.push(out);
         self.local.expire_snapshot();
-        self.channels.send_digests(out);
-        let digest = self.local.digest();
-        for peer in self.peers.values_mut() {
+        self.channels.tick_second();
+
+        let peer_count = self.peers.len();
+        for (position, peer) in self.peers.values_mut().enumerate() {
             peer.tick_second();
-            out.messages.push((peer.node().clone(), digest.clone()));
+            if self.digest_schedule.is_due(position, peer_count) {
+                self.channels.send_digest(peer.node(), out);
+                out.messages
+                    .push((peer.node().clone(), self.local.digest()));
+            }
         }
+        self.digest_schedule.tick_second();
     }
 
     /// Adds a peer. Call [`Self::start_recording`] first.
@@ -475,7 +489,8 @@ impl PresenceReplicator {
         {
             out.messages.push((node.clone(), self.local.digest()));
             peer.request_missing(out);
-            self.channels.reset(node, out);
+            self.channels.send_digest(node, out);
+            self.digest_schedule.record_activity();
         }
     }
 
@@ -493,6 +508,14 @@ impl PresenceReplicator {
         else {
             return;
         };
+
+        // The peer repeats a request only after a digest, so it needs one if the answer is lost.
+        if matches!(
+            message,
+            PresenceMessage::RequestChanges { .. } | PresenceMessage::RequestSnapshot { .. }
+        ) {
+            self.digest_schedule.record_activity();
+        }
 
         if let PresenceMessage::Channels(run) = message {
             return match wire::decode_channel_message(&run) {

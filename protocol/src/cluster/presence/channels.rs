@@ -222,11 +222,10 @@ impl ChannelReplicator {
         }
     }
 
-    pub fn send_digests(&mut self, out: &mut ReplicationEffects) {
+    pub fn tick_second(&mut self) {
         for peer in self.peers.values_mut() {
             peer.sent.expire_snapshot();
             peer.received.tick_second();
-            peer.send_digest(out);
         }
     }
 
@@ -244,7 +243,7 @@ impl ChannelReplicator {
         );
     }
 
-    pub fn reset(&self, node: &NodeKey, out: &mut ReplicationEffects) {
+    pub fn send_digest(&self, node: &NodeKey, out: &mut ReplicationEffects) {
         if let Some(peer) = self.peers.get(&node.name) {
             peer.send_digest(out);
         }

@@ -229,11 +229,11 @@ impl World {
 fn simulate(count: usize) {
     let mut world = World::new(count);
     assert!(world.phase("starting", |world, _| world.has_converged()).0 <= 2_000);
-    (0..100).for_each(|_| world.step());
+    (0..5_000 / STEP_MS).for_each(|_| world.step());
     assert_eq!(
         world.phase("idle", |_, ms| ms == 1_000).1,
-        2 * (count - 1),
-        "a heartbeat and a digest for each peer"
+        (count - 1) + 2,
+        "a heartbeat for each peer, and a digest for two of them"
     );
 
     let (ms, messages) = world.phase("1,000 joins in a second", |world, ms| {

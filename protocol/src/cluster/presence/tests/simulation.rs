@@ -349,7 +349,8 @@ impl World {
                 .for_each(|other| self.notice(n, other));
         }
 
-        for _ in 0..4 {
+        // A quiet node with four peers sends each of them a digest in every second round.
+        for _ in 0..8 {
             (0..count).for_each(|n| self.step(n, PresenceReplicator::send_digests));
             let mut delivered = 0;
             while !self.under_way.is_empty() {
