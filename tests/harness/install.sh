@@ -103,13 +103,23 @@ install_packages() {
   local missing
   read -ra missing <<<"$(missing_packages | tr '\n' ' ')"
   ((${#missing[@]} > 0)) || return 0
+  install_with_apt "${missing[@]}"
+}
+
+# install_with_apt PACKAGE...
+install_with_apt() {
   if ((EUID != 0)); then
-    echo "missing; install as root: ${missing[*]}" >&2
+    echo "missing; install as root: $*" >&2
     return 1
   fi
-  if [[ " ${missing[*]} " == *" postgresql "* ]]; then make_no_postgresql_cluster; fi
+  if [[ " $* " == *" postgresql "* ]]; then make_no_postgresql_cluster; fi
   apt-get update -qq
-  without_services env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
+  without_services env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+}
+
+# Only scripts/bench needs this server. Debian installs it in sbin, which only root has on the path.
+install_nats_server() {
+  command -v nats-server >/dev/null || [[ -x /usr/sbin/nats-server ]] || install_with_apt nats-server
 }
 
 # The links by which systemd and init start services at boot.

@@ -122,13 +122,19 @@ export class System {
     return this.postgres.url;
   }
 
+  /** Starts a node of Muster without workers. `more` holds further settings. */
+  async startNode({ more = [], env = {} }) {
+    const server = await Server.start({ env, set: [...UNLIMITED, ...more], dataDir: path.join(this.folder, "data") });
+    this.#closers.push(() => server.end());
+    this.#serverPids.push(server.process.pid);
+    return server;
+  }
+
   async startMuster({ onPostgres, onCitus, more = [], env = {} }) {
     if (onPostgres) env.MUSTER_STORE_URL = await this.startPostgres();
     if (onCitus) env.MUSTER_STORE_URL = await this.#startCitus();
 
-    const server = await Server.start({ env, set: [...UNLIMITED, ...more], dataDir: path.join(this.folder, "data") });
-    this.#closers.push(() => server.end());
-    this.#serverPids.push(server.process.pid);
+    const server = await this.startNode({ more, env });
     const owner = await server.user();
     const worker = await server.agent({ owner, capabilities: ["chat"] });
     await this.fork("muster-worker.mjs", { url: server.ws, key: worker.key, agentId: worker.id });
