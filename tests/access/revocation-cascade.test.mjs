@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import http from "node:http";
 import { after, before, describe, test } from "node:test";
 import { deliveriesSent } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { credentialOf, restAt } from "../harness/rest.mjs";
 import { Server, until } from "../harness/server.mjs";
@@ -147,6 +148,29 @@ describe("what was made with a credential", () => {
       assert.equal((await revoke(token, query, body)).credentials.length, 3);
       assert.deepEqual([await status(agent), await status(issued)], [401, 401]);
     }
+  });
+
+  test("revoking a token names the keys that survive it", async () => {
+    const owner = await server.user("Owner");
+    const token = await ok("POST", `/admin/users/${owner.id}/tokens`, operator(), {});
+    const agent = await server.agent({ owner: token });
+    await key(agent, agent);
+    await server.agent({ owner });
+    const app = await ok("POST", "/apps", token, { name: "shop" });
+    await ok("POST", `/apps/${app.id}/keys`, token, { type: "secret" });
+    const agentKeys = (await ok("GET", `/agents/${agent.id}/credentials`, owner)).map(({ id }) => id);
+
+    const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken };
+    const revoke = (...flags) => muster(["token", "revoke", owner.id, token.credential.id, ...flags], { env });
+    const plain = await revoke();
+    const { surviving_keys } = JSON.parse(plain.stdout);
+    assert.deepEqual(surviving_keys.slice(1), agentKeys.toSorted());
+    assert.match(plain.stderr, /still work \(3 .*--derived/);
+
+    const derived = await revoke("--derived");
+    const response = JSON.parse(derived.stdout);
+    assert.deepEqual(response.credentials.slice(1).toSorted(), surviving_keys.toSorted());
+    assert.deepEqual([response.surviving_keys, derived.stderr], [undefined, ""]);
   });
 
   test("a ban ends an agent's webhooks; a suspension makes them pause", async () => {

@@ -99,6 +99,11 @@ impl AccountService {
         Ok((revoked, closed_count))
     }
 
+    pub async fn live_keys_made_by(&self, id: CredentialId) -> StoreResult<Vec<CredentialId>> {
+        let now = self.context.environment.now();
+        self.context.store.live_keys_made_by(id, now).await
+    }
+
     pub async fn rotate(
         &self,
         old: CredentialId,

@@ -423,6 +423,13 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
         include_derived: bool,
     ) -> StoreResult<Vec<CredentialId>>;
+    /// Returns the agent keys and app keys that still work, and that were created with this
+    /// credential, directly or indirectly.
+    async fn live_keys_made_by(
+        &self,
+        id: CredentialId,
+        now: Timestamp,
+    ) -> StoreResult<Vec<CredentialId>>;
     /// Replaces the credential `old` with `new`. This revokes `old` and its sessions. Everything
     /// else that was created with `old` is transferred to `new`. Returns the new credential as
     /// stored, and the revoked ids.

@@ -4,8 +4,9 @@ use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 
+use crate::cli::common::output::print_to_stderr;
 use crate::cli::{
-    RunError, ServerArguments, encode_path_segment, parse_restriction, print_all_pages,
+    RunError, ServerArguments, encode_path_segment, parse_restriction, print, print_all_pages,
     request_and_print,
 };
 
@@ -158,7 +159,17 @@ pub(crate) async fn run_token_command(command: TokenCommand) -> Result<(), RunEr
                 tokens_path(&user),
                 encode_path_segment(&token_id)
             );
-            request_and_print(&server, Method::DELETE, &path, None).await
+            let response = server.client()?.send(Method::DELETE, &path, None).await?;
+            print(&serde_json::to_string_pretty(&response)?);
+
+            if let Some(keys) = response["surviving_keys"].as_array() {
+                print_to_stderr(&format!(
+                    "Keys that were created with this token still work ({} in `surviving_keys`). If the \
+                     token has leaked, repeat this command with --derived.",
+                    keys.len()
+                ));
+            }
+            Ok(())
         }
     }
 }

@@ -133,5 +133,6 @@ pub async fn revoke_key(
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,
+        surviving_keys: Vec::new(),
     })
 }

@@ -213,10 +213,13 @@ pub async fn revoke_token(
         )
         .await?;
 
+    let surviving_keys = app.core.accounts.live_keys_made_by(token).await?;
+
     ApiResponse::ok(&RevokedResponse {
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,
+        surviving_keys,
     })
 }
 

@@ -74,5 +74,6 @@ pub async fn revoke_staff_token(app: State, _: Operator, Id(id): Id<CredentialId
         revoked: true,
         connections_closed: Some(closed_count),
         credentials: vec![id],
+        surviving_keys: Vec::new(),
     })
 }

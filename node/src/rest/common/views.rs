@@ -214,6 +214,10 @@ pub struct RevokedResponse {
     pub connections_closed: Option<usize>,
     /// All revoked credentials: this one first, then its sessions and the keys it issued.
     pub credentials: Vec<CredentialId>,
+    /// The agent keys and app keys that were created with a revoked user token, and that still work.
+    /// If the token has leaked, repeat the request with `derived`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub surviving_keys: Vec<CredentialId>,
 }
 
 /// Confirms a removal.

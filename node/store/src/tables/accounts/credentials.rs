@@ -242,6 +242,40 @@ pub async fn revoke_credential(
     Ok(revoked)
 }
 
+/// Returns the agent keys and app keys that still work, and that were created with this credential,
+/// directly or indirectly.
+pub async fn live_keys_made_by(
+    sql: &Sql<'_>,
+    id: CredentialId,
+    now: Timestamp,
+) -> Result<Vec<CredentialId>, SqlFailure> {
+    let select_app_keys =
+        "SELECT id FROM app_keys WHERE made_by = ?1 AND revoked_at IS NULL ORDER BY id";
+    let mut live_keys = sql
+        .many(select_app_keys, &values![id], |row| row.take())
+        .await?;
+
+    let select_issued = "SELECT id, expires_at FROM credentials
+        WHERE made_by = ANY(?1) AND revoked_at IS NULL AND kind <> 'session' ORDER BY id";
+    let mut generation = vec![id];
+    while !generation.is_empty() {
+        let issuer_ids = [Value::ids(generation.drain(..))];
+        let issued: Vec<(CredentialId, Option<Timestamp>)> = sql
+            .many(select_issued, &issuer_ids, |row| {
+                Ok((row.take()?, row.take()?))
+            })
+            .await?;
+
+        for (key, expires_at) in issued {
+            generation.push(key);
+            if expires_at.is_none_or(|end| end > now) {
+                live_keys.push(key);
+            }
+        }
+    }
+    Ok(live_keys)
+}
+
 async fn issuer_of(
     sql: &Sql<'_>,
     credential: CredentialId,

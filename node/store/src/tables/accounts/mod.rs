@@ -168,6 +168,18 @@ impl AccountStore for SqlStore {
             .await
     }
 
+    async fn live_keys_made_by(
+        &self,
+        id: CredentialId,
+        now: Timestamp,
+    ) -> StoreResult<Vec<CredentialId>> {
+        self.read(transaction!(|sql| credentials::live_keys_made_by(
+            sql, id, now
+        )
+        .await))
+            .await
+    }
+
     async fn rotate_credential(
         &self,
         old: CredentialId,
