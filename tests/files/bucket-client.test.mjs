@@ -41,8 +41,10 @@ class MockAws {
   #handle({ method, url, headers }, body, response) {
     const fail = (status, Code) => response.writeHead(status).end(xml({ Error: { Code, Message: "private-token" } }));
     const [, key, region] = /Credential=(.*?)\/\d+\/(.*?)\//.exec(headers.authorization) ?? [];
-    this.requests.push({ url, key, region, token: headers["x-amz-security-token"] });
-    const failure = this.failure(method);
+    // A node renews the mark in the background, at a time that no test controls.
+    const isMark = url.endsWith("muster-mark");
+    if (!isMark) this.requests.push({ url, key, region, token: headers["x-amz-security-token"] });
+    const failure = !isMark && this.failure(method);
     if (failure) return failure[0] ? fail(...failure) : response.destroy();
     if (!url.startsWith("/files/")) return response.end(this.#credentials(new URL(url, this.url), headers));
     if (method === "GET" && !this.objects.has(url)) return fail(404, "NoSuchKey");
@@ -60,8 +62,8 @@ class MockAws {
     return xml({ AssumeRoleWithWebIdentityResponse: { AssumeRoleWithWebIdentityResult: { Credentials } } });
   }
 
-  async startNode(t, env) {
-    const server = await Server.start({ set: this.settings, env });
+  async startNode(t, env, ...settings) {
+    const server = await Server.start({ set: [...this.settings, ...settings], env });
     t.after(() => server.end());
     this.node = server;
     return new Files(server, await server.agent());
@@ -168,6 +170,28 @@ test("a bucket that keeps deleted objects is reported", async (t) => {
   const files = await aws.startNode(t, KEYS);
   await files.ask("DELETE", `/${(await files.upload("a")).id}`);
   await until("the node warns", () => /versioning enabled/.test(aws.node.logs));
+});
+
+test("a second database in the same bucket and prefix is reported by both, and by the doctor", async (t) => {
+  const aws = await MockAws.start(t);
+  const warning = /Another database has used this bucket and prefix/;
+  async function renewMark({ server }) {
+    const before = String(aws.objects.get("/files/muster-mark"));
+    await server.advanceClock(601_000, { purge: true });
+    await until("a new mark", () => String(aws.objects.get("/files/muster-mark")) !== before);
+  }
+
+  const original = await aws.startNode(t, KEYS, "drills.enabled=true");
+  await renewMark(original);
+  await renewMark(original);
+  assert.doesNotMatch(original.server.logs, warning);
+  assert.match(await aws.doctor(KEYS), /^ok/);
+
+  const second = await aws.startNode(t, KEYS, "drills.enabled=true");
+  await renewMark(second);
+  await renewMark(original);
+  await until("both warn", () => warning.test(second.server.logs) && warning.test(original.server.logs));
+  assert.match(await aws.doctor(KEYS), /^warn: Another database/);
 });
 
 test("the most specific region wins, and every prefix names the same objects as in earlier releases", async (t) => {

@@ -216,6 +216,27 @@ describe("a task's files", () => {
     assert.equal(await readFile(folder.file("out/_loud.txt"), "utf8"), "HELLO");
   });
 
+  test("are reported if a worker reads them without `task_id` while it runs only other users' tasks", async () => {
+    const { fleet, worker, as, ada, ben } = await working();
+    const file = await as(ada).upload("contract");
+    const warnings = () =>
+      world.server.logs.split("\n").filter((line) => line.includes(file.id) && /task_id/.test(line));
+    await new Chat(fleet, "ada", ada).send(saying(file));
+    const adasTurn = await worker.next();
+    const bensTurn = await new Chat(fleet, "ben", ben).send(`Read ${file.url}`);
+    const bensClaim = await worker.next();
+    await as(worker.agent).read(file);
+    await act(worker, "complete", adasTurn);
+    await as(worker.agent).read(file, { task_id: adasTurn.task.id });
+
+    await as(worker.agent).read(file);
+    await until("the warning", () => warnings().length > 0);
+    await act(worker, "complete", bensClaim);
+    await as(worker.agent).read(file);
+    assert.equal(warnings().length, 1);
+    assert.ok(warnings()[0].includes(bensTurn.id));
+  });
+
   const passDays = (days) => world.server.advanceClock(days * DAY_MS + 60_000, { purge: true });
   const exists = async (file) => (await rowCount(world.server, `files WHERE id = ${idIn(world.server, file)}`)) === 1;
 
@@ -253,6 +274,26 @@ describe("a task's files", () => {
     assert.deepEqual(await Promise.all([named, linked, foreign].map(exists)), [true, true, false]);
     await fleet.ok(fleet.client, `DELETE /${task.id}`);
     assert.deepEqual(await Promise.all([named, linked].map(exists)), [false, false]);
+  });
+
+  test("stay, without being shared, while streamed text names them, even across chunks", async () => {
+    const { fleet, worker, as } = await working();
+    const upload = (text) => as(worker.agent).upload(text);
+    const [whole, split, tagged, unnamed] = await Promise.all(["a", "b", "c", "d"].map(upload));
+    const foreign = await as(await fleet.agent()).upload("e");
+    const task = await fleet.give();
+    const claim = await worker.next();
+    await write(worker, claim, `See ${whole.url} or ${foreign.url}, and mus`, ...`${split.url}.`.match(/.{1,5}/g));
+    await act(worker, "stream_chunk", claim, { content: "!", metadata: { source: tagged.url } });
+    await act(worker, "complete", claim);
+    assert.equal(await as(fleet.client).status(whole), 404);
+
+    await passDays(2);
+    const kept = await Promise.all([whole, split, tagged, unnamed, foreign].map(exists));
+    assert.deepEqual(kept, [true, true, true, false, false]);
+    await fleet.ok(fleet.client, `DELETE /${task.id}`);
+    await passDays(0);
+    assert.deepEqual(await Promise.all([whole, split].map(exists)), [false, false]);
   });
 
   test("that an event, an answer or a step refers to reach the worker and a retry, and go with the task", async () => {

@@ -68,7 +68,8 @@ export class Bucket {
     if (response.status === 404) return [];
     const names = ((await response.json()).Entries ?? []).map(({ FullPath }) => FullPath.split("/").at(-1));
     if (folder) return names.map((name) => folder + name);
-    return (await Promise.all(names.map((name) => this.objects(`${name}/`)))).flat();
+    const fileIds = names.filter((name) => name !== "muster-mark");
+    return (await Promise.all(fileIds.map((name) => this.objects(`${name}/`)))).flat();
   }
 
   async remove(object) {

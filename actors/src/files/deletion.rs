@@ -59,6 +59,10 @@ impl Files {
     /// This covers files whose tasks were deleted, files that were never attached, and abandoned
     /// uploads.
     pub async fn purge(&self, stop: &CancellationToken) -> StoreResult<()> {
+        if let Some(bucket) = &self.bucket {
+            Box::pin(self.shared_bucket.run_if_due(&self.context, &**bucket)).await;
+        }
+
         let run = self.context.expiry.begin(ExpiringData::Files);
         Box::pin(self.older_references.hold_files(&self.context, stop)).await?;
 

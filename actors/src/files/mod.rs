@@ -12,6 +12,7 @@
 //! * [`holding`] keeps the files that other documents mention, such as events and step results.
 //! * `older_references` adds the holds that an older release did not store.
 //! * `deletion` deletes the files that are neither attached nor held.
+//! * `shared_bucket` warns if another database uses the same bucket.
 //!
 //! # Invariants
 //! * A file's record is stored before its first piece and deleted after its last, so a job can find
@@ -32,28 +33,39 @@ mod deletion;
 pub mod holding;
 mod inline;
 mod older_references;
+mod shared_bucket;
 mod upload;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::FileId;
+use muster_protocol::base::ids::{AgentId, FileId};
 use muster_protocol::files::file::StoredFile;
 use muster_protocol::files::pieces;
 use muster_protocol::files::signed_urls::FileUrlSigner;
+use muster_protocol::limits::rate_limiter::Rate;
 use tokio::sync::Semaphore;
 
 use self::older_references::OlderReferences;
+use self::shared_bucket::SharedBucketCheck;
 pub(crate) use self::upload::FileUpload;
 pub use self::upload::NewFile;
 use crate::context::Context;
 use crate::ports::bucket::FileBucket;
 use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// The maximum number of pieces that a node writes to the store at once. The limit is low, so that
 /// uploads do not delay other transactions, such as those of chats.
 const PIECE_WRITES_MAX: usize = 2;
+
+/// How often the log may warn that one agent has read the file of another client.
+const FOREIGN_READ_LOG_RATE: Rate = Rate {
+    tokens: 1,
+    period_ms: 60_000,
+    burst: 5,
+};
 
 pub struct Files {
     context: Arc<Context>,
@@ -61,6 +73,8 @@ pub struct Files {
     pub signer: FileUrlSigner,
     piece_writes: Semaphore,
     older_references: OlderReferences,
+    shared_bucket: SharedBucketCheck,
+    foreign_read_logs: RateLimitBuckets<AgentId>,
 }
 
 impl Files {
@@ -76,6 +90,8 @@ impl Files {
             signer,
             piece_writes: Semaphore::new(PIECE_WRITES_MAX),
             older_references: OlderReferences::default(),
+            shared_bucket: SharedBucketCheck::default(),
+            foreign_read_logs: RateLimitBuckets::new(FOREIGN_READ_LOG_RATE),
         })
     }
 
@@ -118,6 +134,31 @@ impl Files {
             .file(id, None)
             .await?
             .ok_or(ErrorCode::NotFound)?)
+    }
+
+    /// Warns if a worker that names no task reads one client's file while it runs only tasks of other
+    /// clients. The read is still allowed, because the agent may be archiving its earlier work.
+    pub(crate) async fn warn_of_foreign_read(
+        &self,
+        file: &StoredFile,
+        agent: AgentId,
+    ) -> StoreResult<()> {
+        if file.client == agent {
+            return Ok(());
+        }
+
+        let store = &self.context.store;
+        let Some(open_task) = store.open_task_foreign_to_file(file.id, agent).await? else {
+            return Ok(());
+        };
+
+        let now_ms = self.context.environment.monotonic_ms();
+        if self.foreign_read_logs.take(agent, now_ms).is_ok() {
+            tracing::warn!(%agent, file = %file.id, %open_task, "a worker has read one client's file \
+                while it runs only tasks of other clients, who may have sent it the file's id. Read \
+                files with the task's methods, or add `task_id` to the request");
+        }
+        Ok(())
     }
 
     /// Reads the content of one piece.

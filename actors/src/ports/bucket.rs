@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_protocol::base::ids::FileId;
+use muster_protocol::files::bucket_mark::BucketMark;
 
 use super::store::StoreResult;
 
@@ -15,4 +16,9 @@ pub trait FileBucket: Send + Sync + 'static {
 
     /// Deletes a piece. Succeeds even if the piece does not exist.
     async fn delete(&self, file: FileId, number: u64) -> StoreResult<()>;
+
+    /// Returns the default mark if the bucket has none.
+    async fn read_mark(&self) -> StoreResult<BucketMark>;
+
+    async fn write_mark(&self, mark: BucketMark) -> StoreResult<()>;
 }

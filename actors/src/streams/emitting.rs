@@ -17,6 +17,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
+use muster_protocol::files::split_references::PartialReference;
 use muster_protocol::join_rules;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::step_records::writes::StepWrites;
@@ -241,7 +242,43 @@ impl StreamService {
             .get_or_insert(TokenBucket::new(limit.value, now_ms))
             .take(limit.value, 1, now_ms);
         taken.map_err(|wait_ms| limit.exceeded(wait_ms))?;
-        Ok((handle, chunk, principal.acting_agent()?))
+
+        // This follows the rate limit, because a rejected chunk is sent again, and its text must be
+        // scanned only once.
+        let worker_agent = principal.acting_agent()?;
+        self.hold_files_in_text(&handle, worker_agent, &chunk)
+            .await?;
+        Ok((handle, chunk, worker_agent))
+    }
+
+    /// Makes the task keep the files that the chunk's text or metadata mentions. A model writes a
+    /// reference as many tokens, so the reference may have begun in earlier chunks.
+    async fn hold_files_in_text(
+        &self,
+        handle: &StreamHandle,
+        worker: AgentId,
+        chunk: &NewChunk,
+    ) -> Result<(), Refusal> {
+        let mut files = MentionedFiles::default();
+        let reference_before = {
+            let mut reference = handle.partial_reference.lock();
+            let before = *reference;
+            reference.scan_chunk(chunk.content.text.as_bytes(), &mut files);
+            before
+        };
+        let mut in_metadata = PartialReference::EMPTY;
+        in_metadata.scan_chunk(chunk.metadata.as_bytes(), &mut files);
+        if files.is_empty() {
+            return Ok(());
+        }
+
+        let context = &self.registry.context;
+        let held = Box::pin(hold_for_worker(context, worker, handle.task, files)).await;
+        if held.is_err() {
+            // The worker will send the chunk again.
+            *handle.partial_reference.lock() = reference_before;
+        }
+        Ok(held?)
     }
 
     /// Renews the worker's claim on a queued task, and returns the number of the claim's attempt.

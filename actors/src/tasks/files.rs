@@ -426,8 +426,12 @@ impl TaskFiles {
         let store = &self.context.store;
         let party = file_party_for(requester)?;
         let Some(task) = task else {
-            let file = store.file(id, Some(party.into())).await?;
-            return Ok(file.ok_or(ErrorCode::NotFound)?);
+            let file = store.file(id, Some(party.clone().into())).await?;
+            let file = file.ok_or(ErrorCode::NotFound)?;
+            if let FileParty::Agent(agent) = party {
+                self.files.warn_of_foreign_read(&file, agent).await?;
+            }
+            return Ok(file);
         };
 
         let task = self.access.load_for_history(requester, task).await?;

@@ -16,6 +16,8 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_agents::connector::Connector;
 use muster_platform::error::ConfigError;
 use muster_protocol::base::ids::FileId;
+use muster_protocol::base::json::Json;
+use muster_protocol::files::bucket_mark::BucketMark;
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStoreExt, RetryConfig};
@@ -40,6 +42,8 @@ pub const VERSIONING_WARNING: &str =
     "The bucket has versioning enabled, so it keeps the files that Muster deletes or erases.";
 pub const VERSIONING_ADVICE: &str =
     "Suspend versioning and delete the old versions, or add a lifecycle rule that expires them.";
+
+const MARK_OBJECT: &str = "muster-mark";
 
 pub struct S3Bucket {
     client: AmazonS3,
@@ -167,5 +171,25 @@ impl FileBucket for S3Bucket {
                 .call_once(|| tracing::warn!("{VERSIONING_WARNING} {VERSIONING_ADVICE}"));
         }
         Ok(())
+    }
+
+    async fn read_mark(&self) -> StoreResult<BucketMark> {
+        let path = self.path(MARK_OBJECT)?;
+        let Some(object) = none_if_missing(self.client.get(&path).await)? else {
+            return Ok(BucketMark::default());
+        };
+
+        let content = object.bytes().await.map_err(unavailable_error)?;
+        Ok(serde_json::from_slice(&content).unwrap_or_default())
+    }
+
+    async fn write_mark(&self, mark: BucketMark) -> StoreResult<()> {
+        let path = self.path(MARK_OBJECT)?;
+        let content = Json::from_value(&mark).as_bytes().to_vec();
+        self.client
+            .put(&path, content.into())
+            .await
+            .map(drop)
+            .map_err(unavailable_error)
     }
 }

@@ -3,12 +3,15 @@
 //!
 //! # Layout
 //! * [`file`] defines a file's record, and [`pieces`] encodes its bytes.
-//! * [`references`] finds references in JSON.
+//! * [`references`] finds references in JSON, and [`split_references`] finds them in streams and
+//!   SQLite databases.
 //! * [`signed_urls`] creates download URLs that need no credential.
 //! * [`data_urls`] decodes files that are sent inline, and [`extraction`] removes them from a
 //!   request while it arrives.
 //! * [`download`] parses byte ranges, and builds headers that keep browsers from running a file.
+//! * [`bucket_mark`] detects that two databases share a bucket.
 
+pub mod bucket_mark;
 pub mod data_urls;
 pub mod download;
 pub mod extraction;
@@ -16,5 +19,6 @@ pub mod file;
 pub mod pieces;
 pub mod references;
 pub mod signed_urls;
+pub mod split_references;
 #[cfg(test)]
 mod tests;

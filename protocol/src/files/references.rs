@@ -16,10 +16,10 @@ use crate::base::ids::FileId;
 use crate::base::json::Json;
 use crate::streams::part::{PartKind, StreamPart};
 
-const SCHEME: &str = "muster:file:";
+pub(super) const SCHEME: &str = "muster:file:";
 const QUOTED_SCHEME: &str = "\"muster:file:";
 /// The length of a file's id as text.
-const ID_BYTES: usize = 36;
+pub(super) const ID_BYTES: usize = 36;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileReference {
@@ -150,7 +150,7 @@ impl MentionedFiles {
         }
     }
 
-    fn add(&mut self, file: FileId, mention: Mention) {
+    pub(super) fn add(&mut self, file: FileId, mention: Mention) {
         let strongest = self.0.entry(file).or_insert(mention);
         *strongest = mention.max(*strongest);
     }

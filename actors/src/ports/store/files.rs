@@ -160,6 +160,17 @@ pub trait FileStore: Send + Sync + 'static {
     async fn file(&self, id: FileId, reader: Option<FileReader>)
     -> StoreResult<Option<StoredFile>>;
 
+    /// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has
+    /// no open task of the file's client. That task's client may have supplied the file's id.
+    async fn open_task_foreign_to_file(
+        &self,
+        file: FileId,
+        agent: AgentId,
+    ) -> StoreResult<Option<TaskId>>;
+
+    /// Raises the time that this database last wrote into the bucket, and returns the earlier time.
+    async fn raise_bucket_mark(&self, time: Timestamp) -> StoreResult<Timestamp>;
+
     async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>>;
 
     /// Attaches files to a task. If the reader may not read one of the files, nothing changes and

@@ -8,8 +8,10 @@ mod store;
 use std::path::PathBuf;
 
 use clap::Args;
+use muster_actors::ports::bucket::FileBucket;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
+use muster_protocol::files::bucket_mark::{SHARED_BUCKET_ADVICE, SHARED_BUCKET_WARNING};
 use rustix::process::{Resource, getrlimit};
 use serde_json::json;
 
@@ -203,15 +205,25 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
 
 async fn check_bucket(config: &Config, report: &mut DoctorReport) {
     let advice = "Check the [files] settings and the credentials. They must allow listing the bucket, and putting, getting and deleting objects.";
-    match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
-        Ok(None) => {}
-        Ok(Some(bucket)) => match Box::pin(bucket.probe()).await {
-            Ok(()) if bucket.keeps_deleted_objects() => {
-                report.warn("bucket", VERSIONING_WARNING, VERSIONING_ADVICE);
-            }
-            Ok(()) => report.ok("bucket", "a test object was written, read and deleted"),
-            Err(error) => report.fail("bucket", error, advice),
-        },
+    let bucket = match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
+        Ok(Some(bucket)) => bucket,
+        Ok(None) => return,
+        Err(error) => return report.fail("bucket", error, advice),
+    };
+
+    let mark = match bucket.read_mark().await {
+        Ok(mark) => mark,
+        Err(error) => return report.fail("bucket", error, advice),
+    };
+    if mark.has_recent_conflict(system_clock::uncorrected_time()) {
+        report.warn("bucket", SHARED_BUCKET_WARNING, SHARED_BUCKET_ADVICE);
+    }
+
+    match Box::pin(bucket.probe()).await {
+        Ok(()) if bucket.keeps_deleted_objects() => {
+            report.warn("bucket", VERSIONING_WARNING, VERSIONING_ADVICE);
+        }
+        Ok(()) => report.ok("bucket", "a test object was written, read and deleted"),
         Err(error) => report.fail("bucket", error, advice),
     }
 }

@@ -10,7 +10,7 @@
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScope};
-use muster_protocol::base::ids::FileId;
+use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::files::file::StoredFile;
 
 use super::{COLUMNS, read_file};
@@ -165,6 +165,28 @@ pub async fn may_read(
     Ok(is_owner && !belongs_to_other_end_user
         || is_in_scope(sql, file.id, &reader.party, scope).await?
         || is_shared_with(sql, file.id, reader).await?)
+}
+
+/// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has no
+/// open task of the same client and end user. Returns `None` if the agent is such a client itself.
+pub async fn open_task_foreign_to_file(
+    sql: &Sql<'_>,
+    file: FileId,
+    agent: AgentId,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let tasks_of_file_where = "SELECT 1 FROM (SELECT task FROM task_files WHERE file = ?1
+            UNION ALL SELECT holder FROM file_holds WHERE file = ?1 AND is_shared) f
+        JOIN tasks t ON t.id = f.task JOIN tasks a ON a.id IN (t.id, t.parent, t.root) WHERE";
+    let open_tasks =
+        "SELECT o.id FROM tasks o WHERE o.provider = ?2 AND o.status IN ('pending', 'in_progress')";
+    let query = format!(
+        "{open_tasks} AND EXISTS ({tasks_of_file_where} a.provider = ?2)
+            AND NOT EXISTS ({tasks_of_file_where} a.client = ?2 OR EXISTS ({open_tasks}
+                AND o.client = a.client AND coalesce(o.external_client, '') = coalesce(a.external_client, '')))
+            LIMIT 1"
+    );
+    sql.optional(&query, &values![file, agent], |row| row.take())
+        .await
 }
 
 /// Attaches files to a task. If the reader may not read one of the files, changes nothing and

@@ -1,6 +1,6 @@
 //! Stores holds. A *hold* keeps a file for as long as its *holder* exists. The holder is a task, a
-//! schedule or a message that mentions the file. If the hold `is_shared`, the holder's recipient may
-//! also read the file.
+//! schedule, a message or a hosted agent's instance that mentions the file. If the hold `is_shared`,
+//! the holder's recipient may also read the file.
 
 use muster_actors::ports::store::files::{FilesToHold, HolderId};
 use muster_protocol::base::ids::FileId;
@@ -18,6 +18,16 @@ pub struct NewHold {
     holder: HolderId,
     file: FileId,
     is_shared: bool,
+}
+
+impl NewHold {
+    pub const fn unshared(holder: HolderId, file: FileId) -> Self {
+        Self {
+            holder,
+            file,
+            is_shared: false,
+        }
+    }
 }
 
 /// Returns the holds that have to be added, so that `holder` keeps these files.

@@ -208,6 +208,25 @@ async fn find_readable_file(
     Ok(Some(file))
 }
 
+async fn raise_bucket_mark(sql: &Sql<'_>, time: Timestamp) -> Result<Timestamp, SqlFailure> {
+    let create =
+        "INSERT INTO meta (key, value) VALUES ('bucket_mark', ?1) ON CONFLICT (key) DO NOTHING";
+    sql.execute(create, &values![&0_i64.to_be_bytes()]).await?;
+
+    let lock = "SELECT value FROM meta WHERE key = 'bucket_mark' FOR UPDATE";
+    let read_time = |row: &mut Row<'_>| {
+        let bytes = row.cell()?.bytes().try_into().unwrap_or_default();
+        Ok(Timestamp::from_unix_ms(i64::from_be_bytes(bytes)))
+    };
+    let earlier_time = sql.one(lock, &[], read_time).await?;
+
+    let update = "UPDATE meta SET value = ?1 WHERE key = 'bucket_mark'";
+    let latest_ms = time.max(earlier_time).unix_ms();
+    sql.execute(update, &values![&latest_ms.to_be_bytes()])
+        .await?;
+    Ok(earlier_time)
+}
+
 #[async_trait]
 impl FileStore for SqlStore {
     async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
@@ -263,6 +282,23 @@ impl FileStore for SqlStore {
             reader.as_ref()
         )
         .await))
+            .await
+    }
+
+    async fn open_task_foreign_to_file(
+        &self,
+        file: FileId,
+        agent: AgentId,
+    ) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| attachments::open_task_foreign_to_file(
+            sql, file, agent
+        )
+        .await))
+            .await
+    }
+
+    async fn raise_bucket_mark(&self, time: Timestamp) -> StoreResult<Timestamp> {
+        self.write(transaction!(|sql| raise_bucket_mark(sql, time).await))
             .await
     }
 

@@ -11,6 +11,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::hosted::frame::Access;
 use smol_str::SmolStr;
 
+use super::file_holds;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
@@ -138,7 +139,18 @@ pub async fn purge_table(
 /// deletes the class itself and returns 0.
 pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, SqlFailure> {
     // Delete the instances first, so that any node that still runs an instance can no longer write.
-    for table in ["hosted_instances", "hosted_timers", "hosted_pages"] {
+    let delete_instances = "DELETE FROM hosted_instances
+        WHERE ctid = ANY(ARRAY(SELECT ctid FROM hosted_instances WHERE class = ?1 LIMIT ?2)) RETURNING name";
+    let deleted_names: Vec<SmolStr> = sql
+        .many(delete_instances, &values![name, rows_max], |row| row.take())
+        .await?;
+    if !deleted_names.is_empty() {
+        let names: Vec<&str> = deleted_names.iter().map(SmolStr::as_str).collect();
+        file_holds::release(sql, name, &names).await?;
+        return Ok(names.len());
+    }
+
+    for table in ["hosted_timers", "hosted_pages"] {
         let purged = purge_table(sql, table, name, rows_max).await?;
         if purged > 0 {
             return Ok(purged);

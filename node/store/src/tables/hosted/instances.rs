@@ -13,6 +13,7 @@ use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages, InstanceChange};
 
+use super::file_holds;
 use crate::damage::{Damage, is_json};
 use crate::sql::{Row, Sql, SqlFailure, values};
 
@@ -57,12 +58,14 @@ pub async fn claim(
         )
         .await?;
 
-    Ok(ClaimedInstance {
+    let instance = ClaimedInstance {
         epoch,
         state,
         pages,
         has_timers,
-    })
+    };
+    file_holds::review(sql, key, &instance).await?;
+    Ok(instance)
 }
 
 async fn all_pages(sql: &Sql<'_>, key: &InstanceKey) -> Result<Vec<(u32, Vec<u8>)>, SqlFailure> {
@@ -183,6 +186,9 @@ pub async fn save<'a>(
         return Err(StoreError::Fenced.into());
     }
 
+    let files = file_holds::files_in(change.state.as_ref(), change.pages.as_ref());
+    file_holds::add(sql, key, &files).await?;
+
     let Some(pages) = &change.pages else {
         return Ok(());
     };
@@ -217,6 +223,7 @@ pub async fn delete_if_empty(
         .execute(&statement, &values![&*key.class, &*key.name, epoch])
         .await?;
     if deleted > 0 {
+        file_holds::release(sql, &key.class, &[&key.name]).await?;
         decrement_instance_count(sql, key).await?;
     }
     Ok(())
@@ -245,6 +252,7 @@ pub async fn remove(sql: &Sql<'_>, key: &InstanceKey) -> Result<(), SqlFailure> 
         .await?;
     }
 
+    file_holds::release(sql, &key.class, &[&key.name]).await?;
     decrement_instance_count(sql, key).await
 }
 

@@ -8,6 +8,7 @@
 
 mod classes;
 pub(crate) mod fence;
+mod file_holds;
 mod instances;
 mod timers;
 

@@ -13,10 +13,12 @@
 use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
 
+use super::file_holds;
 use super::instances::lock_at_epoch;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
@@ -90,6 +92,7 @@ pub async fn set(
     ];
 
     sql.execute(insert, &values).await?;
+    file_holds::add(sql, key, &MentionedFiles::in_documents([&timer.payload])).await?;
     Ok(timer.clone())
 }
 

@@ -1,0 +1,102 @@
+//! Keeps the files that the state, the database or the timers of a hosted agent's instance mention.
+//! A *hold* is a row of `file_holds` that keeps a file.
+//!
+//! The holder's id is a hash of the instance's class and name, so the job that deletes files cannot
+//! look the instance up. These holds therefore never expire, and this module releases them. A write
+//! contains only the changed pages and can only add holds. Holds are released when the instance is
+//! deleted, or when it starts, because a start reads all of its data anyway.
+
+use muster_actors::ports::store::files::HolderId;
+use muster_protocol::base::idempotency::derive_id;
+use muster_protocol::base::ids::FileId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::files::references::MentionedFiles;
+use muster_protocol::files::split_references::scan_pages;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages};
+
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::files::deletion;
+use crate::tables::files::holds::{self, NewHold};
+
+fn holder_id(class: &str, name: &str) -> HolderId {
+    derive_id(&[b"hosted instance", class.as_bytes(), name.as_bytes()])
+}
+
+pub fn files_in(state: Option<&Json>, pages: Option<&DatabasePages>) -> MentionedFiles {
+    let mut files = MentionedFiles::in_documents(state);
+    if let Some(pages) = pages {
+        scan_pages(&pages.put, &mut files);
+    }
+    files
+}
+
+/// Makes an instance hold those of the files that belong to the owner of its class. Another owner's
+/// file is not held, so that a class cannot keep data that the other owner has deleted.
+pub async fn add(
+    sql: &Sql<'_>,
+    key: &InstanceKey,
+    files: &MentionedFiles,
+) -> Result<(), SqlFailure> {
+    if files.is_empty() {
+        return Ok(());
+    }
+
+    let holder = holder_id(&key.class, &key.name);
+    let select_missing = "SELECT f.id FROM files f JOIN agents a ON a.id = f.client JOIN hosted_classes c ON c.class = ?3
+        WHERE f.id = ANY(?1) AND (c.owner IN (a.id, a.owner) OR a.owner = (SELECT owner FROM agents WHERE id = c.owner))
+            AND NOT EXISTS (SELECT 1 FROM file_holds h WHERE h.holder = ?2 AND h.file = f.id)";
+    let params = [Value::ids(files.ids()), holder.into(), (&*key.class).into()];
+    let missing_files: Vec<FileId> = sql.many(select_missing, &params, |row| row.take()).await?;
+    if missing_files.is_empty() {
+        return Ok(());
+    }
+
+    let missing: Vec<_> = missing_files
+        .into_iter()
+        .map(|file| NewHold::unshared(holder, file))
+        .collect();
+    let never = Timestamp::from_unix_ms(i64::MAX);
+    holds::insert(sql, &missing, false, never).await
+}
+
+/// Makes a starting instance hold exactly the files that it mentions.
+pub async fn review(
+    sql: &Sql<'_>,
+    key: &InstanceKey,
+    instance: &ClaimedInstance,
+) -> Result<(), SqlFailure> {
+    let mut files = files_in(instance.state.as_ref(), Some(&instance.pages));
+    add(sql, key, &files).await?;
+
+    let holder = holder_id(&key.class, &key.name);
+    let select_others = "SELECT file FROM file_holds WHERE holder = ?1 AND file <> ALL(?2)";
+    let params = [holder.into(), Value::ids(files.ids())];
+    let other_files: Vec<FileId> = sql.many(select_others, &params, |row| row.take()).await?;
+    if other_files.is_empty() {
+        return Ok(());
+    }
+
+    let select_timers = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2";
+    let read_mentions = |row: &mut Row<'_>| {
+        let mut mentions = MentionedFiles::default();
+        mentions.add_from(row.cell()?.bytes());
+        Ok(mentions)
+    };
+    let params = values![&*key.class, &*key.name];
+    for mentions in sql.many(select_timers, &params, read_mentions).await? {
+        files.merge(mentions);
+    }
+
+    // The next periodic check of a held file deletes the file if this was its last hold.
+    let release = "DELETE FROM file_holds WHERE holder = ?1 AND file <> ALL(?2)";
+    sql.defer(release, &[holder.into(), Value::ids(files.ids())])
+        .await
+}
+
+/// Releases the files of deleted instances.
+pub async fn release(sql: &Sql<'_>, class: &str, names: &[&str]) -> Result<(), SqlFailure> {
+    let holders = names.iter().map(|name| holder_id(class, name)).collect();
+    deletion::release(sql, holders).await
+}

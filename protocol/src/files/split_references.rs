@@ -1,0 +1,106 @@
+//! Finds references to files in text that is stored in pieces, so that a reference may begin in one
+//! piece and end in another. The pieces are the chunks of a stream or the pages of a SQLite database.
+
+use std::collections::BTreeMap;
+
+use memchr::{memchr, memchr_iter};
+
+use super::references::{ID_BYTES, Mention, MentionedFiles, SCHEME};
+use crate::base::ids::FileId;
+
+const REFERENCE_BYTES: usize = SCHEME.len() + ID_BYTES;
+/// The first byte of a reference. The byte occurs nowhere else in a reference.
+const FIRST_BYTE: u8 = b'm';
+
+/// The beginning of a reference, which is empty for most texts.
+#[derive(Clone, Copy, Debug)]
+pub struct PartialReference {
+    bytes: [u8; REFERENCE_BYTES],
+    length: usize,
+}
+
+impl PartialReference {
+    pub const EMPTY: Self = Self {
+        bytes: [0; REFERENCE_BYTES],
+        length: 0,
+    };
+
+    /// Adds the files whose references end in `chunk` to `files`, and remembers an unfinished
+    /// reference at the chunk's end for the next call.
+    pub fn scan_chunk(&mut self, chunk: &[u8], files: &mut MentionedFiles) {
+        let mut rest = chunk;
+        loop {
+            if self.length == 0 {
+                let Some(start) = memchr(FIRST_BYTE, rest) else {
+                    return;
+                };
+                rest = &rest[start..];
+            }
+
+            rest = self.extend(rest);
+            if rest.is_empty() && !self.is_complete() {
+                return;
+            }
+            self.add_to(files);
+            self.length = 0;
+        }
+    }
+
+    /// Takes the bytes of `text` that continue the reference, and returns the rest.
+    fn extend<'a>(&mut self, mut text: &'a [u8]) -> &'a [u8] {
+        while let Some((&byte, rest)) = text.split_first() {
+            let is_expected = match SCHEME.as_bytes().get(self.length) {
+                Some(expected) => byte == *expected,
+                None => byte.is_ascii_hexdigit() || byte == b'-',
+            };
+            if self.is_complete() || !is_expected {
+                break;
+            }
+
+            self.bytes[self.length] = byte;
+            self.length += 1;
+            text = rest;
+        }
+        text
+    }
+
+    const fn is_complete(&self) -> bool {
+        self.length == REFERENCE_BYTES
+    }
+
+    fn add_to(&self, files: &mut MentionedFiles) {
+        if !self.is_complete() {
+            return;
+        }
+
+        let id = String::from_utf8_lossy(&self.bytes[SCHEME.len()..]);
+        if let Ok(file) = id.parse::<FileId>() {
+            files.add(file, Mention::Keep);
+        }
+    }
+}
+
+/// Adds the files that these pages of a SQLite database mention. The first page has the key 0.
+pub fn scan_pages(pages: &BTreeMap<u32, Vec<u8>>, files: &mut MentionedFiles) {
+    for page in pages.values() {
+        for start in memchr_iter(FIRST_BYTE, page) {
+            let mut reference = PartialReference::EMPTY;
+            let rest = reference.extend(&page[start..]);
+
+            // A long value continues in an overflow page. The number of that page follows the
+            // value's first piece. For later pieces, which fill their pages, it begins the page.
+            let link = if rest.is_empty() { page } else { rest };
+            if let Some(next_piece) = overflow_content(pages, link) {
+                reference.extend(next_piece);
+            }
+            reference.add_to(files);
+        }
+    }
+}
+
+/// Returns the content of the overflow page whose number, counted from 1, begins `link`.
+fn overflow_content<'a>(pages: &'a BTreeMap<u32, Vec<u8>>, link: &[u8]) -> Option<&'a [u8]> {
+    let number = u32::from_be_bytes(*link.first_chunk()?);
+    let page = pages.get(&number.checked_sub(1)?)?;
+    page.get(size_of::<u32>()..)
+}
