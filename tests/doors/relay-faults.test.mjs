@@ -108,6 +108,27 @@ test("the task has a warning for dropped request fields, a truncated answer and 
   }
 });
 
+test("a task with a budget has a warning if an agent server reports no usage, in its response or to Muster", async () => {
+  const completed = { result: { statusUpdate: { taskId: "t", status: { state: "TASK_STATE_COMPLETED" } } } };
+  const server = await recording(world.open, async (response, { body, headers }) => {
+    if (JSON.stringify(body).includes("metered")) {
+      await fleet.ok(fleet.relayAgent, `POST /${headers["muster-task"]}/usage`, { id: "1", amounts: { tokens: 1 } });
+    }
+    response.end(sse(completed));
+  });
+  const { fleet } = await behind("a2a", server);
+
+  const budget = { tokens: 100 };
+  for (const [request, expected] of [
+    [{ input: "hi" }, /^$/],
+    [{ input: "hi", budget }, /^usage_missing: A budget applies/],
+    [{ input: "metered", budget }, /^$/],
+  ]) {
+    await fleet.reaches(await fleet.give(request), "completed");
+    assert.match(String(await warningsOf({ fleet, server })), expected);
+  }
+});
+
 test("the turn after a failed one has a warning if the relay shortens the history", async () => {
   const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
   const server = await recording(world.open, (response, { body }) => {

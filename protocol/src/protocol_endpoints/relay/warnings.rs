@@ -117,6 +117,20 @@ impl RelayWarning {
                      see the provider's bill.",
         }
     }
+
+    /// The warning for a task with a budget, if an agent server has reported no usage for it.
+    #[must_use]
+    pub fn budget_without_usage() -> Self {
+        Self {
+            code: "usage_missing",
+            message:
+                "A budget applies to the task, but the relayed server reported no usage, so its \
+                      tokens do not count towards that budget."
+                    .into(),
+            remedy: "Make the server report its usage with POST /api/v1/tasks/<id>/usage. The id is in \
+                     the header Muster-Task.",
+        }
+    }
 }
 
 /// Returns the names of the options that have no effect on the request for the server.

@@ -161,9 +161,40 @@ impl RelayAttempt {
                         claimed.with_unique_ids(questions),
                     ));
                 }
-                outcome => return Ok(outcome),
+                RelayOutcome::Failed(failure) => return Err(failure),
+                outcome => {
+                    self.warn_if_budget_is_unused().await?;
+                    return Ok(outcome);
+                }
             }
         }
+    }
+
+    fn is_model_server(&self) -> bool {
+        matches!(
+            self.relay.protocol,
+            UpstreamProtocol::Openai | UpstreamProtocol::Responses
+        )
+    }
+
+    /// Warns if an agent server completes a task that has a budget but no usage. The node is asked,
+    /// because the server may have reported its usage there instead of in a response.
+    async fn warn_if_budget_is_unused(&mut self) -> Result<(), RelayFailure> {
+        if self.is_model_server() || !self.claim.has_budget() {
+            return Ok(());
+        }
+
+        // A failed check is no reason to discard the server's answer.
+        let Ok(usage) = self.claim.read_usage().await else {
+            return Ok(());
+        };
+        if usage["own"]
+            .as_object()
+            .is_some_and(serde_json::Map::is_empty)
+        {
+            self.warn(RelayWarning::budget_without_usage()).await?;
+        }
+        Ok(())
     }
 
     /// Warns of options and content that will not reach the server, and cancels the A2A task that
@@ -281,10 +312,7 @@ impl RelayAttempt {
         claimed: &RelayedTask,
         is_first: bool,
     ) -> Result<RelayOutcome, RelayFailure> {
-        let is_model_server = matches!(
-            self.relay.protocol,
-            UpstreamProtocol::Openai | UpstreamProtocol::Responses
-        );
+        let is_model_server = self.is_model_server();
         if is_model_server {
             // Wait until the owner's rate limits allow one more request to the model.
             self.claim

@@ -45,6 +45,17 @@ impl RawClaim {
         self.0.number
     }
 
+    /// Whether a budget of the task, of an ancestor or of a rule applies.
+    #[must_use]
+    pub fn has_budget(&self) -> bool {
+        self.0.has_budget
+    }
+
+    /// Fetches the usage that has been recorded for the task.
+    pub async fn read_usage(&self) -> Result<Value> {
+        self.0.api.get(&task_path(self.0.id(), "/usage")).await
+    }
+
     /// Fetches the current state of the task.
     pub async fn read_task(&self) -> Result<Value> {
         self.0.api.get(&task_path(self.0.id(), "")).await
