@@ -344,6 +344,22 @@ describe("schedules", () => {
     assert.deepEqual(await warningsOf(fleet, third), ["budget_not_inherited"]);
   });
 
+  test("a task that bypasses the queues is warned too, and can still complete", async () => {
+    const fleet = await world.fleet();
+    const [provider, recipient] = [await fleet.agent(), await fleet.agent()];
+    const task = await fleet.give({ provider_agent_id: provider.id });
+    await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
+
+    // Only a task's provider can give it a child, so the parent is ignored.
+    const payload = { task: { capability: fleet.capability }, parent_task_id: task.id };
+    await world.server.ok("POST", "/api/v1/messages", {
+      ...credentialOf(fleet.client),
+      body: { to_agent_id: recipient.id, type: "task_handoff", payload },
+    });
+    assert.deepEqual(await warningsOf(fleet, task), ["option_ignored"]);
+    assert.equal((await fleet.ok(provider, `PUT /${task.id}/complete`, { output: 1 })).status, "completed");
+  });
+
   test("a background child is warned if it asks the end user and its turn has completed", async () => {
     const { fleet, chat } = await chatting();
     const worker = await fleet.worker({ slots: 4 });

@@ -269,19 +269,23 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.notEqual(next.data.id, first.data.id);
   });
 
-  test("a queued task, a priced task and a hiring are warned that their key has expired", async () => {
+  test("queued and addressed tasks and hirings are warned that their key has expired, with or without a price", async () => {
     const { server, client, provider } = world;
     const post = (path, name, body) =>
       server.ok("POST", `/api/v1${path}`, { key: client.key, body, headers: key(name) });
     const orderAll = async () => [
       (await post("/tasks", "queued", { capability: "code" })).id,
+      (await post("/tasks", "addressed", world.body())).id,
+      (await post(`/agents/${provider.id}/hire`, "free", { queue: true })).task.id,
       (await post("/tasks", "priced", { ...world.body(), price: "1" })).id,
       (await post(`/agents/${provider.id}/hire`, "hired", { price: "1", queue: true })).task.id,
     ];
 
     const earlier = await orderAll();
     await server.advanceClock(DAY_MS + 61_000);
-    for (const [index, id] of (await orderAll()).entries()) {
+    const later = await orderAll();
+    assert.deepEqual(await orderAll(), later);
+    for (const [index, id] of later.entries()) {
       const { warnings } = await server.ok("GET", `/api/v1/tasks/${id}`, { key: client.key });
       assert.ok(warnings.find(({ code }) => code === "key_expired").message.includes(earlier[index]));
     }

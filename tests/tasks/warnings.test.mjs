@@ -7,7 +7,7 @@ import { describe, test } from "node:test";
 import { cookieOf } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { onCluster } from "../harness/cluster.mjs";
-import { Chat, act } from "../harness/conversations.mjs";
+import { Chat, DAY_MS, act } from "../harness/conversations.mjs";
 import { credit } from "../harness/money.mjs";
 import { Fleet, onQueues } from "../harness/queues.mjs";
 import { binary, until } from "../harness/server.mjs";
@@ -192,6 +192,117 @@ describe("why a task has no worker", () => {
     const direct = await fleet.give({ provider_agent_id: absent.id });
     await world.advance(30_000);
     await explains(fleet, direct, "no_worker");
+  });
+});
+
+describe("warnings about work that changes hands or never ends", () => {
+  const world = onQueues();
+
+  /** Gives a task back, and stops the worker from claiming it again. */
+  async function leave(worker, claim) {
+    await worker.push("work.ready", { slots: 0, records: {} });
+    await act(worker, "release", claim);
+  }
+
+  test("a task is warned when its step records pass to another owner's worker, also in a retry", async () => {
+    const buyer = await world.fleet();
+    const [seller, rival] = [await world.fleet(buyer.capability), await world.fleet(buyer.capability)];
+    const task = await buyer.give({ audience: "anybody", tries_max: 9 });
+    async function claimAs(fleet) {
+      const worker = await fleet.worker({ records: {} });
+      return { worker, claim: await worker.next() };
+    }
+
+    const withoutRecords = await claimAs(rival);
+    await leave(withoutRecords.worker, withoutRecords.claim);
+    const author = await claimAs(seller);
+    await commit(author.worker, author.claim, [record(1, "login", { attempt: author.claim.attempt })]);
+    await leave(author.worker, author.claim);
+    const colleague = await claimAs(seller);
+    assert.equal(codesOf(await buyer.show(task)), "");
+    await leave(colleague.worker, colleague.claim);
+
+    const stranger = await claimAs(rival);
+    assert.equal(codesOf(await buyer.show(task)), "records_shared");
+    assert.ok(stranger.claim.last_seq > 0, "the claim still says where the output continues");
+    await stranger.worker.push("work.ready", { slots: 0, records: {} });
+    await act(stranger.worker, "fail", stranger.claim, { error: { type: "Fatal" }, retry: false });
+
+    const retry = await buyer.ok(buyer.client, `POST /${task.id}/retry`);
+    await claimAs(seller);
+    assert.equal(codesOf(await buyer.show(retry)), "records_shared");
+  });
+
+  test("a message's new task is warned of a removed handler's steps, and a strict worker stops", async () => {
+    const fleet = await world.fleet();
+    const agent = await fleet.agent();
+    const call = (caller, method, path, body) => world.server.ok(method, `/api/v1${path}`, { key: caller.key, body });
+    const setHandler = (options) => call(agent, "PUT", "/agents/me", { handlers: { "on:note": options } });
+    const serve = (records) => fleet.worker({ agent, capabilities: ["on:note"], slots: 2, records });
+    const send = () => call(fleet.client, "POST", "/messages", { to_agent_id: agent.id, type: "note", payload: {} });
+    const statusOf = async ({ id }) => (await call(fleet.client, "GET", `/messages/${id}`)).status;
+    async function restart(worker, messages) {
+      await setHandler(null);
+      for (const message of messages) await until("the return", async () => (await statusOf(message)) === "queued");
+      worker.close();
+    }
+
+    await setHandler({});
+    const first = await serve({});
+    const paid = await send();
+    await commit(first, await first.next(), [record(1, "pay")]);
+    const begun = await send();
+    await first.next();
+    await restart(first, [paid, begun]);
+
+    await setHandler({});
+    const second = await serve({});
+    const tasks = [(await second.next()).task, (await second.next()).task];
+    const taskOf = ({ id }) => tasks.find(({ trigger }) => trigger.message_id === id);
+    assert.deepEqual([codesOf(taskOf(paid)), codesOf(taskOf(begun))], ["handler_restarted", ""]);
+    await restart(second, [paid, begun]);
+
+    await setHandler({});
+    const strict = await serve({ strict: true });
+    assert.equal((await strict.next()).task.trigger.message_id, begun.id);
+    await until("the stop", async () => (await statusOf(paid)) === "rejected");
+
+    await fleet.ok(agent, `POST /${paid.id}/retry`);
+    const resumed = await strict.next();
+    assert.equal(resumed.records.records[0].name, "pay");
+    await act(strict, "complete", resumed);
+    assert.equal(await statusOf(paid), "acknowledged");
+  });
+
+  test("a task without a deadline is reported after a week in one run, or in a wait without a timeout", async () => {
+    const fleet = await world.fleet();
+    const agent = await fleet.agent();
+    async function begin(options, wait) {
+      const task = await fleet.give({ provider_agent_id: agent.id, ...options });
+      if (wait) {
+        const { attempt } = await fleet.ok(agent, `POST /${task.id}/claim`);
+        await fleet.ok(agent, `POST /${task.id}/release`, { attempt, ...wait });
+      } else {
+        await fleet.ok(agent, `POST /${task.id}/chunk`, { content: "a" });
+      }
+      return task;
+    }
+    const events = { go: 0 };
+    const endless = [await begin(), await begin({}, { events })];
+    const limited = [
+      await begin({ deadline_ms: 30 * DAY_MS }, { events }),
+      await begin({}, { events, sleep_ms: 30 * DAY_MS }),
+    ];
+
+    await fleet.line(agent);
+    await world.advance(6 * DAY_MS);
+    for (const task of endless) assert.equal(codesOf(await fleet.show(task)), "");
+    await world.advance(DAY_MS + 1_000);
+    for (const task of endless) assert.equal(codesOf(await fleet.show(task)), "no_deadline");
+    for (const task of limited) assert.equal(codesOf(await fleet.show(task)), "");
+
+    await fleet.ok(fleet.client, `POST /${endless[1].id}/events`, { name: "go" });
+    assert.doesNotMatch(codesOf(await fleet.show(endless[1])), /no_deadline/);
   });
 });
 

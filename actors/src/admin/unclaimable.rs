@@ -63,9 +63,10 @@ impl Default for OnlineAgentsCache {
 }
 
 impl Admin {
-    /// Returns the warnings that depend on other records than the task's, and so are not stored with it.
+    /// Returns the warnings that depend on the time or on other records, and so are not stored with the task.
     pub async fn current_warnings(&self, task: &Task) -> StoreResult<Vec<WarningView>> {
         let mut warnings = Vec::from_iter(self.explain_unclaimed(task).await?);
+        warnings.extend(task.no_deadline_warning(self.core.environment.now()));
         if task.may_have_unpaid_agreement() {
             let agreed_at = self.core.store.price_agreed_at(task.id).await?;
             warnings.extend(agreed_at.map(unpaid_agreement_warning));

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
 use muster_protocol::queues::batch::Batch;
@@ -24,6 +25,7 @@ use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::EscrowState;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::steps::retry::InheritedRecords;
 use muster_protocol::usage::paid::retried_payer;
 use tokio::sync::oneshot;
@@ -89,6 +91,34 @@ impl Submission {
             };
             let unpaid_task = self.task.without_escrow_after(refusal.code);
             self.task = Arc::new(unpaid_task.ok_or(refusal)?);
+        }
+    }
+
+    /// Like [`Self::store_with`], where `store` returns the earlier task that has the same idempotency
+    /// key, if there is one.
+    ///
+    /// The store frees an expired key only for a task with a queue record, because only that record
+    /// can hold the warning `key_expired`. Any other task gets a record here, and is stored again.
+    pub async fn store_or_find_earlier<F>(
+        &mut self,
+        store: impl Fn(Self) -> F,
+    ) -> Result<Option<Task>, Refusal>
+    where
+        F: Future<Output = Result<Option<Task>, Refusal>>,
+    {
+        loop {
+            let Some(earlier) = self.store_with(&store).await? else {
+                return Ok(None);
+            };
+
+            let now = self.task.created_at;
+            let has_key_expired = now.ms_since(earlier.created_at) > KEY_RETENTION_MS;
+            if !has_key_expired || self.task.queue.is_some() {
+                return Ok(Some(earlier));
+            }
+
+            let task = Arc::make_mut(&mut self.task);
+            task.queue = Some(QueueRecord::for_named_provider(task.provider, now, None));
         }
     }
 }

@@ -22,7 +22,7 @@ use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::blame;
 use muster_protocol::tasks::notifications::TaskChangeKind;
-use muster_protocol::tasks::record::unpaid::PRICE_UNPAID;
+use muster_protocol::tasks::record::warnings::PRICE_UNPAID;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
 use muster_protocol::wire::topic::{event, messages_topic};
 

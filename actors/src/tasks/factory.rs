@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
@@ -32,7 +31,6 @@ use super::admission::TaskAdmission;
 use super::traces::TaskTraces;
 use crate::context::Context;
 use crate::context::settings::TaskSettings;
-use crate::ports::store::if_found;
 use crate::queues::Queues;
 
 /// The task that a request has created. If an earlier request had the same idempotency key, this is
@@ -155,27 +153,7 @@ impl TaskFactory {
         if let Some(provider) = &provider {
             self.admission.require_price(provider, &task)?;
         }
-        self.prepare_for_expired_key(&mut task).await?;
         Ok(task)
-    }
-
-    /// Gives a priced task a queue record if it reuses an expired idempotency key. The store warns
-    /// of such a key, and only that record can hold the warning. A task without a price is spared
-    /// the extra read.
-    pub(crate) async fn prepare_for_expired_key(&self, task: &mut Task) -> Result<(), Refusal> {
-        let Some(key) = task.payment.request_hash else {
-            return Ok(());
-        };
-        if task.queue.is_some() || !task.payment.is_priced() {
-            return Ok(());
-        }
-
-        let now = task.created_at;
-        let earlier = if_found(self.context.store.task_of_request(key).await)?;
-        if earlier.is_some_and(|earlier| now.ms_since(earlier.created_at) > KEY_RETENTION_MS) {
-            task.queue = Some(QueueRecord::for_named_provider(task.provider, now, None));
-        }
-        Ok(())
     }
 
     /// Copies the terms of the request's agreement into the request. If the request names no

@@ -106,7 +106,7 @@ impl Handoffs {
             if request.parent_task_id == Some(id) {
                 if task.provider == sender.id && (!has_ended || spends_budget) {
                     parent = Some(id);
-                } else if task.queue.is_some() && !task.status.is_final() {
+                } else if !task.status.is_final() {
                     ignored_parent = Some((id, task.client_side()));
                 }
             }

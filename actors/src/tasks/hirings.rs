@@ -126,7 +126,6 @@ impl Hirings {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }
 
-        self.factory.prepare_for_expired_key(&mut task).await?;
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_provider_offline(&mut task, may_queue);
@@ -144,7 +143,9 @@ impl Hirings {
 
         let mut submission = Submission::from(task);
         let earlier = submission
-            .store_with(|submission| Box::pin(self.store_hiring(&hiring, submission.task)))
+            .store_or_find_earlier(|submission| {
+                Box::pin(self.store_hiring(&hiring, submission.task))
+            })
             .await?;
         let task = Arc::unwrap_or_clone(submission.task);
 

@@ -97,7 +97,7 @@ impl Submitter {
         self.admission.admit(&submission.task).await?;
 
         let earlier = submission
-            .store_with(|submission| self.store_and_announce(submission))
+            .store_or_find_earlier(|submission| self.store_and_announce(submission))
             .await?;
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(submission.task)))
     }

@@ -16,6 +16,7 @@ use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
+use crate::tasks::record::tags::{RETURNED_MESSAGE, tag_id};
 use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
@@ -30,10 +31,22 @@ pub const HANDLER_REMOVED: &str = "handler_removed";
 /// The `reason` of a message that has returned to the mailbox.
 pub const RETURNED_REASON: &str = "its handler was removed";
 
+/// Returns whether the message has returned to the mailbox from an earlier task.
+#[must_use]
+pub fn has_returned(message: &AgentMessage) -> bool {
+    message.reason.as_deref() == Some(RETURNED_REASON)
+}
+
+/// Returns the key by which the store finds the tasks from which a message has returned.
+#[must_use]
+pub fn returned_tag_id(message: MessageId) -> [u8; 16] {
+    tag_id(RETURNED_MESSAGE, &message.to_string())
+}
+
 /// Returns the id for the task that handles a message. It is the message's own id, unless the
 /// message has returned to the mailbox from a task with that id.
 fn task_id_for(message: &AgentMessage, now: Timestamp) -> TaskId {
-    if message.reason.as_deref() != Some(RETURNED_REASON) {
+    if !has_returned(message) {
         return TaskId::from_bytes(*message.id.as_bytes());
     }
 

@@ -44,6 +44,7 @@ use crate::tasks::position::LaneCursor;
 use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::queue_record::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
+use crate::tasks::triggered::pending_restart_warning;
 
 /// The maximum total input size of the tasks that one batch assigns from one lane. The size matters
 /// because SQLite rewrites the row of each claimed task, including its input.
@@ -262,6 +263,10 @@ impl<'a> Assigner<'a> {
         if job.is_direct()
             && let Some(task) = job.task()
         {
+            // A signal for a queued task that has ended is ignored too.
+            if task.status.is_final() && matches!(event, JobEvent::Signal(Signal::Warn(_))) {
+                return Ok(job.state.attempt);
+            }
             check_direct_event(task, event)?;
             job.enqueue();
         }
@@ -354,26 +359,34 @@ impl<'a> Assigner<'a> {
                 .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
     }
 
-    /// Marks a job to be failed if this worker is strict and another owner's price is not in escrow.
-    /// Returns whether the job was marked. Only a task that is addressed to the worker's agent gets
-    /// this far, and no other agent could run it, so its client must not keep waiting.
-    fn reject_if_unpaid(&self, job: &mut Job, worker_id: u64) -> bool {
-        let Some(task) = job.task().filter(|task| task.is_unpaid()) else {
+    /// Marks a job to be failed if this worker is strict and must not begin it, and returns whether
+    /// the job was marked. That applies if another owner's price is not in escrow, or if the job
+    /// would repeat the steps of a removed message handler. Such a job gets this far only if no other
+    /// agent could run it, so it must not keep waiting.
+    fn stop_if_strict(&self, job: &mut Job, worker_id: u64) -> bool {
+        let Some((task, free_worker)) = job.task().zip(self.batch.workers.get(&worker_id)) else {
             return false;
         };
-        let Some(free_worker) = self.batch.workers.get(&worker_id) else {
+        if !free_worker.filter.is_strict() {
+            return false;
+        }
+
+        let is_unpaid = task.is_unpaid()
+            && self
+                .candidates
+                .get(&free_worker.worker.agent)
+                .is_some_and(|candidate| task.is_unpaid_work_for(&candidate.agent));
+        let error = if is_unpaid {
+            task.unpaid_outcome().document
+        } else if let Some(warning) = pending_restart_warning(task) {
+            warning.strict_stop_error()
+        } else {
             return false;
         };
 
-        let candidate = self.candidates.get(&free_worker.worker.agent);
-        let is_rejected = free_worker.filter.is_strict()
-            && candidate.is_some_and(|candidate| task.is_unpaid_work_for(&candidate.agent));
-        if is_rejected {
-            // Ending a task requires the lock on its stream, so a later batch ends the task.
-            let error = task.unpaid_outcome().document;
-            job.state.cancellation = Some((self.batch.now, error));
-        }
-        is_rejected
+        // Ending a task requires the lock on its stream, so a later batch ends the task.
+        job.state.cancellation = Some((self.batch.now, error));
+        true
     }
 
     /// Assigns a job to the first worker that can take it, and moves that worker to the back of the
@@ -419,7 +432,7 @@ impl<'a> Assigner<'a> {
                 && self.can_take_job(*worker_id, job)
         };
         let index = rotation.workers.iter().position(is_suitable)?;
-        if self.reject_if_unpaid(job, *rotation.workers.get(index)?) {
+        if self.stop_if_strict(job, *rotation.workers.get(index)?) {
             return None;
         }
 
@@ -833,7 +846,7 @@ fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
         }
         JobEvent::Payment(action) => task.check_payment_action(action).map(drop),
         JobEvent::CommitLost(loss) if loss.is_overtaken_by(task.status) => Ok(()),
-        JobEvent::Signal(Signal::AskToRaiseRule(_))
+        JobEvent::Signal(Signal::AskToRaiseRule(_) | Signal::Warn(_))
         | JobEvent::Restored { .. }
         | JobEvent::CommitLost(_) => task.status.after(TaskAction::Emit).map(drop),
         JobEvent::WorkerCall(worker, ..) if worker.agent == task.provider => {

@@ -12,6 +12,7 @@
 use super::record::policy::{ExplicitOptions, JobPolicy};
 use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::trigger::{Stranger, Trigger};
+use super::record::warnings::{HANDLER_RESTARTED, TaskWarning};
 use super::record::{Task, TaskRequest};
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
@@ -64,4 +65,29 @@ impl TriggeredTask<'_> {
             ..request.into_task(id, self.recipient, self.owner, now)
         }
     }
+}
+
+/// Warns a new task that its message has returned to the mailbox from the task `earlier`, whose step
+/// records the new task does not have.
+pub fn warn_of_restart(task: &mut Task, earlier: TaskId) {
+    let warning = TaskWarning::from_server(
+        HANDLER_RESTARTED,
+        format!(
+            "The task {earlier} had recorded steps for this message when its handler was removed. This \
+             task starts from the beginning."
+        ),
+        "To continue from those steps, retry the earlier task instead of running this one.",
+        task.created_at,
+    );
+    if let Some(record) = &mut task.queue {
+        record.warnings.push(warning);
+    }
+}
+
+/// Returns the warning of [`warn_of_restart`], unless a worker has already begun the task.
+#[must_use]
+pub fn pending_restart_warning(task: &Task) -> Option<&TaskWarning> {
+    let record = task.queue.as_ref().filter(|record| record.attempt == 0)?;
+    let mut warnings = record.warnings.iter();
+    warnings.find(|warning| warning.is_from_server(HANDLER_RESTARTED))
 }

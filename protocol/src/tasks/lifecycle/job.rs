@@ -22,6 +22,7 @@ mod queue_position;
 mod records;
 mod refunds;
 mod sticky_worker;
+mod takeover;
 mod warnings;
 
 use std::sync::Arc;
@@ -51,6 +52,7 @@ use crate::tasks::steps::retry::InheritedRecords;
 
 pub use self::assignment::Assignment;
 pub use self::interruptions::Interruption;
+pub use self::takeover::Takeover;
 
 const RECENT_WORKERS_MAX: usize = 32;
 /// How long a realtime message waits for a subscriber of its group. A group without subscribers is
@@ -138,6 +140,8 @@ pub struct Job {
     pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
+    /// Set if the new claim's agent receives step records that another agent may have written.
+    pub takeover: Option<Takeover>,
     /// Set if the stored attempt's claim was taken from its worker, or given back.
     pub interruption: Option<Interruption>,
     /// The database failover in which the task may have lost commits. See [`Self::enter_era`].
@@ -175,6 +179,7 @@ impl Job {
             are_rule_budgets_unspent: false,
             is_accepted_handoff: false,
             has_changed_worker: false,
+            takeover: None,
             interruption: None,
             failover: None,
         }
@@ -735,6 +740,7 @@ impl Job {
         for effect in effects {
             match effect {
                 JobEffect::Claimed(agent) => {
+                    self.takeover = Takeover::of_claim(record, *agent);
                     record.recent_workers.retain(|worker| worker != agent);
                     record.recent_workers.truncate(RECENT_WORKERS_MAX - 1);
                     record.recent_workers.insert(0, *agent);

@@ -34,6 +34,9 @@ pub const POST_CHAIN: &str = " chain";
 /// An internal tag for the tasks that have asked a question with `to: "provider"`. Its value names
 /// the side that was asked.
 pub const ASKED_PROVIDER: &str = " asked";
+/// An internal tag for the tasks whose message has returned to the mailbox. Its value is the
+/// message's id.
+pub const RETURNED_MESSAGE: &str = " returned";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;

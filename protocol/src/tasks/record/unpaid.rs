@@ -4,18 +4,12 @@
 //! must not mistake it for a paid task, so both sides see a warning. A *strict* worker, which never
 //! risks an unpaid effect, does not take such a task from another owner.
 
-use serde::Deserialize;
-
 use super::payment::EscrowState;
-use super::warnings::{STRICT_STOP, TaskWarning, WarningView};
+use super::warnings::{PRICE_UNPAID, TaskWarning, WarningView};
 use super::{NOBODY, Task, TaskOutcome};
 use crate::agents::agent::Agent;
 use crate::base::error_code::ErrorCode;
-use crate::base::json::Json;
 use crate::base::time::Timestamp;
-
-/// The code of the warning about a price that is not in escrow.
-pub const PRICE_UNPAID: &str = "price_unpaid";
 
 impl Task {
     /// Returns whether the task has a price that is not in escrow. An agent owes itself nothing.
@@ -94,22 +88,4 @@ pub fn unpaid_agreement_warning(agreed_at: Timestamp) -> WarningView {
         agreed_at,
     );
     warning.view(|_| true)
-}
-
-/// Returns whether this is the error of [`Task::unpaid_outcome`].
-#[must_use]
-pub fn is_unpaid_error(error: &Json) -> bool {
-    #[derive(Deserialize)]
-    struct StopError {
-        r#type: String,
-        details: StopDetails,
-    }
-    #[derive(Deserialize)]
-    struct StopDetails {
-        warning: String,
-    }
-
-    error
-        .parse::<StopError>()
-        .is_ok_and(|error| error.r#type == STRICT_STOP && error.details.warning == PRICE_UNPAID)
 }

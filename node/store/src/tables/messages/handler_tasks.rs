@@ -12,10 +12,11 @@ use std::sync::Arc;
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::Handlers;
-use muster_protocol::base::ids::{AgentId, MessageId, UserId};
+use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling::{self, MessageOrigin};
 use muster_protocol::messages::message::AgentMessage;
+use muster_protocol::tasks::triggered::warn_of_restart;
 
 use super::{COLUMNS, read_mail};
 use crate::SqlStore;
@@ -64,6 +65,17 @@ async fn owners_of_senders(
     Ok(owners.into_iter().collect())
 }
 
+/// Returns the newest task that had recorded an operation when this message returned to the mailbox.
+async fn earlier_task_with_steps(
+    sql: &Sql<'_>,
+    message: MessageId,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let query = "SELECT task FROM task_tags WHERE tag = ?1
+        AND EXISTS (SELECT 1 FROM steps WHERE steps.task = task_tags.task AND kind <> 'handler') ORDER BY task DESC LIMIT 1";
+    let tag = handling::returned_tag_id(message);
+    sql.optional(query, &values![tag], |row| row.take()).await
+}
+
 /// Creates a task for each of these stored messages that has a handler, and marks the message as
 /// delivered, so that it is not pushed to sockets. `chain_depths` lists the messages that continue a
 /// chain of handlers' replies.
@@ -84,8 +96,15 @@ pub async fn create_handler_tasks(
             chain_depth: chain_depths.get(&message.id).copied().unwrap_or(0),
         };
         if let Some((owner, handlers)) = recipients.get(&message.to)
-            && let Some(task) = handling::task_for_message(message, origin, *owner, handlers, now)
+            && let Some(mut task) =
+                handling::task_for_message(message, origin, *owner, handlers, now)
         {
+            if handling::has_returned(message)
+                && let Some(earlier) = earlier_task_with_steps(sql, message.id).await?
+            {
+                warn_of_restart(&mut task, earlier);
+            }
+
             rows.push(Vec::from(values![
                 task.id,
                 message.to,

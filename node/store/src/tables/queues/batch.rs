@@ -31,7 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, idempotency_keys, workers};
+use super::{blocked, idempotency_keys, takeovers, workers};
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
@@ -109,6 +109,9 @@ pub async fn apply(
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
     Box::pin(warn_originals_of_cleanups(sql, &mut jobs, batch.now)).await?;
+    if jobs.iter().any(|job| job.takeover.is_some()) {
+        Box::pin(takeovers::warn_of_shared_records(sql, &mut jobs, batch.now)).await?;
+    }
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
     // The server itself writes some output items, such as questions and answers. These "server
@@ -427,9 +430,12 @@ async fn assign_scanned(
 async fn prepare_reclaimed_tasks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut reads = Vec::new();
     for job in jobs {
+        // A claim can be followed by warnings about that claim.
+        let mut effects = job.effects.iter();
+        let last_change = effects.rfind(|effect| !matches!(effect, JobEffect::Warned(_)));
         if job.state.attempt > 1
             && job.task().is_some()
-            && matches!(job.effects.last(), Some(JobEffect::Claimed(_)))
+            && matches!(last_change, Some(JobEffect::Claimed(_)))
         {
             reads.push(prepare_reclaimed_task(sql, job));
         }

@@ -14,6 +14,7 @@ mod consumer_groups;
 mod firings;
 mod idempotency_keys;
 mod reads;
+mod takeovers;
 mod workers;
 
 use std::collections::HashMap;

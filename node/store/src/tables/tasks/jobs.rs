@@ -24,6 +24,7 @@ use std::collections::HashMap;
 use muster_actors::ports::store::CREATED_EPOCH;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handling::{returned_message, returned_tag_id};
 use muster_protocol::queues::batch::ClaimHeartbeat;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
@@ -231,11 +232,16 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
         .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
     let error_tags = task_errors
         .flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
+    let returned_tags = jobs
+        .iter()
+        .filter(|job| job.has_just_ended())
+        .filter_map(|job| Some((returned_tag_id(returned_message(job.task()?)?), job.id)));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         tags.chain(chain_tags)
             .chain(asked_tags)
             .chain(error_tags)
+            .chain(returned_tags)
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );
 

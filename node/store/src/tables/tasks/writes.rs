@@ -48,7 +48,11 @@ pub async fn create_job(
     floor: i64,
 ) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    if let Some(earlier) = release_expired_key(sql, &task).await? {
+    // A direct task cannot hold the warning. Its key therefore conflicts even if it has expired, and
+    // the caller stores the task again with a queue record.
+    if !job.is_direct()
+        && let Some(earlier) = release_expired_key(sql, &task).await?
+    {
         job.warn_of_expired_key(earlier);
     }
 

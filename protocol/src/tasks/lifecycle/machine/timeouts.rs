@@ -15,7 +15,7 @@ use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::hold::Hold;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
-use crate::tasks::record::unpaid::is_unpaid_error;
+use crate::tasks::record::warnings::is_stop_before_claim;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 /// The error type of a job that misses its deadline.
@@ -115,8 +115,8 @@ fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: 
 /// Carries out a pending cancellation, or else expires questions and ends a finished sleep.
 fn apply_wait_timeouts(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some((_, error)) = state.cancellation.take() {
-        // A strict worker's rejection of an unpaid task is deferred in the same way.
-        let status = if is_unpaid_error(&error) {
+        // The failure of a task that a strict worker must not begin is deferred in the same way.
+        let status = if is_stop_before_claim(&error) {
             TaskStatus::Failed
         } else {
             TaskStatus::Cancelled
