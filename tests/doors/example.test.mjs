@@ -412,6 +412,42 @@ test("the hooks of a chat", async (t) => {
     await texts(page, "p", "where", "In Oslo");
   });
 
+  await t.test("a tool runs on one device, and another device takes over when it gets the lease", async (t) => {
+    // A new page has its own storage and locks, as another device has.
+    const phone = await browser.newPage();
+    t.after(() => phone.close());
+    await phone.goto(page.url());
+    await phone.evaluate(() => globalThis.show("ToolChat", { id: "devices" }));
+    await phone.waitForFunction(() => globalThis.chat?.isLoading === false);
+    await phone.evaluate(() => globalThis.chat.sendMessage({ text: "where" }));
+    await phone.waitForFunction(() => globalThis.calls?.length === 1);
+
+    // The page asks again at once. The test later gives it the phone's id, instead of waiting for the lease to expire.
+    const responses = [];
+    let replacedFields = {};
+    await page.route("**/devices/lease", async (route) => {
+      const response = await route.fetch({ postData: { ...route.request().postDataJSON(), ...replacedFields } });
+      const json = await response.json();
+      responses.push(json);
+      await route.fulfill({ response, json: { ...json, askAgainMs: json.askAgainMs && 50 } });
+    });
+    await page.evaluate(() => (globalThis.calls = []));
+    await show("ToolChat", { id: "devices" });
+    await until("the page has asked twice", () => responses.length >= 2);
+    assert.deepEqual(responses[0], { mayRun: false, askAgainMs: 20_000 });
+    assert.equal(await page.evaluate(() => globalThis.calls.length), 0);
+
+    replacedFields = { deviceId: await phone.evaluate(() => globalThis.localStorage.getItem("muster-device")) };
+    await page.waitForFunction(() => globalThis.calls.length === 1);
+    await page.evaluate(() => {
+      const [{ toolCallId, toolName: tool }] = globalThis.calls;
+      return globalThis.chat.addToolOutput({ tool, toolCallId, output: "Rome" });
+    });
+    await texts(page, "p", "where", "In Rome");
+    await becomes(() => responses.at(-1), { mayRun: false, askAgainMs: null });
+    assert.equal(await page.evaluate(() => globalThis.calls.length), 1);
+  });
+
   await t.test("steer begins a turn if none is open, and otherwise reaches the running one in order", async () => {
     await show("ToolChat", { id: "c" });
     await page.waitForFunction(() => globalThis.chat.id === "c" && !globalThis.chat.isLoading);

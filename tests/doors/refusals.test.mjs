@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
 import { Doors, uuid } from "./lib/doors.mjs";
 import { doorsOf, withWorker } from "./lib/world.mjs";
 
@@ -40,6 +41,32 @@ test("an MCP tool is listed without its target's dot, and is called by either na
   for (const name of ["code_review", "code.review"])
     assert.equal((await client.callTool({ name, arguments: { text: "hi" } })).isError, false, name);
   await assert.rejects(client.callTool({ name: "code-review", arguments: {} }), /unknown tool/);
+});
+
+test("a tool's lease is refused to a second device, to another user, and after the result", async () => {
+  const { fleet, doors } = await setUp("ada");
+  const chat = doors.chat();
+  await chat.sendMessage({ text: "tool" });
+  const { id: messageId, parts } = chat.lastMessage;
+  const { toolCallId } = parts.find((part) => part.toolCallId);
+  const lease = (deviceId, caller = doors, fields = {}) =>
+    caller.fetch(`/ai-sdk/${fleet.capability}/${chat.id}/lease`, { messageId, toolCallId, deviceId, ...fields });
+
+  const responses = await Promise.all(["phone", "laptop", "tablet"].map((device) => lease(device)));
+  assert.deepEqual(responses.map(({ json }) => json.mayRun).sort(), [false, false, true]);
+  assert.equal((await lease("phone", await doorsOf(fleet, { user: "eve" }))).status, 404);
+  assert.equal((await lease("x".repeat(65))).json.errors[0].details.reason, "invalid_payload");
+
+  await chat.addToolOutput({ toolCallId, output: 1 });
+  await until("the turn has completed", async () => (await doors.turns(chat.id))[0].status === "completed");
+  for (const device of ["phone", "laptop", "tablet"])
+    assert.deepEqual((await lease(device)).json, { mayRun: false, askAgainMs: null });
+
+  // A turn may complete without waiting for a call's result.
+  await chat.sendMessage({ text: "hi" });
+  const lateCall = { messageId: chat.lastMessage.id, toolCallId: "unawaited" };
+  assert.equal((await lease("phone", doors, lateCall)).json.mayRun, true);
+  assert.equal((await lease("laptop", doors, lateCall)).json.mayRun, false);
 });
 
 test("credentials and targets are refused in each protocol's form", async () => {

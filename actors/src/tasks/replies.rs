@@ -141,6 +141,17 @@ impl TaskReplies {
         })
     }
 
+    /// Asks that a device may run the client-side tools of a task, and returns whether it may. The
+    /// caller must have checked that the device belongs to the task's client.
+    pub async fn lease_tools(&self, id: TaskId, device: &str) -> Result<bool, Refusal> {
+        let event = JobEvent::LeaseTools(device.to_owned());
+        let task = into_task(self.queues.calls.apply(id, event).await?)?;
+
+        // A task without a queue record has nowhere to store a lease.
+        let lease = task.queue.and_then(|record| record.waits.tool_lease);
+        Ok(lease.is_none_or(|lease| lease.device == device))
+    }
+
     /// Makes the task that asked each question hold the files that the answer mentions.
     async fn hold_files(
         &self,

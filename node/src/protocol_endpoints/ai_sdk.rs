@@ -17,11 +17,14 @@ use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::TurnSelector;
 use muster_protocol::protocol_endpoints::ai_sdk::AI_SDK;
 use muster_protocol::protocol_endpoints::ai_sdk::encoder::MessageEncoder;
+use muster_protocol::protocol_endpoints::ai_sdk::lease::{LeaseRequest, LeaseResponse};
 use muster_protocol::protocol_endpoints::ai_sdk::messages::ui_messages;
 use muster_protocol::protocol_endpoints::ai_sdk::request::{
     ChatAction, ContinuedMessage, UiChatRequest, invalid_last_message,
 };
 use muster_protocol::protocol_endpoints::history::Turn;
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::tool_lease::RENEWAL_INTERVAL_MS;
 
 use super::client::{EndpointClient, ResponseStart};
 use super::json_response;
@@ -149,6 +152,36 @@ pub async fn messages(
         200,
         Json::from_value(&ui_messages(&messages, client.respondent(), &open_task_ids)).bytes(),
     ))
+}
+
+/// Tells a device whether it may run a client-side tool. Every device that shows the chat receives
+/// the tool's call, and only one of them gets the turn's lease.
+pub async fn lease(
+    client: EndpointClient,
+    path: IdPair<String, String>,
+    body: Bytes,
+) -> Result<Response, ApiRejection> {
+    let conversation_id = conversation_id_from_path(&client, &path)?;
+    let request = LeaseRequest::parse(&client.parse_body(&body)?)?;
+    let core = &client.app.core;
+    core.conversations
+        .find_turn(conversation_id, [TurnSelector::Task(request.turn_id)])
+        .await?
+        .ok_or(ErrorCode::NotFound)?;
+
+    let turn = client.get_task(request.turn_id).await?;
+    let output = client.load_start(&turn).await?.output;
+    let is_open = !turn.status.is_final();
+    // A turn can complete without waiting for a tool's result. That tool must still run.
+    let is_abandoned = !is_open && turn.status != TaskStatus::Completed;
+
+    let mut response = LeaseResponse::default();
+    if !is_abandoned && !request.has_result_in(output.parts()) {
+        let replies = &core.tasks.replies;
+        response.may_run = Box::pin(replies.lease_tools(turn.id, &request.device)).await?;
+        response.ask_again_ms = is_open.then_some(RENEWAL_INTERVAL_MS);
+    }
+    Ok(json_response(200, Json::from_value(&response).bytes()))
 }
 
 pub async fn stop(client: EndpointClient, path: IdPair<String, String>) -> ApiResult {

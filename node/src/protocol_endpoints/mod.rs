@@ -57,6 +57,7 @@ pub fn routes(routes: Routes) -> Routes {
             "/ai-sdk/{target}/{name}/messages",
             get(boxed(ai_sdk::messages)),
         )
+        .route("/ai-sdk/{target}/{name}/lease", post(boxed(ai_sdk::lease)))
         .current_area(
             "ai-sdk",
             ENDPOINT_NEEDS.with_ending(EndingRoute::Conversation),

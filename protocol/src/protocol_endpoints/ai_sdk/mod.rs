@@ -8,6 +8,7 @@
 //!   already has.
 //! * [`encoder`] converts parts into events, with the help of `calls` and `content`.
 //! * [`messages`] builds the history from the same events, as a client would.
+//! * [`lease`] reads a device's request to run a client-side tool.
 //! * [`decoder`] lets `muster connect` call an AI SDK server, and converts that server's events
 //!   into parts. `prompt` prepares the messages for that call.
 
@@ -16,6 +17,7 @@ mod client_copy;
 mod content;
 pub mod decoder;
 pub mod encoder;
+pub mod lease;
 pub mod messages;
 mod prompt;
 pub mod request;

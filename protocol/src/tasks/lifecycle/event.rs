@@ -369,6 +369,8 @@ pub enum JobEvent {
     Payment(Box<PaymentAction>),
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
+    /// The client's device with this id asks to run the task's client-side tools.
+    LeaseTools(String),
     /// The client sends a text message to a turn, or to a task with open questions.
     Message(Box<TaskMessage>, AnswerPermissions, Box<SenderSettings>),
     /// The worker creates a child task, which is stored in the same transaction.

@@ -17,6 +17,7 @@ use super::budget::BudgetState;
 use super::hold::Hold;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use super::side::Side;
+use super::tool_lease::ToolLease;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::{Json, is_default};
@@ -113,6 +114,9 @@ pub struct TaskWaits {
     /// How many such questions have been answered.
     #[serde(skip_serializing_if = "is_default")]
     pub provider_answer_count: u32,
+    /// The device that runs the task's client-side tools.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tool_lease: Option<Box<ToolLease>>,
     /// The attempt that most recently asked a question.
     #[serde(rename = "asked_in")]
     pub(crate) last_asking_attempt: u32,

@@ -7,6 +7,7 @@ import type { ChatOnToolCallCallback, ChatTransport, UIMessage, UIMessageChunk }
 import { InvalidRequest } from "../client/errors.js";
 import { type PendingRequest, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
+import { runOnOneDevice } from "./tool-leases.js";
 import { enterTurn, runInOneTab } from "./tool-locks.js";
 import { withRetries, type UserClient } from "./user-client.js";
 
@@ -20,7 +21,7 @@ export interface ChatAddress {
 
 /** The argument of `chatOptions`. */
 export interface ChatSettings<Message extends UIMessage = UIMessage> extends ChatAddress {
-  /** Runs a client-side tool, as in `useChat`. If several tabs of a browser show the chat, only one of them runs it. */
+  /** Runs a client-side tool, as in `useChat`. If several tabs or devices show the chat, only one of them runs it. */
   onToolCall?: ChatOnToolCallCallback<Message>;
 }
 
@@ -159,9 +160,14 @@ export function chatOptions<Message extends UIMessage = UIMessage>(
   };
 
   if (onToolCall) {
-    const loadMessages = (): Promise<UIMessage[]> => client.json(`${addressOf(client, chatId).path}/messages`);
-    options.onToolCall = (event) =>
-      runInOneTab(chatId, event.toolCall.toolCallId, () => onToolCall(event), loadMessages);
+    const { path } = addressOf(client, chatId);
+    const loadMessages = (): Promise<UIMessage[]> => client.json(`${path}/messages`);
+    options.onToolCall = (event) => {
+      const callId = event.toolCall.toolCallId;
+      const runWithLease = (): Promise<void> =>
+        runOnOneDevice(client, { id: chatId, path }, callId, () => onToolCall(event));
+      return runInOneTab(chatId, callId, runWithLease, loadMessages);
+    };
   }
   return options;
 }

@@ -33,6 +33,12 @@ export function enterTurn(chatId: string, turnId: string): void {
   turns.set(chatId, { turnId, ended: new AbortController(), isHeld: new Map() });
 }
 
+/** Returns the chat's newest turn, with a signal that aborts when the next turn starts. @internal */
+export function currentTurn(chatId: string): { turnId: string; signal: AbortSignal } | undefined {
+  const turn = turns.get(chatId);
+  return turn && { turnId: turn.turnId, signal: turn.ended.signal };
+}
+
 /** Calls `runTool`, unless another tab is responsible for the call. @internal */
 export async function runInOneTab(
   chatId: string,

@@ -1,0 +1,103 @@
+// Runs each client-side tool call on only one of a user's devices.
+//
+// Every device that shows a chat receives the same tool calls, so a device first asks Muster for the turn's lease. A
+// turn is the task that writes one answer. Each device then asks again until the call has a result. That renews the
+// holder's lease, and lets another device take over if the holder has gone.
+
+import { pause } from "./live.js";
+import { currentTurn } from "./tool-locks.js";
+import { type UserClient, withRetries } from "./user-client.js";
+
+const DEVICE_ID_KEY = "muster-device";
+
+interface LeaseResponse {
+  mayRun: boolean;
+  /** This is `null` if the turn no longer needs the call's result. */
+  askAgainMs: number | null;
+}
+
+interface WebStorage {
+  getItem(key: string): string | null;
+  setItem(key: string, value: string): void;
+}
+
+interface BrowserGlobals {
+  navigator: { locks?: unknown };
+  localStorage: WebStorage;
+  sessionStorage: WebStorage;
+}
+
+const pageId = Math.random().toString(36).slice(2) + Date.now().toString(36);
+
+/** For each call that this page keeps asking about, whether the page has run the tool. */
+const followedCalls = new Map<string, { hasRun: boolean }>();
+
+/**
+ * The id is stored, so that a reloaded page need not wait for its own lease to expire. Tabs share an id only if they
+ * can agree among themselves through Web Locks.
+ */
+function deviceId(): string {
+  const { window } = globalThis as { window?: BrowserGlobals };
+  if (!window) return pageId;
+
+  try {
+    const storage = window.navigator.locks ? window.localStorage : window.sessionStorage;
+    const storedId = storage.getItem(DEVICE_ID_KEY);
+    if (storedId) return storedId;
+    storage.setItem(DEVICE_ID_KEY, pageId);
+  } catch {
+    // The browser may forbid storage. The page then counts as a device of its own.
+  }
+  return pageId;
+}
+
+/** Calls `runTool`, unless another device is responsible for the call. @internal */
+export async function runOnOneDevice(
+  client: UserClient,
+  chat: { id: string; path: string },
+  callId: string,
+  runTool: () => void | PromiseLike<void>,
+): Promise<void> {
+  const turn = currentTurn(chat.id);
+  if (!turn) return runTool();
+
+  const { turnId, signal } = turn;
+  const body = { messageId: turnId, toolCallId: callId, deviceId: deviceId() };
+  const requestLease = (): Promise<LeaseResponse> => client.json(`${chat.path}/lease`, { method: "POST", body });
+
+  async function follow(call: { hasRun: boolean }, firstDelayMs: number | null): Promise<void> {
+    let askAgainMs = firstDelayMs;
+    while (askAgainMs !== null) {
+      await pause(askAgainMs, signal);
+      if (signal.aborted) return;
+
+      const response = await requestLease().catch(() => undefined);
+      if (!response) continue;
+      askAgainMs = response.askAgainMs;
+      if (response.mayRun && !call.hasRun) {
+        call.hasRun = true;
+        // The lease must be renewed while the tool runs.
+        Promise.resolve().then(runTool).catch(console.error);
+      }
+    }
+  }
+
+  let response: LeaseResponse;
+  try {
+    response = await withRetries(requestLease);
+  } catch (error) {
+    // An older server has no leases, and the turn would wait for ever if no device ran the tool.
+    console.warn("Muster could not choose one device for a tool call, so other devices may run it too.", error);
+    return runTool();
+  }
+
+  const key = `${turnId}/${callId}`;
+  const call = followedCalls.get(key) ?? { hasRun: false };
+  call.hasRun ||= response.mayRun;
+  if (!followedCalls.has(key)) {
+    followedCalls.set(key, call);
+    // This is not awaited, because `useChat` reads no further events while its callback runs.
+    void follow(call, response.askAgainMs).finally(() => followedCalls.delete(key));
+  }
+  if (response.mayRun) await runTool();
+}
