@@ -112,7 +112,10 @@ test("a transferred class leaves its timers behind, and a class can be removed",
   await (await world.ready("support", "1")).call("prepare", ["former"]);
   await world.logged("refunded to former");
   const owner = await world.server.user();
-  assert.match((await command("assign", "support", owner.id)).stdout, /timers were deleted \(\d+\)/);
+  assert.match(
+    (await command("assign", "support", owner.id)).stdout,
+    /timers were deleted \(\d+\).*If a Cloudflare project hosts/,
+  );
   for (const name of ["bank", "vault"]) assert.equal((await command("assign", name, owner.id)).code, 0);
   await former.exited;
   const present = await Hosting.start(world.server, await world.server.agent({ owner }), { file: "owners.mjs" });

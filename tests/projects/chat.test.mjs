@@ -64,6 +64,7 @@ describe("a chat on Cloudflare's packages", () => {
       await isReady(page);
       await page.click("text=Approve").then(() => endsWith(page, "It is paid."));
     }
+    assert.doesNotMatch(world.hosting.logs, /can read the name/, "the SDK's own use of an id causes no warning");
   });
 
   test("a photo of 3 MB, and a history of over 5 MB that another host loads", async (t) => {

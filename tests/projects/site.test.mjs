@@ -231,6 +231,44 @@ describe("a project's objects", { concurrency: true }, () => {
     assert.deepEqual([await note("add"), (await ask(await open(world.hosting, "agents/note/a"))).user], [1, ["ada"]]);
   });
 
+  test("a handover says which data the next project cannot read", async (t) => {
+    const world = await World.ofTest(t);
+    const handover = { token: world.server.adminToken, body: { owner_id: world.owner.id } };
+    const assign = (name) => world.server.ok("PUT", `/api/v1/admin/agent-classes/${name}`, handover);
+    const hosting = await world.hostProject(SITE);
+    await call(hosting, "agents/note/a", "add");
+    await call(hosting, "env/CACHE", "put", "key", "value");
+
+    const { warning } = await assign("note");
+    assert.match(warning, /If Muster's Agent hosts this class next.*KV namespaces stay in the class site-kv/);
+    assert.equal((await assign("unused")).warning, undefined);
+  });
+
+  test("the host warns when a project turns the id of a named object into text", async (t) => {
+    const world = await World.ofTest(t);
+    const worker = `import site from "./worker.mjs";
+      export * from "./worker.mjs";
+      export default {
+        fetch(request, env) {
+          if (request.url.includes("/named")) return Response.json(env.Note.idFromName("ada@example.com").toString());
+          if (request.url.includes("/unique")) return Response.json(env.Note.newUniqueId().toString());
+          console.error("routed");
+          return site.fetch(request, env);
+        },
+      };`;
+    const config = { main: "ids.mjs", durable_objects: { bindings: [{ name: "Note", class_name: "Note" }] } };
+    const folder = await copyWith(world, { "ids.mjs": worker, "wrangler.jsonc": JSON.stringify(config) });
+    const hosting = await world.hostProject(folder);
+
+    await call(hosting, "unique");
+    for (const count of [1, 2]) assert.equal(await call(hosting, "agents/note/a", "add"), count);
+    await becomes(() => hosting.logs.match(/routed/g)?.length, 2);
+    assert.doesNotMatch(hosting.logs, /can read the name/);
+
+    await call(hosting, "named");
+    await world.logged("can read the name");
+  });
+
   test("data follows a project that is moved, named or transferred, and no other", async (t) => {
     const world = await World.ofTest(t);
     const config = (fields) =>

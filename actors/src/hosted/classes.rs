@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::frame::{Access, ClassDeclaration};
-use muster_protocol::hosted::project::ProjectIdentity;
+use muster_protocol::hosted::project::{
+    KV_CLASS_SUFFIX, ProjectIdentity, is_agent_class, is_same_cloudflare_project,
+};
 use smol_str::SmolStr;
 
 use super::client_sessions::HostedClientSessions;
@@ -45,6 +47,26 @@ pub struct ClassAssignment {
     pub class: AgentClass,
     /// How many of the former owner's timers were deleted.
     pub deleted_timers: usize,
+    /// Sentences about the data that the next project may be unable to read.
+    pub data_warnings: Vec<String>,
+}
+
+/// Returns what the class's instances would lose if the other kind of host ran them next. Muster's
+/// `Agent` and a Cloudflare project store state and schedules in different places.
+fn host_kind_warning(class: &AgentClass) -> Option<String> {
+    if class.instances == 0 || class.project_keys.is_empty() {
+        return None;
+    }
+
+    let other_kind = if is_agent_class(&class.project_keys) {
+        "a Cloudflare project"
+    } else {
+        "Muster's Agent"
+    };
+    Some(format!(
+        "If {other_kind} hosts this class next, the instances lose their state and schedules, and keep \
+         only their SQL tables and key-value storage. In that case, first copy what you need into a table."
+    ))
 }
 
 pub struct AgentClasses {
@@ -199,6 +221,13 @@ impl AgentClasses {
             return Ok(());
         }
 
+        // A project can also take over a class without the operator, as when it is given a name.
+        if !is_same_cloudflare_project(&keys, &class.project_keys)
+            && let Some(warning) = self.kv_warning(&class).await?
+        {
+            tracing::warn!(class = %class.name, "the class has moved to another project. {warning}");
+        }
+
         let store = &self.context.store;
         store
             .set_class_project(class.name.clone(), keys.clone())
@@ -246,7 +275,10 @@ impl AgentClasses {
         // access rule, `access_min` applies instead.
         let mut access_min = Access::Anyone;
         let mut deleted_timers = 0;
+        let mut data_warnings = Vec::new();
         if let Some(former) = store.agent_class(name.clone()).await? {
+            data_warnings.extend(host_kind_warning(&former));
+            data_warnings.extend(self.kv_warning(&former).await?);
             access_min = former.access_min;
             if self.resolve_owner(former.owner).await.ok() != Some(owner) {
                 access_min = self.remove_owner(&former).await?;
@@ -262,7 +294,30 @@ impl AgentClasses {
         Ok(ClassAssignment {
             class: self.set_owner(name, owner, access_min).await?,
             deleted_timers,
+            data_warnings,
         })
+    }
+
+    /// Returns a warning if the class's project has KV data. The library stores that data in a class
+    /// that is named after the project, so the data does not follow a class to another project.
+    async fn kv_warning(&self, class: &AgentClass) -> StoreResult<Option<String>> {
+        for name in self.names_by_owner(class.owner).await? {
+            if !name.ends_with(KV_CLASS_SUFFIX) {
+                continue;
+            }
+
+            if let Some(kv_class) = self.get_stored(name.clone()).await?
+                && kv_class.instances > 0
+                && is_same_cloudflare_project(&kv_class.project_keys, &class.project_keys)
+            {
+                return Ok(Some(format!(
+                    "The former project's KV namespaces stay in the class {name}, which a project with \
+                     another name does not read. Run the former project to export the keys that you need."
+                )));
+            }
+        }
+
+        Ok(None)
     }
 
     /// Deletes all timers of a class, and returns their number.

@@ -12,6 +12,9 @@ use super::frame::ClassDeclaration;
 /// and timers in another place than a Cloudflare project does.
 const AGENT_CLASS_KEY: &str = "Muster's Agent";
 
+/// The end of the name of the class in which a project keeps its KV namespaces.
+pub const KV_CLASS_SUFFIX: &str = "-kv";
+
 /// How many keys a class remembers. The keys that were declared longest ago are dropped.
 const REMEMBERED_KEYS_MAX: usize = 64;
 
@@ -76,6 +79,18 @@ impl ProjectIdentity {
     pub fn may_use_class_of(&self, keys: &[SmolStr]) -> bool {
         !self.differs_from(keys) || have_common_key(&self.former_keys, keys)
     }
+}
+
+/// Returns whether a class with these keys was last hosted with Muster's own `Agent`.
+#[must_use]
+pub fn is_agent_class(keys: &[SmolStr]) -> bool {
+    keys.iter().any(|key| key == AGENT_CLASS_KEY)
+}
+
+/// Returns whether two classes with these keys belong to the same Cloudflare project.
+#[must_use]
+pub fn is_same_cloudflare_project(one: &[SmolStr], other: &[SmolStr]) -> bool {
+    !is_agent_class(one) && have_common_key(one, other)
 }
 
 #[cfg(test)]

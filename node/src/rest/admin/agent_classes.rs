@@ -32,7 +32,8 @@ pub struct AgentClassView {
     /// The Cloudflare project whose data the instances hold, or `Muster's Agent`. `null` if the next
     /// host decides.
     project: Option<String>,
-    /// Present if this request has transferred the class and deleted the former owner's timers.
+    /// Present if this request has deleted the former owner's timers, or if the class has data that
+    /// the next project may be unable to read.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
@@ -101,12 +102,16 @@ pub async fn assign_agent_class(
         .await?;
 
     let deleted_timers = assignment.deleted_timers;
-    let warning = (deleted_timers > 0).then(|| {
-        format!(
+    let mut warnings = Vec::new();
+    if deleted_timers > 0 {
+        warnings.push(format!(
             "The former owner's timers were deleted ({deleted_timers}). The new owner's code must schedule \
              the calls that it still needs."
-        )
-    });
+        ));
+    }
+    warnings.extend(assignment.data_warnings);
+
+    let warning = (!warnings.is_empty()).then(|| warnings.join(" "));
     class_response(&app, &assignment.class, warning)
 }
 

@@ -10,7 +10,7 @@ import type { Database } from "../sql/database.js";
 import { promiseTry } from "../storage.js";
 import { AcceptedSockets } from "./accepted-sockets.js";
 import type { Alarm } from "./alarm.js";
-import type { DurableObjectId } from "./ids.js";
+import { type DurableObjectId, exemptSdkAgent } from "./ids.js";
 import { InputGate, type CriticalSection } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 import { currentScope, enter, scopes } from "./scope.js";
@@ -53,6 +53,7 @@ export class Actor {
   ) {
     setMaxListeners(0, this.signal);
     this.sockets = options.sockets ?? new AcceptedSockets(() => this);
+    exemptSdkAgent(options.Class, options.id);
     const construct = () => void (this.#object = new options.Class(new DurableObjectState(this), env));
     this.deliver(construct).catch((error: unknown) => this.abort(error));
   }

@@ -3,8 +3,12 @@
 // On Cloudflare, an id is a hash. That would not work here, because Muster identifies an instance by its name and must
 // recover the name from the id. So an id has four parts: a checksum, a type byte (named or unique), the name or random
 // bytes, and padding up to 64 hex digits.
+//
+// Programs use an id's text as a key in their own data, so the text of an id can never change. The host instead warns
+// when a project turns the id of a named object into text.
 
 import { createHash, randomBytes } from "node:crypto";
+import { warnOnce } from "../warn-once.js";
 
 const UNIQUE = "00";
 const NAMED = "01";
@@ -26,7 +30,17 @@ function nameIn(hex: string): string | undefined {
   return Buffer.from(hex.slice(CHECKSUM_DIGITS + NAMED.length, hex.lastIndexOf("80")), "hex").toString();
 }
 
+/** The ids that Cloudflare's Agents SDK turns into text for its own use. */
+const idsOfSdkAgents = new WeakSet<DurableObjectId>();
+
+/** Returns an id's text without the warning that `toString` logs. */
+export let hexOf: (id: DurableObjectId) => string;
+
 export class DurableObjectId {
+  static {
+    hexOf = (id) => id.#hex;
+  }
+
   readonly #hex: string;
 
   constructor(
@@ -46,8 +60,23 @@ export class DurableObjectId {
   }
 
   toString(): string {
+    if (this.name !== undefined && !idsOfSdkAgents.has(this)) {
+      warnOnce(
+        "the project turns the id of a named Durable Object into text. Unlike on Cloudflare, anyone who has that " +
+          "text can read the name. If the name is private, keep the id private too, or use newUniqueId()",
+      );
+    }
     return this.#hex;
   }
+}
+
+/**
+ * The Agents SDK reads the id of each of its agents for tracing, which is no reason for a warning. Its agents are
+ * recognized by their `sessionAffinity` property.
+ */
+export function exemptSdkAgent(Class: object, id: DurableObjectId | string): void {
+  const { prototype = {} } = Class as { prototype?: object };
+  if (id instanceof DurableObjectId && "sessionAffinity" in prototype) idsOfSdkAgents.add(id);
 }
 
 export const namedId = (className: string, name: string): DurableObjectId =>
@@ -70,8 +99,8 @@ export function parseId(className: string, text: string): DurableObjectId {
  * contain no name, or a name that Muster does not allow. For those, the result is `#` followed by the id.
  */
 export function instanceName(id: DurableObjectId): string {
-  const embeddedName = nameIn(id.toString());
-  const name = embeddedName && !/^#|\p{Cc}/u.test(embeddedName) ? embeddedName : `#${id.toString()}`;
+  const embeddedName = nameIn(hexOf(id));
+  const name = embeddedName && !/^#|\p{Cc}/u.test(embeddedName) ? embeddedName : `#${hexOf(id)}`;
   if (Buffer.byteLength(name) > NAME_BYTES_MAX) {
     throw new RangeError(`The name of a Durable Object can have at most ${NAME_BYTES_MAX} bytes.`);
   }

@@ -8,7 +8,7 @@ import { checkSize } from "../encoding.js";
 import type { Sink, Tunnels } from "../tunnels.js";
 import { type Endpoint, fetcherOf } from "./endpoint.js";
 import { openSocket } from "./handshake.js";
-import { DurableObjectId, instanceName, namedId, parseId, uniqueId } from "./ids.js";
+import { DurableObjectId, hexOf, instanceName, namedId, parseId, uniqueId } from "./ids.js";
 import type { ObjectRun } from "./object-run.js";
 import { disconnected, Session } from "./rpc/session.js";
 import { currentScope, throughOutputGate } from "./scope.js";
@@ -64,7 +64,7 @@ export class DurableObjectNamespace {
       throw new TypeError("get() takes an id from idFromName(), idFromString() or newUniqueId().");
     }
 
-    const name = instanceName(this.idFromString(id.toString()));
+    const name = instanceName(this.idFromString(hexOf(id)));
     const endpoint: Endpoint = {
       invoke: (path, args) => (this.#localEndpoint(name) ?? this.#session(name)).invoke(path, args),
       upgrade: (request) =>
