@@ -18,7 +18,7 @@ export const PYTHON = interpreter("library");
 const here = (name) => path.join(import.meta.dirname, name);
 /** It ends before the optimising compiler has paid off. */
 const IN_JAVASCRIPT = [...NODE, "--no-opt", here("../programs/program.mjs")];
-const COMMANDS = {
+export const COMMANDS = {
   python: [PYTHON, here("../programs/program.py")],
   typescript: IN_JAVASCRIPT,
   hosted: IN_JAVASCRIPT,
