@@ -9,7 +9,7 @@ import path from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { Fatal } from "muster-agents";
+import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
 import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
 import { inRepository } from "../harness/manual.mjs";
@@ -95,6 +95,86 @@ test("a replay restores the handler's arrays, and reports an assignment or a cre
   const codes = world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
   assert.deepEqual(codes, [[], ["run_state_changed"], ["run_state_changed"]]);
   assert.equal(shared.length, 3);
+});
+
+const codesOf = (world) => world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
+const runTool = (world, execute) =>
+  world.run(agentWith(world, { add: { inputSchema: z.object({}).loose(), execute } }), { memory: null, prompt: "go" });
+
+class Basket {
+  #items = [];
+  #total = 0;
+
+  add(item, price) {
+    this.#items.push(item);
+    this.#total += price;
+  }
+
+  get content() {
+    return [this.#items, this.#total];
+  }
+}
+
+test("a replay restores large variables, typed arrays and the arrays in private fields, or reports the loss", async () => {
+  async function turn(world, text, task) {
+    const rows = Array.from({ length: text === "reverse" ? 100_000 : 12_000 }, (_, number) => number);
+    const scores = new Float64Array(2);
+    const basket = new Basket();
+    const url = new URL("https://example.com/");
+    await runTool(world, async () => {
+      rows.push("tea");
+      await task.write("Adding.");
+      scores[1] = 1.5;
+      basket.add("tea", text === "assign" ? 3 : 0);
+      if (text === "reverse") rows.reverse();
+      if (text === "query") url.searchParams.set("item", "tea");
+    });
+    await task.approve("Pay?");
+    return [rows.at(-1), scores[1], basket.content];
+  }
+  const turns = ["change", "assign", "reverse", "query"];
+  const world = await comparison.onMuster({ turns, script: calling("add"), turn });
+  assert.deepEqual(world.results[0], ["tea", 1.5, [["tea"], 0]]);
+  assert.deepEqual(world.results[1], ["tea", 1.5, [[], 0]]);
+  assert.deepEqual(codesOf(world)[0], []);
+  for (const [index, label] of ["basket.#total", "rows", "url"].entries()) {
+    assert.ok(JSON.stringify(world.outcomes[index + 1].warnings).includes(`\`variable ${label}\``), label);
+  }
+});
+
+test("a replay fails if the handler goes on to read a variable that a tool has assigned to", async () => {
+  const world = comparison.open({ turns: [], script: calling("add") });
+  async function readsLater(task) {
+    let total = 0;
+    await run(task, agentWith(world, { add: { inputSchema: z.object({}).loose(), execute: () => (total += 3) } }), {
+      prompt: "go",
+    });
+    await task.approve("Pay?");
+    return task.step("charge", () => `Charged ${total}.`);
+  }
+  async function readsEarlier(task) {
+    let total = 0;
+    await run(task, agentWith(world, { add: { inputSchema: z.object({}).loose(), execute: () => (total += 3) } }), {
+      prompt: "go",
+    });
+    const saved = await task.step("save", () => total);
+    await task.approve(`Pay ${saved}?`);
+    return { total: saved, note: "the total" };
+  }
+  comparison.server.serve(new Worker().task("later", readsLater).task("earlier", readsEarlier));
+
+  const options = { answers: () => true };
+  await assert.rejects(comparison.server.run("later", "one", options), { code: "replay_diverged" });
+  const { result, warnings } = await comparison.server.run("earlier", "one", options);
+  assert.deepEqual([result.total, warnings.map(({ code }) => code)], [3, ["run_state_changed"]]);
+});
+
+test("a credential in a context's data is reported, but the token of a page is not", async () => {
+  const storing = (name) =>
+    withContext({ add: ({ seen }) => void seen.set(name, "a81f3c0d9e7b4a5c8d2e6f10") }, ({ seen }) => seen.size);
+  const leaking = await comparison.onMuster(storing("accessToken"));
+  const paging = await comparison.onMuster(storing("nextPageToken"));
+  assert.deepEqual([leaking.results, codesOf(leaking), codesOf(paging)], [[1], [["credential_stored"]], [[]]]);
 });
 
 test("a replay fails if a tool has put a value into its context that cannot be restored", async () => {

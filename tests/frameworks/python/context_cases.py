@@ -3,7 +3,9 @@
 Each check gets `call_tools`, an `async (world, task, context, tools)` that runs the tools in parallel with a framework.
 """
 
+import array
 import asyncio
+import io
 import sqlite3
 import threading
 import uuid
@@ -135,6 +137,75 @@ def check_handler_variables(comparison, call_tools):
     assert "run_state_changed" not in [warning["code"] for warning in outcome.warnings]
 
 
+def codes_of(outcome):
+    return [warning["code"] for warning in outcome.warnings]
+
+
+def check_large_variables_and_buffers(comparison, call_tools):
+    async def handler(world, task):
+        rows = [{"number": number} for number in range(12_000)]
+        scores = array.array("d", [0, 0])
+        context = {"log": bytearray(b"a"), "unchanged": io.StringIO("text")}
+
+        async def add(context):
+            rows[-1]["number"] = "last"
+            rows.append("tea")
+            await asyncio.sleep(0)
+            scores[1] = 1.5
+            context["log"].extend(b"b")
+
+        await call_tools(world, task, context, [add])
+        await task.approve("Pay?")
+        return [task.attempt, rows[-2:], list(scores), context["log"].decode()]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, [{"number": "last"}, "tea"], [0, 1.5], "ab"]
+    assert "run_state_changed" not in codes_of(outcome)
+
+
+def check_changes_that_are_only_detected(comparison, call_tools):
+    async def handler(world, task):
+        numbers = list(range(100_000))
+
+        async def add(context):
+            numbers.reverse()
+            context["report"].write("tea")
+
+        await call_tools(world, task, {"report": io.StringIO()}, [add])
+        await task.approve("Pay?")
+
+    messages = str([warning["message"] for warning in outcome_of(comparison, handler).warnings])
+    assert "`variable numbers`" in messages and "report`" in messages
+
+
+def check_large_buffer(comparison, call_tools):
+    async def paint(context):
+        context["image"][5] = 1
+
+    async def handler(world, task):
+        await call_tools(world, task, {"image": bytearray(1_000_000)}, [paint])
+        await task.approve("Pay?")
+
+    assert outcome_of(comparison, handler).code == "replay_diverged"
+
+
+def check_credential_in_data(comparison, call_tools):
+    async def refresh(context):
+        context["next_page_token"] = "b81f3c0d9e7b4a5c8d2e6f10"
+        context["auth_status"] = "ok"
+        context["token"] = "a81f3c0d9e7b4a5c8d2e6f10"
+
+    async def handler(world, task):
+        context = {}
+        await call_tools(world, task, context, [refresh])
+        await task.approve("Pay?")
+        return context["token"]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == "a81f3c0d9e7b4a5c8d2e6f10"
+    assert codes_of(outcome).count("credential_stored") == 1
+
+
 def check_credentials(comparison, call_tools):
     records = []
 
@@ -218,7 +289,11 @@ def check_inseparable_changes(comparison, call_tools):
 CHECKS = [
     check_restored_changes,
     check_handler_variables,
+    check_large_variables_and_buffers,
+    check_changes_that_are_only_detected,
+    check_large_buffer,
     check_credentials,
+    check_credential_in_data,
     check_unstorable_change,
     check_parallel_changes,
     check_inseparable_changes,

@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
-from context_cases import CHECKS, check_parallel_changes
+from context_cases import CHECKS, check_credential_in_data, check_parallel_changes
 from langchain.agents import create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
@@ -128,7 +128,10 @@ async def call_nodes(world, task, context, tools):
     )
 
 
-@pytest.mark.parametrize("check", [check for check in CHECKS if check is not check_parallel_changes])
+# Nodes may run in threads, and a graph's context never stores a credential.
+@pytest.mark.parametrize(
+    "check", [check for check in CHECKS if check not in (check_parallel_changes, check_credential_in_data)]
+)
 def test_changes_to_the_context(comparison, check):
     check(comparison, call_nodes)
 

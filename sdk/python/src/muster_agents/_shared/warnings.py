@@ -336,6 +336,16 @@ def context_not_restored(subject: str, label: str, reason: str) -> WorkerWarning
     )
 
 
+def credential_stored(subject: str, label: str) -> WorkerWarning:
+    return WorkerWarning(
+        "credential_stored",
+        f"{_capitalized(subject)} put what looks like a credential into `{label}`, which is stored with the "
+        "task's steps.",
+        "Keep the credential in an attribute that its class's `__getstate__` leaves out, and fetch it again when it "
+        "is missing.",
+    )
+
+
 def run_state_changed(subject: str, what: str, advice: str) -> WorkerWarning:
     return WorkerWarning(
         "run_state_changed",

@@ -2,7 +2,17 @@
 
 import { digest } from "../../worker/replay/digests.js";
 import { decodeResult, type EncodedResult, encodeResult } from "../../worker/replay/encoding.js";
-import { childrenIn, CONTENT, isData, isObject, type Members, MISSING } from "./members.js";
+import {
+  childrenIn,
+  CONTENT,
+  isData,
+  isObject,
+  type Members,
+  MISSING,
+  PRIVATE_FIELDS,
+  PrivateFields,
+} from "./members.js";
+import { canWriteState, STATE } from "./opaque.js";
 import type { Slot } from "./slots.js";
 import { commonLength } from "./snapshot.js";
 
@@ -27,6 +37,8 @@ export interface Change {
   isData: boolean;
   /** Whether a correct program may do without the change, so that a replay which lacks it only warns. */
   isOptional: boolean;
+  /** Whether the path leads through a `#private` field. */
+  isInPrivateField?: boolean;
   /** The calls that may run again, although the value may include their edits. */
   includes: string[];
   /** The encoded `Update`. It is absent if the new value could not be stored. */
@@ -53,14 +65,15 @@ export interface Route {
   path: unknown[];
   value: unknown;
   isData: boolean;
-  /** Whether the path has a property of an instance whose name begins with `_`. */
+  /** Whether the path has a property of an instance whose name begins with `_` or `#`. */
   isPrivate: boolean;
 }
 
 export const isVariable = ({ path }: Route): boolean => String(path[0]).startsWith(VARIABLE);
 
 export function extend(route: Route, key: unknown, value?: unknown): Route {
-  const isPrivate = route.isPrivate || (typeof key === "string" && key.startsWith("_") && !isData(route.value));
+  const isPrivateKey = key === PRIVATE_FIELDS || (typeof key === "string" && key.startsWith("_"));
+  const isPrivate = route.isPrivate || (isPrivateKey && !isData(route.value));
   return { path: [...route.path, key], value, isData: route.isData && isData(route.value), isPrivate };
 }
 
@@ -69,7 +82,7 @@ export const storableKey = (key: unknown): string | number =>
 
 export const labelOf = ({ path }: Route): string =>
   path
-    .filter((key) => key !== CONTENT)
+    .filter((key) => key !== CONTENT && key !== STATE && key !== PRIVATE_FIELDS)
     .map(storableKey)
     .join(".");
 
@@ -94,7 +107,9 @@ export function* routesFrom(roots: Roots, membersOf: (value: unknown) => Members
 }
 
 /** Returns `undefined` if a replay could not restore the slot's value. */
-export function encodeUpdate({ key, first, settled }: Slot, { path }: Route): EncodedResult | undefined {
+export function encodeUpdate({ owner, key, first, settled }: Slot, { path }: Route): EncodedResult | undefined {
+  if (owner instanceof PrivateFields || (key === STATE && !canWriteState(first, settled))) return undefined;
+
   const update: Update = { path, before: outline(first, key) };
   if (key === CONTENT) {
     update.start = commonLength(first as unknown[], settled as unknown[]);

@@ -5,6 +5,8 @@
 
 import { EventEmitter } from "node:events";
 import { types } from "node:util";
+import { isBuffer, isOpaque, STATE, stateOf, writeState } from "./opaque.js";
+import { privateFieldsOf } from "./scopes.js";
 
 export type Members = Map<unknown, unknown>;
 
@@ -12,6 +14,13 @@ export type Members = Map<unknown, unknown>;
 export const MISSING = Symbol("missing");
 /** The key of the only member of an array, set or date. That member is an array with all its items. */
 export const CONTENT = Symbol("content");
+/** The key of the member that leads to an instance's `PrivateFields`. */
+export const PRIVATE_FIELDS = "<private fields>";
+
+/** Stands for the `#private` fields of an instance. They can be read, and the objects in them changed, but not assigned. */
+export class PrivateFields {
+  constructor(readonly instance: object) {}
+}
 
 const DATA_PROTOTYPES: unknown[] = [
   null,
@@ -23,6 +32,9 @@ const RESOURCE_LEVELS_MAX = 3;
 
 /** For each object, the only attempt's inspector that has seen it, or `null` if several have. */
 const viewers = new WeakMap<object, symbol | null>();
+const PRIVATE_FIELD_USE = /\.#[\w$]/;
+/** For each prototype, whether its class or a parent class uses private fields. */
+const privateFieldUsers = new WeakMap<object, boolean>();
 
 export const isObject = (value: unknown): value is object => typeof value === "object" && value !== null;
 
@@ -37,18 +49,37 @@ function isResource(value: unknown): boolean {
 }
 
 /** Whether a value is a resource, or a client that holds one. */
-export function isClient(value: unknown): boolean {
-  function holdsResource(inner: unknown, levels: number): boolean {
-    if (isResource(inner)) return true;
-    if (!isObject(inner) || levels === 0) return false;
-    return [...childrenIn(membersOf(inner)).values()].some((child) => holdsResource(child, levels - 1));
+export const isClient = (value: unknown): boolean => !isData(value) && holds(value, isResource, RESOURCE_LEVELS_MAX);
+
+function holds(value: unknown, isWanted: (inner: unknown) => boolean, levels: number): boolean {
+  if (isWanted(value)) return true;
+  if (!isObject(value) || isBuffer(value) || levels === 0) return false;
+  return [...childrenIn(membersOf(value)).values()].some((child) => holds(child, isWanted, levels - 1));
+}
+
+function usesPrivateFields(prototype: object | null): boolean {
+  if (!prototype || DATA_PROTOTYPES.includes(prototype)) return false;
+  let isUser = privateFieldUsers.get(prototype);
+  if (isUser === undefined) {
+    const Class: unknown = Object.getOwnPropertyDescriptor(prototype, "constructor")?.value;
+    const source = typeof Class === "function" ? Function.prototype.toString.call(Class) : "";
+    isUser = PRIVATE_FIELD_USE.test(source) || usesPrivateFields(Reflect.getPrototypeOf(prototype));
+    privateFieldUsers.set(prototype, isUser);
   }
-  return !isData(value) && holdsResource(value, RESOURCE_LEVELS_MAX);
+  return isUser;
+}
+
+/** The private fields of such an object are the internals of a library's client, as those of the task are. */
+function holdsConnection(instance: object): boolean {
+  const isConnection = (value: unknown): boolean => isObject(value) && isResource(value);
+  const fields = [...membersOf(instance).values(), ...privateFieldsOf(instance).values()];
+  return fields.some((value) => holds(value, isConnection, RESOURCE_LEVELS_MAX));
 }
 
 /** Reads the objects in the contexts of one attempt. */
 export class Inspector {
   readonly #token = Symbol();
+  readonly #privateFields = new WeakMap<object, PrivateFields | undefined>();
 
   /** Whether another attempt has seen the object, which therefore outlives a replay. */
   isShared(value: unknown): boolean {
@@ -60,8 +91,21 @@ export class Inspector {
 
   /** Returns a copy of a value's members, or `undefined` if the value is not tracked. */
   members(value: unknown): Members | undefined {
-    if (!isObject(value) || isResource(value) || ArrayBuffer.isView(value) || this.isShared(value)) return undefined;
-    return membersOf(value);
+    if (!isObject(value) || isResource(value) || this.isShared(value)) return undefined;
+    if (value instanceof PrivateFields) return privateFieldsOf(value.instance);
+    if (isOpaque(value)) return new Map([[STATE, stateOf(value)]]);
+
+    const members = membersOf(value);
+    const privateFields = this.#privateFieldsOf(value);
+    return privateFields ? members.set(PRIVATE_FIELDS, privateFields) : members;
+  }
+
+  #privateFieldsOf(value: object): PrivateFields | undefined {
+    if (!usesPrivateFields(Reflect.getPrototypeOf(value))) return undefined;
+    if (!this.#privateFields.has(value)) {
+      this.#privateFields.set(value, holdsConnection(value) ? undefined : new PrivateFields(value));
+    }
+    return this.#privateFields.get(value);
   }
 }
 
@@ -115,6 +159,8 @@ export const memberIn = (members: Members, key: unknown): unknown => (members.ha
 export function writeMember(owner: object, key: unknown, value: unknown): void {
   if (key === CONTENT) {
     writeContent(owner, value as unknown[]);
+  } else if (isBuffer(owner)) {
+    writeState(owner, value as string);
   } else if (owner instanceof Map) {
     if (value === MISSING) owner.delete(key);
     else owner.set(key, value);

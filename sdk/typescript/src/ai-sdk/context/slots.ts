@@ -5,6 +5,7 @@
 // records ["b"], and the slow tool later records ["a", "b"].
 
 import { MISSING } from "./members.js";
+import { STATE } from "./opaque.js";
 import { commonLength, type Edit } from "./snapshot.js";
 
 const INSEPARABLE = Symbol("inseparable");
@@ -67,8 +68,9 @@ export class Slot {
 }
 
 /** Returns what the edit would have made of another value, or `INSEPARABLE` if that is unknown. */
-function repeat({ owner, before, after }: Edit, value: unknown): unknown {
+function repeat({ owner, key, before, after }: Edit, value: unknown): unknown {
   if (Object.is(before, value) || owner instanceof Date) return after;
+  if (key === STATE) return INSEPARABLE;
   if (Array.isArray(before) && Array.isArray(after) && Array.isArray(value)) {
     const isAppended = commonLength(before, after) === before.length;
     return isAppended ? [...(value as unknown[]), ...(after as unknown[]).slice(before.length)] : INSEPARABLE;

@@ -1,30 +1,44 @@
 // Finds the members of some objects that have changed since the last look.
 
-import { childrenIn, CONTENT, type Inspector, memberIn, type Members } from "./members.js";
+import { childrenIn, CONTENT, type Inspector, memberIn, type Members, PrivateFields } from "./members.js";
+import { STATE } from "./opaque.js";
 
 export interface Edit {
   owner: object;
   key: unknown;
   before: unknown;
   after: unknown;
+  /** Whether the owner is costly, so that the edit may be older than the last look. */
+  isLate: boolean;
 }
 
-/** Remembers the members of every object that its roots lead to. */
+/**
+ * Remembers the members of every object that its roots lead to.
+ *
+ * An object is costly if it is opaque, needs the inspector, or is part of a large variable. A quick look skips those.
+ */
 export class Snapshot {
-  /** The number of values that a look compares. */
+  /** The number of values that a quick look compares. */
   size = 0;
   readonly #objects = new Map<unknown, Members>();
+  readonly #cheapObjects: unknown[] = [];
+  readonly #costlyObjects = new Set<unknown>();
 
   constructor(readonly inspector: Inspector) {}
 
-  add(roots: Iterable<unknown>): void {
+  add(roots: Iterable<unknown>, isCostly = false): void {
     const pending = [...roots];
     for (const value of pending) {
       const members = this.#objects.has(value) ? undefined : this.inspector.members(value);
       if (!members) continue;
       this.#objects.set(value, members);
       const children = childrenIn(members);
-      this.size += children.size + 1;
+      if (isCostly || members.has(STATE) || value instanceof PrivateFields) {
+        this.#costlyObjects.add(value);
+      } else {
+        this.#cheapObjects.push(value);
+        this.size += children.size + 1;
+      }
       for (const child of children.values()) pending.push(child);
     }
   }
@@ -33,17 +47,19 @@ export class Snapshot {
     return this.#objects.get(value);
   }
 
-  takeEdits(): Edit[] {
+  takeEdits(isQuick = false): Edit[] {
     const edits: Edit[] = [];
-    for (const [owner, before] of [...this.#objects]) {
+    for (const owner of [...this.#cheapObjects, ...(isQuick ? [] : this.#costlyObjects)]) {
+      const before = this.#objects.get(owner) as Members;
       const now = this.inspector.members(owner);
       const keys = now ? changedKeys(before, now) : [];
       if (!now || keys.length === 0) continue;
 
       this.#objects.set(owner, now);
-      this.add(childrenIn(now).values());
+      const isLate = this.#costlyObjects.has(owner);
+      this.add(childrenIn(now).values(), isLate);
       for (const key of keys) {
-        edits.push({ owner: owner as object, key, before: memberIn(before, key), after: memberIn(now, key) });
+        edits.push({ owner: owner as object, key, before: memberIn(before, key), after: memberIn(now, key), isLate });
       }
     }
     return edits;

@@ -6,6 +6,7 @@
 import { AsyncLocalStorage, createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Attempt } from "../../worker/attempt/attempt.js";
+import { VARIABLES_UNSEEN } from "../../worker/attempt/warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import { isFinished, type StepRecord } from "../../worker/replay/records.js";
 import type { Scope } from "../../worker/replay/scope.js";
@@ -52,10 +53,10 @@ const observer = createHook({
 
 const executingCall = (): TrackedCall | undefined => creators.get(executionAsyncResource());
 
-const assignmentTo = (name: string): Change => ({
+const assignmentTo = (name: string, isNeeded: boolean): Change => ({
   label: VARIABLE + name,
   isData: false,
-  isOptional: true,
+  isOptional: !isNeeded,
   includes: [],
   loss: "only a change inside an object or array can be restored, not an assignment to a variable",
 });
@@ -77,7 +78,8 @@ export class TrackedStep {
     const outer = currentCall.getStore();
     const parent = outer?.tracker === this.#state.tracker ? outer.call : undefined;
     const roots = { ...contexts, ...variables.roots };
-    this.#call = { key: "", name, roots, shared: variables.shared, warnings: [], parent, slots: new Set() };
+    const { largeRoots, shared } = variables;
+    this.#call = { key: "", name, roots, largeRoots, shared, warnings: [], parent, slots: new Set() };
   }
 
   async track<Result>(work: () => Promise<Result>): Promise<Result> {
@@ -86,6 +88,7 @@ export class TrackedStep {
     const call = this.#call;
     this.#hasRun = true;
     const assignedBefore = this.variables.readAssigned();
+    if (this.variables.areUnseen) attempt.scope().state.variables_unseen = true;
     if (!tracker.tracks(call.roots) && assignedBefore.size === 0) return work();
 
     const scope = attempt.scope();
@@ -116,8 +119,10 @@ export class TrackedStep {
 
   /** Does nothing unless the step was skipped. A step that has failed has changes too. */
   restore(record: StepRecord | undefined): void {
-    const text = record?.state?.context_changes;
-    if (this.#hasRun || this.attempt.hasEnded || !isFinished(record) || !text) return;
+    if (this.#hasRun || this.attempt.hasEnded || !isFinished(record)) return;
+    if (record.state?.variables_unseen) this.attempt.warn(VARIABLES_UNSEEN);
+    const text = record.state?.context_changes;
+    if (!text) return;
 
     this.#call.key = record.key;
     const recorded = JSON.parse(text) as RecordedChanges;
@@ -135,7 +140,8 @@ export class TrackedStep {
 
     const changes = recorded?.changes ?? [];
     for (const [name, value] of this.variables.readAssigned()) {
-      if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) changes.push(assignmentTo(name));
+      if (Object.is(value, assignedBefore.get(name)) || isClient(value)) continue;
+      changes.push(assignmentTo(name, this.variables.isNeededLater(name)));
     }
     if (changes.length > 0) {
       scope.state.context_changes = JSON.stringify({ rank: recorded?.rank ?? [lastOrder, 0], changes });

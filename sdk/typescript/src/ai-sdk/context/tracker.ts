@@ -4,7 +4,7 @@
 // share a context. This module does no I/O.
 
 import { isDeepStrictEqual } from "node:util";
-import { contextNotRestored, type Warning } from "../../worker/attempt/warnings.js";
+import { contextNotRestored, credentialStored, type Warning } from "../../worker/attempt/warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import {
   type Change,
@@ -21,8 +21,20 @@ import {
   type Update,
   VARIABLE,
 } from "./changes.js";
-import { hasCredential } from "./credentials.js";
-import { childrenIn, CONTENT, Inspector, isClient, memberIn, type Members, MISSING, writeMember } from "./members.js";
+import { hasCertainCredential, hasCredential } from "./credentials.js";
+import {
+  childrenIn,
+  CONTENT,
+  Inspector,
+  isClient,
+  memberIn,
+  type Members,
+  MISSING,
+  PRIVATE_FIELDS,
+  PrivateFields,
+  writeMember,
+} from "./members.js";
+import { isBuffer, STATE } from "./opaque.js";
 import { Slot } from "./slots.js";
 import { commonLength, type Edit, Snapshot } from "./snapshot.js";
 
@@ -31,8 +43,13 @@ import { commonLength, type Edit, Snapshot } from "./snapshot.js";
  * of those calls apart.
  */
 const COMPARISONS_MAX = 2_000_000;
+/** The most that one call stores for a large variable. Sorting such a variable, for example, changes all its values. */
+const LARGE_CHANGES_BYTES_MAX = 256 * 1024;
 const SHARED = Symbol("shared");
 const UNSTORABLE = "the new value cannot be stored";
+const TOO_LARGE = "the change is too large to store";
+const PRIVATE_ASSIGNMENT = "a #private field cannot be assigned from outside its class";
+const PRIVATE_STATE_LOST = "it may depend on another change to a #private field that is missing";
 const UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time";
 const CREDENTIAL = "the change may involve a credential, which Muster does not store";
 
@@ -47,6 +64,8 @@ export interface Call {
   key: string;
   name: string;
   roots: Roots;
+  /** The names of the roots that are compared only when a call begins or ends. */
+  largeRoots: string[];
   /** The objects that must not be recorded through a variable, because they outlive the attempt. */
   shared: ReadonlySet<unknown>;
   /** What the task must be told when the call has ended. */
@@ -85,6 +104,8 @@ export class Tracker {
   readonly #running = new Set<Call>();
   readonly #known = new MemberMap<KnownState>();
   #sequence = 0;
+  /** Private fields keep invariants, such as an array and its count, so restoring only some could corrupt an object. */
+  #hasLostPrivateChange = false;
   // These three start afresh whenever no call is running.
   #snapshot = new Snapshot(this.#inspector);
   #slots = new MemberMap<Slot>();
@@ -96,7 +117,10 @@ export class Tracker {
 
   begin(call: Call, active: Call | undefined): void {
     this.#look(active);
-    this.#snapshot.add(Object.values(call.roots));
+    const smallRoots = Object.keys(call.roots).filter((name) => !call.largeRoots.includes(name));
+    const rootNamed = (name: string): unknown => call.roots[name];
+    this.#snapshot.add(smallRoots.map(rootNamed));
+    this.#snapshot.add(call.largeRoots.map(rootNamed), true);
     this.#running.add(call);
   }
 
@@ -106,7 +130,7 @@ export class Tracker {
     // The handler's other code runs in parallel too, and may edit its variables.
     const rootNames = [...this.#running].flatMap(({ roots }) => Object.keys(roots));
     if (this.#innermostCalls().length < 2 && !rootNames.some((name) => name.startsWith(VARIABLE))) return;
-    this.#look(active);
+    this.#look(active, true);
     this.#comparisons += this.#snapshot.size;
   }
 
@@ -130,11 +154,15 @@ export class Tracker {
   restore(call: Call, { rank, changes }: RecordedChanges): Warning[] {
     this.#look(call.parent);
     const warnings: Warning[] = [];
+    this.#hasLostPrivateChange ||= changes.some(
+      (change) => change.isInPrivateField && this.#reasonForLoss(call, change),
+    );
     for (const change of changes) {
       const reason = change.update
         ? this.#restoreUpdate(call, change, decodeUpdate(change.update), rank)
         : this.#reasonForLoss(call, change);
       if (!reason) continue;
+      if (change.isInPrivateField) this.#hasLostPrivateChange = true;
 
       const warning = contextNotRestored(call.name, change.label, reason);
       const isNeeded = change.update ? change.isData : !change.isOptional;
@@ -152,17 +180,18 @@ export class Tracker {
   }
 
   /** Attributes the edits since the last look. `active` is the call whose code has run since then, if that is known. */
-  #look(active: Call | undefined): void {
-    const edits = this.#snapshot.takeEdits();
+  #look(active: Call | undefined, isQuick = false): void {
+    const edits = this.#snapshot.takeEdits(isQuick);
     if (edits.length === 0) return;
 
     const isKnown = active && this.#running.has(active) && this.#comparisons <= COMPARISONS_MAX;
-    const authors = isKnown ? [active] : this.#innermostCalls();
-    const keys = authors.map(({ key }) => key);
+    const innermost = this.#innermostCalls();
     for (const edit of edits) {
+      const authors = isKnown && !edit.isLate ? [active] : innermost;
+      const keys = authors.map(({ key }) => key);
       const slot = this.#slotFor(edit, authors);
       slot.add(edit, keys);
-      slot.hasUnknownAuthor ||= !active && this.#comparisons <= COMPARISONS_MAX;
+      slot.hasUnknownAuthor ||= !active && !edit.isLate && this.#comparisons <= COMPARISONS_MAX;
     }
   }
 
@@ -191,7 +220,7 @@ export class Tracker {
     }
     if (call.slots.size === 0) return undefined;
 
-    const changes: Change[] = [];
+    const changesByRoot = new Map(Object.keys(call.roots).map((name): [string, Change[]] => [name, []]));
     for (const route of this.#routesOf(call)) {
       const slots = [...this.#slots.of(route.value).values()].filter((slot) => call.slots.has(slot));
       for (const slot of slots) {
@@ -201,8 +230,13 @@ export class Tracker {
         if (!isOptional(route, target)) throw repeatedChange(call, labelOf(target));
         call.warnings.push(contextChangeUncertain(call.name, labelOf(target)));
       }
-      for (const change of changesAt(route, slots)) changes.push(change);
+      for (const change of changesAt(route, slots)) changesByRoot.get(route.path[0] as string)?.push(change);
+      warnOfStoredCredentials(call, route, slots);
     }
+
+    const changes = [...changesByRoot].flatMap(([name, rootChanges]) =>
+      call.largeRoots.includes(name) ? withinSizeLimit(name, rootChanges) : rootChanges,
+    );
     return changes.length > 0 ? { rank, changes } : undefined;
   }
 
@@ -244,6 +278,7 @@ export class Tracker {
   #restoreUpdate(call: Call, change: Change, update: Update, rank: RecordedChanges["rank"]): string | undefined {
     const owner = this.#ownerAt(call.roots, update.path);
     if (owner === SHARED) return undefined;
+    if (change.isInPrivateField && this.#hasLostPrivateChange) return PRIVATE_STATE_LOST;
     const members = this.#inspector.members(owner);
     const key = update.start === undefined ? update.key : CONTENT;
     if (!members || members.has(CONTENT) !== (key === CONTENT)) return "the replay has no such object";
@@ -283,13 +318,14 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
 
     const isUncertain = slot.hasUnknownAuthor && isVariable(route);
     const update = isBesideCredential || isUncertain ? undefined : encodeUpdate(slot, route);
-    let loss = UNSTORABLE;
+    let loss = slot.owner instanceof PrivateFields ? PRIVATE_ASSIGNMENT : UNSTORABLE;
     if (isUncertain) loss = UNCERTAIN_AUTHOR;
     if (isBesideCredential) loss = CREDENTIAL;
     changes.push({
       label: labelOf(target),
       isData: target.isData,
       isOptional: !update && (isBesideCredential || isOptional(route, target)),
+      ...(route.path.includes(PRIVATE_FIELDS) && { isInPrivateField: true }),
       includes: [...slot.includedCalls],
       ...(update ? { update } : { loss, ownerPath: route.path.map(storableKey) }),
     });
@@ -298,16 +334,35 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
 }
 
 /** The data in a context is always stored, because the application has put it there for its tools. */
-function isCredential(target: Route, { key, first, settled }: Slot): boolean {
-  if (target.isData) return false;
+const isCredential = (target: Route, slot: Slot): boolean =>
+  !target.isData && hasCredential(target.path, newValueOf(slot), target.isPrivate);
+
+/** Reports a credential in a context's data. It is stored, because later tools may depend on it. */
+function warnOfStoredCredentials(call: Call, route: Route, slots: Slot[]): void {
+  for (const slot of slots) {
+    const target = extend(route, slot.key);
+    if (target.isData && hasCertainCredential(target.path, newValueOf(slot))) {
+      call.warnings.push(credentialStored(call.name, labelOf(target)));
+    }
+  }
+}
+
+function newValueOf({ key, first, settled }: Slot): unknown {
   const items = settled as unknown[];
-  const newValue = key === CONTENT ? items.slice(commonLength(first as unknown[], items)) : settled;
-  return hasCredential(target.path, newValue, target.isPrivate);
+  return key === CONTENT ? items.slice(commonLength(first as unknown[], items)) : settled;
+}
+
+function withinSizeLimit(rootName: string, changes: Change[]): Change[] {
+  if (JSON.stringify(changes).length <= LARGE_CHANGES_BYTES_MAX) return changes;
+  return [{ label: rootName, isData: false, isOptional: true, includes: [], loss: TOO_LARGE, ownerPath: [rootName] }];
 }
 
 /** Whether the value may be a cache or a statistic, which a correct program does not depend on. */
-const isOptional = (owner: Route, target: Route): boolean =>
-  !target.isData && (target.isPrivate || isVariable(target) || isClient(owner.value));
+function isOptional(owner: Route, target: Route): boolean {
+  // A tool may set the query of one URL anew for each request.
+  const isRequestPart = target.path.at(-1) === STATE && !isBuffer(owner.value);
+  return !target.isData && (target.isPrivate || isVariable(target) || isRequestPart || isClient(owner.value));
+}
 
 /** Whether a value shows the change, as it does if the handler loads it from where the call saved it. */
 function hasAlready(present: unknown, value: unknown): boolean {

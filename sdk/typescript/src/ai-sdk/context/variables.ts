@@ -6,10 +6,11 @@
 // an enclosing function refers to do not count, because they outlive the attempt.
 
 import { type Roots, VARIABLE } from "./changes.js";
+import { isReadAfterLastWait } from "./later-reads.js";
 import { isObject, reachFrom } from "./members.js";
-import { type CapturedScope, scopesOf } from "./scopes.js";
+import { type CapturedScope, lacksInspector, scopesOf } from "./scopes.js";
 
-/** Each call compares all values in its variables, so a variable with more values than this is not tracked. */
+/** A variable with more values than this is too large to compare whenever a call pauses. */
 const VALUES_MAX = 10_000;
 const SHARED_VALUES_MAX = 20_000;
 /** The most functions that are inspected for one tool, including the helpers that it calls. */
@@ -25,10 +26,16 @@ const users = new WeakMap<object, WeakRef<object> | null>();
 
 export interface UsedVariables {
   roots: Roots;
+  /** The names of the roots that are compared only when a call begins or ends. */
+  largeRoots: string[];
   /** The objects that must not be recorded, even if a root leads to them. */
   shared: ReadonlySet<unknown>;
   /** Reads the variables that the code assigns to. Nothing can assign to them from outside, not even the inspector. */
   readAssigned: () => Map<string, unknown>;
+  /** Whether the handler would go on with a wrong value if this variable lacked the code's assignment. */
+  isNeededLater: (name: string) => boolean;
+  /** Whether the code may use variables that cannot be found, because the runtime has no inspector. */
+  areUnseen: boolean;
 }
 
 interface OwnVariable {
@@ -81,7 +88,24 @@ export class HandlerVariables {
 
     const candidates = variables.filter(({ value }) => isObject(value));
     const shared = candidates.length > 0 ? valuesIn([...outerScopes, ...this.#outerScopesOfHandler()]) : new Set();
-    return { roots: rootsFor(candidates, shared), shared, readAssigned: () => readAssigned(variables) };
+    const roots = rootsFor(candidates, shared);
+    return {
+      roots,
+      largeRoots: Object.keys(roots).filter((name) => !reachFrom([roots[name]], VALUES_MAX).isComplete),
+      shared,
+      readAssigned: () => readAssigned(variables),
+      isNeededLater: (name) => this.#isNeededLater(name, variables, [...functions]),
+      areUnseen: lacksInspector() && typeof code === "function" && !this.#isShared(code),
+    };
+  }
+
+  #isNeededLater(name: string, variables: OwnVariable[], functions: unknown[]): boolean {
+    const handlerSource = sourceOf(this.attempt.handler);
+    // If the assignment is elsewhere, the handler's variable with this name is another one.
+    const isHandlersOwn = variables.some(
+      (variable) => variable.name === name && variable.assigner && handlerSource.includes(sourceOf(variable.assigner)),
+    );
+    return isHandlersOwn && isReadAfterLastWait(name, handlerSource, functions.map(sourceOf));
   }
 
   /** A function that another attempt has used was not created by this one. */
@@ -132,8 +156,7 @@ function valuesIn(scopes: CapturedScope[]): Set<unknown> {
 function rootsFor(variables: OwnVariable[], shared: ReadonlySet<unknown>): Roots {
   const roots: Roots = {};
   for (const { name, value } of variables) {
-    const isNew = !shared.has(value) && !Object.values(roots).includes(value);
-    if (!isNew || !reachFrom([value], VALUES_MAX).isComplete) continue;
+    if (shared.has(value) || Object.values(roots).includes(value)) continue;
 
     // Two functions may each have a variable with this name.
     let rootName = VARIABLE + name;

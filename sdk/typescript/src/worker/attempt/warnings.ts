@@ -229,9 +229,23 @@ export const contextNotRestored = (step: string, label: string, reason: string):
   code: "run_state_changed",
   message: `The step '${step}' changed \`${label}\`, and the replay cannot repeat that change, because ${reason}.`,
   remedy:
-    "Create the context with the same values in every attempt, and put only plain data into it. If the property is a " +
-    "cache, make it a #private field.",
+    "Create the context with the same values in every attempt, and put only plain data into it. Use a public " +
+    "property instead of a variable or a #private field. If the value is a cache, keep it in a WeakMap.",
   stops: true,
+});
+
+export const VARIABLES_UNSEEN: Warning = {
+  code: "run_state_changed",
+  message:
+    "This replay skips a tool that ran without Node's inspector, so it lacks any change that the tool made to the " +
+    "handler's variables or to #private fields.",
+  remedy: "Keep what tools change in public properties of their context, or run the worker on Node with its inspector.",
+};
+
+export const credentialStored = (step: string, label: string): Warning => ({
+  code: "credential_stored",
+  message: `The step '${step}' put what looks like a credential into \`${label}\`, which is stored with the task's steps.`,
+  remedy: "Keep the credential in a WeakMap or in a client outside the handler, and fetch it again when it is missing.",
 });
 
 export const memoryConflict = (name: string): Warning => ({

@@ -4,6 +4,7 @@ The *context* is what a framework passes to every tool, such as pydantic-ai's `d
 context and skips the finished tools, so their changes would be missing.
 
     members     which objects are tracked, and how they are read and written
+    opaque      reads buffers and the containers of libraries
     variables   finds the handler's variables that a tool uses, which are tracked like a context
     credentials recognizes the values that must not be recorded
     snapshot    finds the edits since it last looked

@@ -11,7 +11,9 @@ from typing import Any, Literal, NamedTuple, TypedDict
 from ..._replay.records import RecordChanges
 from ..._replay.results import DeclaredType, decode_result, encode_result
 from ..._shared.encoding import SCALARS
+from ..._shared.errors import Fatal
 from .members import CELL_VALUE, CONTENT, MISSING, Inspector, Members, attributes_of, children_in, is_private
+from .opaque import STATE, can_write_state
 from .slots import Slot
 
 # One object may be reachable by several paths. A change to it is recorded once for each path, because in a
@@ -29,6 +31,8 @@ class Root(NamedTuple):
     on_mismatch: Literal["overwrite", "fail", "warn"]
     # The `id()` of each object that must not be recorded, even if this root leads to it.
     excluded: Container[int] = ()
+    # Whether the root has so many values that it is compared only when a call begins or ends.
+    is_large: bool = False
 
 
 Roots = Mapping[str, Root]
@@ -75,7 +79,7 @@ class Route:
 
     @property
     def label(self) -> str:
-        return ".".join(str(key) for key in self.path if key not in (CONTENT, CELL_VALUE))
+        return ".".join(str(key) for key in self.path if key not in (CONTENT, CELL_VALUE, STATE))
 
 
 def routes_from(
@@ -113,6 +117,9 @@ class Codec:
 
     def describe(self, slot: Slot, route: Route) -> Change:
         """Returns the fields that say where and how a slot has changed. Raises `Fatal` if it cannot be stored."""
+        if slot.key == STATE and not can_write_state(slot.owner, slot.first, slot.settled):
+            raise Fatal("a replay cannot write this container")
+
         change: Change = {"path": self.encode(list(route.path)), "before": outline(slot.first)}
         if slot.key is not CONTENT:
             change["key"] = self.encode(slot.key)

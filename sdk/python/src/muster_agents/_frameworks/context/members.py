@@ -2,7 +2,7 @@
 
 *Data* means dicts, lists, sets, tuples, and the public fields of dataclasses and models. The attributes of the
 application's own objects are tracked too. A library's objects are not, because they hold connections and
-other internals.
+other internals. The exception is a container, such as a NumPy array, which is tracked as a whole.
 """
 
 import dataclasses
@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any
 
 from ..._shared.encoding import is_model
+from .opaque import STATE, is_opaque_class, state_of, write_state
 
 Members = dict[Any, Any]
 
@@ -68,7 +69,7 @@ class Inspector:
         return _is_data(value) or id(value) in self._data_objects
 
     def note_change(self, owner: Any) -> None:
-        if isinstance(owner, list | dict | types.SimpleNamespace):
+        if isinstance(owner, list | dict | bytearray | types.SimpleNamespace):
             with _viewers_lock:
                 _changed_collections.setdefault(id(owner), (owner, self._token))
                 if len(_changed_collections) > _CHANGED_COLLECTIONS_MAX:
@@ -106,9 +107,14 @@ class Inspector:
             return data_members(value)
         if isinstance(value, types.CellType):
             return _cell_members(value)
-        if self.is_application_class(type(value)) and not self.is_shared(value):
+        cls: type = type(value)
+        if self.is_application_class(cls) and not self.is_shared(value):
             return attributes_of(value)
-        return _public_attributes(value) if self.is_data(value) else None
+        if self.is_data(value):
+            return _public_attributes(value)
+        if is_opaque_class(cls) and not self.is_shared(value):
+            return None if (state := state_of(value)) is None else {STATE: state}
+        return None
 
 
 def _forget_unused_collections() -> None:
@@ -239,6 +245,8 @@ def write_member(owner: Any, key: Any, value: Any) -> None:
             owner.update(value)
         else:
             owner.extend(value)
+    elif key == STATE:
+        write_state(owner, value)
     elif isinstance(owner, dict):
         if value is MISSING:
             owner.pop(key, None)

@@ -5,6 +5,7 @@ several agents may share a context. This module does no I/O.
 """
 
 import itertools
+import json
 import types
 from collections.abc import Container, Iterable
 from contextlib import suppress
@@ -14,17 +15,21 @@ from typing import Any, TypedDict
 from ..._shared import warnings
 from ..._shared.errors import Fatal, ReplayDiverged
 from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
-from .credentials import has_credential
+from .credentials import has_certain_credential, has_credential
 from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
+from .opaque import STATE, is_buffer
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
 # How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the
 # edits of those calls apart.
 _COMPARISONS_MAX = 1_000_000
+# The most that one call stores for a large variable. Sorting such a variable, for example, changes all its values.
+_LARGE_CHANGES_BYTES_MAX = 256 * 1024
 
 _NO_SUCH_OBJECT = "the replay has no such object"
 _UNSTORABLE = "the new value cannot be stored"
+_TOO_LARGE = "the change is too large to store"
 _CREDENTIAL = "the change may involve a credential, which Muster does not store"
 _UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time"
 
@@ -92,7 +97,8 @@ class Tracker:
 
     def begin(self, call: Call, active: Call | None = None) -> None:
         self.look(active)
-        self._snapshot.add(root.value for root in call.roots.values())
+        self._snapshot.add(root.value for root in call.roots.values() if not root.is_large)
+        self._snapshot.add((root.value for root in call.roots.values() if root.is_large), is_costly=True)
         self._running.append(call)
 
     def look_if_parallel(self, active: Call | None) -> None:
@@ -100,12 +106,12 @@ class Tracker:
         # The handler's other code runs in parallel too, and may edit its variables.
         has_variables = any(name.startswith(VARIABLE) for call in self._running for name in call.roots)
         if (has_variables or len(self._innermost_calls()) > 1) and self._comparisons <= _COMPARISONS_MAX:
-            self.look(active)
+            self.look(active, is_quick=True)
             self._comparisons += self._snapshot.size
 
-    def look(self, active: Call | None = None) -> None:
+    def look(self, active: Call | None = None, is_quick: bool = False) -> None:
         """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
-        if not (edits := self._snapshot.take_edits()):
+        if not (edits := self._snapshot.take_edits(is_quick)):
             return
 
         innermost = self._innermost_calls()
@@ -114,10 +120,11 @@ class Tracker:
         if not authors or self._comparisons > _COMPARISONS_MAX:
             authors = innermost
         for edit in edits:
-            slot = self._slot_for(edit, authors)
-            slot.add(edit, {author.key for author in authors})
-            slot.has_unknown_author |= is_author_unknown
-            slot.has_unrecorded_author |= not all(author.is_recorded for author in authors)
+            edit_authors = innermost if edit.is_late else authors
+            slot = self._slot_for(edit, edit_authors)
+            slot.add(edit, {author.key for author in edit_authors})
+            slot.has_unknown_author |= is_author_unknown and not edit.is_late
+            slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
         """Returns the call's changes. `last_order` is the `order` of the task's latest record."""
@@ -173,13 +180,25 @@ class Tracker:
             if any(self._is_credential(route, slot) for slot in slots_by_owner[id(route.value)])
         }
 
-        changes: list[Change] = []
+        changes_by_root: dict[str, list[Change]] = {}
         for route in routes:
             slots = slots_by_owner[id(route.value)]
             for slot in slots:
                 if (id(slot.owner), slot.key) in repeated and not slot.is_repeatable():
                     self._check_repeated_change(call, slot, route)
-            changes += self._changes_at(route, slots, _group_of(route) in groups_with_credential)
+                self._check_stored_credential(call, slot, route)
+            root_changes = changes_by_root.setdefault(route.path[0], [])
+            root_changes += self._changes_at(route, slots, _group_of(route) in groups_with_credential)
+
+        changes: list[Change] = []
+        for name, root_changes in changes_by_root.items():
+            if call.roots[name].is_large and len(json.dumps(root_changes)) > _LARGE_CHANGES_BYTES_MAX:
+                path = self._codec.encode([name])
+                changes.append(
+                    {"label": name, "path": path, "is_data": False, "loss": _TOO_LARGE, "is_optional": True}
+                )
+            else:
+                changes += root_changes
         return {"rank": rank, "changes": changes} if changes else None
 
     def _routes_to(self, roots: Roots, owner_ids: Container[int]) -> list[Route]:
@@ -198,6 +217,14 @@ class Tracker:
         target = route.to(slot.key, None, self._inspector)
         value = slot.appended_items() or slot.settled
         return not target.is_data and has_credential(target.path, value, target.is_private, self._inspector)
+
+    def _check_stored_credential(self, call: Call, slot: Slot, route: Route) -> None:
+        """Reports a credential in a context's data. It is stored, because later tools may depend on it."""
+        target = route.to(slot.key, None, self._inspector)
+        if not target.is_data or slot.has_unrecorded_author:
+            return
+        if has_certain_credential(target.path, slot.appended_items() or slot.settled, self._inspector):
+            call.found_warnings.append(warnings.credential_stored(call.subject, target.label))
 
     def _check_repeated_change(self, call: Call, slot: Slot, route: Route) -> None:
         """Handles a call that changes a restored value, which may include the same change from its first run."""
@@ -333,6 +360,9 @@ def _is_optional(owner: Route, target: Route) -> bool:
     """Returns whether the value may be a cache or a statistic, which a correct program does not depend on."""
     if target.is_data:
         return False
+    # The pickle of a library's container may also change when the container only reorganizes itself.
+    if target.path[-1] == STATE and not is_buffer(owner.value):
+        return True
     # An object that holds a connection is a client.
     return target.is_private or target.is_variable or is_resource(owner.value)
 

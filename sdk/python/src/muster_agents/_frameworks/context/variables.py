@@ -20,8 +20,9 @@ from typing import Any
 
 from .changes import VARIABLE, Root, Roots
 from .members import Inspector
+from .opaque import is_opaque_class
 
-# Each call compares all values in its variables, so a variable with more values than this is not tracked.
+# A variable with more values than this is too large to compare whenever a call pauses.
 _VALUES_MAX = 10_000
 # The most references that a search for a tool's functions, or for shared objects, follows.
 _REFERENCES_MAX = 10_000
@@ -71,13 +72,13 @@ class HandlerVariables:
                 elif id(value) not in reached or not self._is_trackable(value) or id(value) in self._shared:
                     continue
 
-                is_new = all(root.value is not value for root in roots.values())
-                if is_new and _Reach([value], self._contents_of_data, _VALUES_MAX).is_complete:
+                if all(root.value is not value for root in roots.values()):
                     # Two functions may each have a variable with this name.
                     root_name = VARIABLE + name
                     while root_name in roots:
                         root_name += "'"
-                    roots[root_name] = Root(value, "warn", self._shared.keys())
+                    is_large = not _Reach([value], self._contents_of_data, _VALUES_MAX).is_complete
+                    roots[root_name] = Root(value, "warn", self._shared.keys(), is_large)
         return roots
 
     @functools.cached_property
@@ -94,8 +95,10 @@ class HandlerVariables:
         return bool(frame.f_code.co_cellvars) or any(map(self._is_trackable, list(frame.f_locals.values())))
 
     def _is_trackable(self, value: Any) -> bool:
-        cls = type(value)
-        return issubclass(cls, _COLLECTIONS) or self._inspector.is_application_class(cls)
+        cls: type = type(value)
+        return (
+            is_opaque_class(cls) or issubclass(cls, _COLLECTIONS) or self._inspector.is_application_class(cls)
+        )
 
     def _contents_of_shared(self, value: Any) -> list[Any]:
         return gc.get_referents(value) if self._is_trackable(value) else []
