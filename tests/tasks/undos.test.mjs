@@ -43,11 +43,13 @@ describe("undos and ordered cleanups", () => {
     assert.equal((await saga.cleanups(completed.task))[0].status, "skipped");
     assert.deepEqual(await saga.warnings(completed.task), []);
 
-    const raced = await saga.claimed();
-    await saga.begin(raced, 1, "charge");
-    await saga.post(raced, "renew", { records: [record(1, "charge", { revision: 2, status: "withdrawn" })] });
-    await act(saga.worker, "complete", raced);
-    await warned(saga, raced.task, "undo_not_run");
+    for (const status of ["withdrawn", "caught", "failed"]) {
+      const unfinished = await saga.claimed();
+      await saga.begin(unfinished, 1, "charge");
+      await saga.post(unfinished, "renew", { records: [record(1, "charge", { revision: 2, status })] });
+      await act(saga.worker, "complete", unfinished);
+      await warned(saga, unfinished.task, "undo_not_run");
+    }
 
     const order = await failedOrder(saga);
     assert.deepEqual(await saga.undo(), { step: "ship", key: "key of ship", finished: false });

@@ -43,6 +43,14 @@ export const UNDO_CASES = {
     assert.notEqual(second.key, first.key);
   },
 
+  async "a caught error of a step with an undo is reported, unless a later try has finished the step"(projects) {
+    const project = await projects.withWorker(UNDOS);
+    const caught = await project.submit([["try", [undoable("charge", ["throw", "no response"])]]]);
+    const repeated = await project.submit([undoable("charge", ["once", randomUUID(), [["throw", "no response"]]])]);
+    await Promise.all([caught.result(), repeated.result()]);
+    assert.deepEqual([await warningsOf(caught), await warningsOf(repeated)], [["undo_not_run"], []]);
+  },
+
   async "a retry waits for the cleanups, and names the one that it waits for"(projects) {
     const project = await projects.withWorker(UNDOS);
     const task = await project.submit([undoable("reserve"), failsOnce("ship")]);

@@ -228,14 +228,15 @@ pub fn skip_warning(
 }
 
 /// Returns the warning for a task that has completed, although the step with this number has an undo
-/// and was abandoned while it ran. The message omits the step's name, which may be private.
+/// and did not finish. The message omits the step's name, which may be private.
 #[must_use]
-pub fn abandoned_step_warning(number: u32, now: Timestamp) -> TaskWarning {
+pub fn unfinished_step_warning(number: u32, now: Timestamp) -> TaskWarning {
     let message = format!(
-        "Step {number} lost a race or was cancelled, but may have taken effect. Its undo will not run, \
-         because the task has completed."
+        "Step {number} failed, lost a race or was cancelled, but may have taken effect. Its undo will \
+         not run, because the task has completed."
     );
-    let remedy = "Check the step's effect. To have the undo run in such a case, let the task fail.";
+    let remedy = "Check the step's effect. To have the undo run in such a case, let the task fail. If an \
+         error shows that nothing has happened, catch it inside the step and return a result.";
     TaskWarning::from_server("undo_not_run", message, remedy, now)
 }
 

@@ -18,7 +18,7 @@ use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::{
-    ERASED_AGENT, StoredCleanup, abandoned_step_warning, skip_warning,
+    ERASED_AGENT, StoredCleanup, skip_warning, unfinished_step_warning,
 };
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
@@ -118,9 +118,9 @@ pub async fn save_and_submit(
         }
 
         if task.status == TaskStatus::Completed
-            && let Some(number) = abandoned_step_with_undo(sql, task.id, &pending).await?
+            && let Some(number) = unfinished_step_with_undo(sql, task.id, &pending).await?
         {
-            warnings.push((job.id, abandoned_step_warning(number, now)));
+            warnings.push((job.id, unfinished_step_warning(number, now)));
         }
 
         let may_still_run = job.interrupted_attempt().is_some()
@@ -220,9 +220,9 @@ fn read_undone_step(row: &mut Row<'_>) -> Result<Option<UndoneStep>, SqlFailure>
     }
 }
 
-/// Returns the number of a step that has an undo among `pending`, and that the handler has abandoned.
-/// A step whose error the handler has caught does not count, because the handler knows of the error.
-async fn abandoned_step_with_undo(
+/// Returns the number of a step that has an undo among `pending`, and that has not finished.
+/// A step whose error the handler has caught counts too, because a failed request may take effect.
+async fn unfinished_step_with_undo(
     sql: &Sql<'_>,
     task: TaskId,
     pending: &[(PendingCleanup, Option<UserId>)],
@@ -236,9 +236,8 @@ async fn abandoned_step_with_undo(
         return Ok(None);
     }
 
-    let query =
-        "SELECT number FROM steps WHERE task = ?1 AND number = ANY(?2) AND status = 'withdrawn'
-        ORDER BY number LIMIT 1";
+    let query = "SELECT number FROM steps WHERE task = ?1 AND number = ANY(?2)
+        AND status IN ('withdrawn', 'caught', 'failed') ORDER BY number LIMIT 1";
     let parameters = [task.into(), Value::Ints(numbers)];
     sql.optional(query, &parameters, |row| row.take()).await
 }
