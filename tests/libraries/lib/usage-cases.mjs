@@ -76,6 +76,18 @@ export const USAGE_CASES = {
     assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
   },
 
+  async "a step that has made a blocking call waits for a rate on its worker"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
+    const acquire = ["acquire", { requests: 1 }];
+    const task = await project.submit([
+      ["step", "first", [acquire]],
+      ["step", "second", [["note", "sent"], ["block", 80], acquire]],
+    ]);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["sent"]);
+  },
+
   async "a budget that asks stops a tree, and a yes continues it without repeating a step"(projects) {
     const project = await projects.withWorker();
     const child = (name) => ["call", "script", [paid(`${name}1`, 1), paid(`${name}2`, 1), paid(`${name}3`, 1)]];

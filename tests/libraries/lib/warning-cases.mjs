@@ -92,6 +92,8 @@ export const WARNING_CASES = {
     assert.deepEqual(await warningsWhenParked(noting("mail", sleep)), ["step_restarted"]);
     const afterInnerStep = step("outer", noting("draft"), ["pause", 50], sleep);
     assert.deepEqual(await warningsWhenParked(afterInnerStep), ["step_restarted"]);
+    const afterBlockingCall = step("outer", ["block", 80], noting("draft"), sleep);
+    assert.deepEqual(await warningsWhenParked(afterBlockingCall), ["step_restarted"]);
     const timed = ["stepWith", { name: "outer", timeoutMs: 60_000 }, [noting("mail"), sleep]];
     assert.deepEqual(await warningsWhenParked(timed), ["option_ignored"]);
     await assertStopped(await project.submit([step("mail", ["pause", 5], sleep)]), "step_restarted");

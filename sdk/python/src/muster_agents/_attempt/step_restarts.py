@@ -3,9 +3,11 @@
 A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 whether the step's function had an effect before the wait. It only sees whether the function awaited something else
 before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
-task itself, for example from `acquire`, so it is only reported.
+task itself, for example from `acquire`, so it is only reported. So is a slow start, which is the only sign of a
+blocking call.
 """
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -27,6 +29,7 @@ def watch_for_other_work(attempt: Attempt) -> None:
     if not context or not (step_try := context.scope.step_try):
         return
     step_try.is_awaited = True
+    step_try.started_at = time.monotonic()
 
     def note_other_work() -> None:
         step_try.has_awaited_other_work = not step_try.has_used_task
@@ -51,6 +54,8 @@ def running_agent() -> Iterator[None]:
         yield
         return
 
+    # Creating an agent and its model's client is slow, but has no effect.
+    step_try.started_at = None
     step_try.running_agent_count += 1
     try:
         yield
@@ -77,5 +82,6 @@ def _warn_of_restart(attempt: Attempt, scope: Scope, step_try: StepTry) -> None:
         return
 
     has_inner_step = any(record["kind"] == "step" for record in attempt.replay.records.children_of(scope.key))
-    if step_try.has_awaited_other_work or step_try.has_delayed_operation or not has_inner_step:
+    was_delayed = step_try.has_delayed_operation or step_try.has_slow_start
+    if step_try.has_awaited_other_work or was_delayed or not has_inner_step:
         attempt.warn(warnings.step_restarted(name, stops=step_try.has_awaited_other_work))

@@ -102,6 +102,8 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     attempt.raise_if_ended()
     _warn_of_missing_amounts(attempt, amounts)
     scope = _current_scope(attempt)
+    if scope and scope.step_try:
+        scope.step_try.end_start()
     parkable_scope = _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
@@ -195,7 +197,9 @@ def _would_pay_again(scope: Scope) -> bool:
 
 
 def _would_repeat_work(scope: Scope) -> bool:
-    return _would_pay_again(scope) or bool(scope.step_try and scope.step_try.has_awaited_other_work)
+    step_try = scope.step_try
+    has_worked = bool(step_try and (step_try.has_awaited_other_work or step_try.has_slow_start))
+    return has_worked or _would_pay_again(scope)
 
 
 def _if_parkable(scope: Scope | None) -> Scope | None:

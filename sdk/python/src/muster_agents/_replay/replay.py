@@ -136,6 +136,8 @@ class Replay:
             and not parent.open_children
         ):
             parent.step_try.has_delayed_operation = True
+        if parent.step_try:
+            parent.step_try.end_start()
         self.working.discard(parent)
         parent.open_children.add(scope)
         self.working.add(scope)

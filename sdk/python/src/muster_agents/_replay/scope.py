@@ -5,6 +5,7 @@ root. A scope tracks its open operations, its stored record, and how much of its
 replay.py explains how the output is sent.
 """
 
+import time
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -16,6 +17,9 @@ from .race_order import RaceOperation
 from .record_matching import RecordMatcher
 from .recorded_path import RecordedPath
 from .records import Kind, RecordState
+
+# A step's function that runs for longer than this before its first operation has probably made a blocking request.
+_QUICK_START_SECONDS_MAX = 0.05
 
 
 @dataclass(frozen=True)
@@ -83,6 +87,16 @@ class StepTry:
     has_delayed_operation: bool = False
     # The number of AI agents that an adapter is running in this step. A framework awaits between its operations.
     running_agent_count: int = 0
+    # When the function began. It is None once the function has begun an operation, `acquire` or an AI agent.
+    started_at: float | None = field(default_factory=time.monotonic)
+    # True if the function took long to get that far.
+    has_slow_start: bool = False
+
+    def end_start(self) -> None:
+        """Call this when the function begins an operation or `acquire`."""
+        if self.started_at is not None:
+            self.has_slow_start = time.monotonic() - self.started_at > _QUICK_START_SECONDS_MAX
+            self.started_at = None
 
 
 class Scope:

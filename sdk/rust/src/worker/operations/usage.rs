@@ -61,6 +61,10 @@ pub(crate) async fn report(attempt: &Attempt, amounts: Value) -> Result {
 
 pub(crate) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
     let key = attempt.scope()?;
+    if let Some(step_try) = &mut attempt.state.lock().replay.scope_mut(&key).step_try {
+        step_try.end_start();
+    }
+
     let parkable = key_if_parkable(attempt, &key);
     let Some(report) = build_report(attempt, &key, &amounts, true) else {
         return Ok(());
@@ -92,7 +96,7 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
 /// Parking leads to a replay, and the replay must not repeat work that has already been paid for.
-/// So a task cannot be parked inside a step that has reported usage or awaited other work, because
+/// So a task cannot be parked inside a step that has reported usage or done other work, because
 /// the step would run again. It also cannot be parked if the handler itself has reported usage
 /// since its last operation ended.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
@@ -109,7 +113,7 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     };
     let has_worked = |key: &String| {
         let step_try = replay.scope(key).step_try.as_ref();
-        step_try.is_some_and(|step_try| step_try.has_awaited_other_work)
+        step_try.is_some_and(|step_try| step_try.has_awaited_other_work || step_try.has_slow_start)
     };
 
     let mut path = replay.scope(key).path.iter();

@@ -6,6 +6,9 @@
 //! crash.
 
 use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::matching::RecordMatcher;
 use super::outbox::Part;
@@ -117,6 +120,10 @@ pub struct UsageReports {
     pub counts: HashMap<String, u32>,
 }
 
+/// A step's function that runs for longer than this before its first operation has probably made a
+/// blocking request.
+const QUICK_START_MAX: Duration = Duration::from_millis(50);
+
 /// What is known of the user's code in the current try of a step. See `attempt::step_restarts`.
 #[derive(Default)]
 pub struct StepTry {
@@ -125,6 +132,19 @@ pub struct StepTry {
     pub has_awaited_other_work: bool,
     /// True if the function awaited something else just before any of its operations.
     pub has_delayed_operation: bool,
+    /// When the function began. It is `None` once the function has begun an operation or `acquire`.
+    pub started_at: Option<Instant>,
+    /// True if the function took long to get that far.
+    pub has_slow_start: bool,
+}
+
+impl StepTry {
+    /// Call this when the function begins an operation or `acquire`.
+    pub fn end_start(&mut self) {
+        if let Some(started_at) = self.started_at.take() {
+            self.has_slow_start = started_at.elapsed() > QUICK_START_MAX;
+        }
+    }
 }
 
 #[derive(Default)]

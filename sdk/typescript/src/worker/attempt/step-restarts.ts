@@ -3,7 +3,8 @@
 // A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 // whether the step's function had an effect before the wait. It only sees whether the function awaited something else
 // before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
-// task itself, for example from `acquire`, so it is only reported.
+// task itself, for example from `acquire`, so it is only reported. So is a slow start, which is the only sign of a
+// blocking call.
 
 import type { Scope, StepTry } from "../replay/scope.js";
 import { type Attempt, currentContext } from "./attempt.js";
@@ -17,6 +18,8 @@ export function watchCurrentStep(hasTimeout = false): StepTry {
     hasAwaitedOtherWork: false,
     hasDelayedOperation: false,
     runningAgentCount: 0,
+    startedAt: performance.now(),
+    hasSlowStart: false,
   };
   const context = currentContext.getStore();
   if (context) context.scope.stepTry = stepTry;
@@ -33,6 +36,8 @@ export async function runningAgent<Result>(work: () => Promise<Result>): Promise
   const stepTry = currentContext.getStore()?.scope.stepTry;
   if (!stepTry) return work();
 
+  // Creating an agent and its model's client is slow, but has no effect.
+  stepTry.startedAt = undefined;
   stepTry.runningAgentCount += 1;
   try {
     return await work();
@@ -51,12 +56,12 @@ export function warnOfRestarts(attempt: Attempt, outer: Scope = attempt.replay.r
 }
 
 function warnOfRestart(attempt: Attempt, scope: Scope, stepTry: StepTry): void {
-  const { hasTimeout, hasAwaitedOtherWork, hasDelayedOperation } = stepTry;
+  const { hasTimeout, hasAwaitedOtherWork, hasDelayedOperation, hasSlowStart } = stepTry;
   if (hasTimeout) attempt.warn(timeoutRestarted(scope.label));
   if (scope.state.idempotency_key) return;
 
   const hasInnerStep = attempt.replay.records.inside(scope.key).some(({ kind }) => kind === "step");
-  if (hasAwaitedOtherWork || hasDelayedOperation || !hasInnerStep) {
+  if (hasAwaitedOtherWork || hasDelayedOperation || hasSlowStart || !hasInnerStep) {
     attempt.warn(stepRestarted(scope.label, hasAwaitedOtherWork));
   }
 }

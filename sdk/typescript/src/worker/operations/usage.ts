@@ -15,7 +15,7 @@ import type { Attempt } from "../attempt/attempt.js";
 import { amountMissing } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { Interrupted } from "../errors.js";
-import type { UsageReports, Scope } from "../replay/scope.js";
+import { endStart, type Scope, type UsageReports } from "../replay/scope.js";
 import { waitUntil } from "./waits.js";
 
 /**
@@ -63,6 +63,7 @@ export async function useFromApplication(attempt: Attempt, amounts: UsedAmounts)
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
   warnOfMissingAmounts(attempt, amounts);
+  endStart(scope);
   const parkableScope = scopeIfParkable(scope);
   const report = buildReport(attempt, scope, amounts, true);
   if (report) await waitForCapacity(attempt, parkableScope, report);
@@ -102,7 +103,7 @@ function wouldRepeatUsage(scope: Scope): boolean {
 }
 
 const wouldRepeatWork = (scope: Scope): boolean =>
-  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true;
+  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true || scope.stepTry?.hasSlowStart === true;
 
 const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatWork) ? undefined : scope);
 

@@ -95,6 +95,20 @@ export interface StepTry {
   hasDelayedOperation: boolean;
   /** The number of AI agents that an adapter is running in this step. A framework awaits between its operations. */
   runningAgentCount: number;
+  /** When the function began. It is `undefined` once the function has begun an operation, `acquire` or an AI agent. */
+  startedAt: number | undefined;
+  /** True if the function took long to get that far. */
+  hasSlowStart: boolean;
+}
+
+/** A step's function that runs for longer than this before its first operation has probably made a blocking request. */
+const QUICK_START_MS_MAX = 50;
+
+/** Call this when the function of a step begins an operation or `acquire`. */
+export function endStart({ stepTry }: Scope): void {
+  if (stepTry?.startedAt === undefined) return;
+  stepTry.hasSlowStart = performance.now() - stepTry.startedAt > QUICK_START_MS_MAX;
+  stepTry.startedAt = undefined;
 }
 
 export class Scope {
