@@ -15,4 +15,5 @@ CREATE TABLE orphaned_cleanups (
 );
 
 -- A store that is in use has references without holds. See tables::files::older_references.
-INSERT INTO meta (key, value) SELECT 'unheld_references', '' WHERE EXISTS (SELECT 1 FROM agents);
+-- Even a new store has one agent, which an earlier migration has added.
+INSERT INTO meta (key, value) SELECT 'unheld_references', '' WHERE EXISTS (SELECT 1 FROM agents LIMIT 1 OFFSET 1);
