@@ -166,6 +166,9 @@ class StepRun:
         # A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
         if not record.get("attempt") or "digest" not in record:
             return False
+        # The author has declared that the step under the former name did this work, whatever its arguments.
+        if operation.former_name is not None and record["name"] != operation.label:
+            return False
         recorded_hash = record["digest"].removeprefix(PARTIAL_PREFIX)
         return recorded_hash != (operation.digest or "").removeprefix(PARTIAL_PREFIX)
 

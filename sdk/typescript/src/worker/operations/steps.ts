@@ -210,9 +210,12 @@ interface RunOptions extends Partial<StepOptions> {
 }
 
 /** Warns if a step without an id got the finished record of other arguments, because of its position. */
-export function warnIfInputChanged(attempt: Attempt, { recognition, digest }: Operation, record: StepRecord): void {
+export function warnIfInputChanged(attempt: Attempt, operation: Operation, record: StepRecord): void {
+  const { recognition, digest, formerName, label } = operation;
   // A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
   if (recognition !== "step" || !record.attempt || record.digest === undefined) return;
+  // The author has declared that the step under the former name did this work, whatever its arguments.
+  if (formerName && record.name !== label) return;
   if (record.digest !== digest) attempt.warn(stepInputChanged(record.name));
 }
 
