@@ -26,7 +26,10 @@ class Processes(unittest.IsolatedAsyncioTestCase):
             child = f"import socket; socket.create_connection({server.getsockname()}).recv(1)"
             command = ["sh", "-c", '"$0" -c "$1" & wait', sys.executable, child]
             program = f"import asyncio, muster_agents; asyncio.run(muster_agents.run_process(*{command}))"
-            with subprocess.Popen([sys.executable, "-c", program]) as worker, server.accept()[0] as connection:
+            with (
+                subprocess.Popen([sys.executable, "-c", program]) as worker,
+                server.accept()[0] as connection,
+            ):
                 worker.kill()
                 connection.settimeout(30)
                 self.assertEqual(connection.recv(1), b"")

@@ -318,7 +318,7 @@ const MCP = {
       ["1: one", "2: two"],
     );
     const [, id] = /^Pay\?.*task_id "(.*?)"/s.exec(await said({ text: "approve" }));
-    assert.equal(await said({ task_id: id, text: "sure" }), "got false");
+    assert.equal(await said({ task_id: id, text: "not now" }), "got false");
     const failed = await call({ text: "fail" });
     assert.deepEqual([failed.isError, failed.content[0].text], [true, failure]);
   },
