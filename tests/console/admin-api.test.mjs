@@ -40,11 +40,17 @@ onNode("the admin endpoints", HASTY, (world) => {
       assert.deepEqual(await own(name, { q: "%' OR 1=1 -- ?1 FOR UPDATE" }), []);
       // Owners change places as their bytes are counted.
       const identity = (row) => row.id ?? (name === "storage" ? null : JSON.stringify(row));
-      assert.deepEqual((await allPages(world.server, world.operator, name, 1)).map(identity), all.map(identity));
-      assert.deepEqual(
-        (await allPages(world.server, mine.user, name, 1)).map(identity),
-        (await own(name)).map(identity),
-      );
+      for (const reader of [world.operator, mine.user]) {
+        const whole = async () => (await list(world.server, reader, name)).map(identity);
+        // Alerts are raised in the background, so the pages count only if the list has not changed meanwhile.
+        await until("the list stays the same while it is paged", async () => {
+          const before = await whole();
+          const paged = (await allPages(world.server, reader, name, 1)).map(identity);
+          if (String(await whole()) !== String(before)) return false;
+          assert.deepEqual(paged, before);
+          return true;
+        });
+      }
       for (const secret of [mine.client.key, mine.user.token, mine.app.key.secret, mine.webhook.secret])
         assert.ok(!JSON.stringify(all).includes(secret));
       if (["apps", "app-keys", "channels", "instances", "storage", "rules"].includes(name)) return;
