@@ -33,6 +33,7 @@ use muster_protocol::tasks::record::questions::{
     AnswerPermissions, AnswersRequest, OpenTaskQuestions, Respondent, asking_task,
 };
 use muster_protocol::tasks::record::queue_record::SenderSettings;
+use muster_protocol::tasks::record::tool_lease::ToolLease;
 use muster_protocol::tasks::record::waits::QUESTION_NOT_ASKED_MESSAGE;
 use muster_protocol::tasks::record::{Task, TaskMessage};
 
@@ -141,15 +142,17 @@ impl TaskReplies {
         })
     }
 
-    /// Asks that a device may run the client-side tools of a task, and returns whether it may. The
-    /// caller must have checked that the device belongs to the task's client.
-    pub async fn lease_tools(&self, id: TaskId, device: &str) -> Result<bool, Refusal> {
+    /// Asks that a device may run the client-side tools of a task, and returns the task's lease. A
+    /// task without a queue record has none. The caller must have checked that the device belongs
+    /// to the task's client.
+    pub async fn lease_tools(
+        &self,
+        id: TaskId,
+        device: &str,
+    ) -> Result<Option<Box<ToolLease>>, Refusal> {
         let event = JobEvent::LeaseTools(device.to_owned());
         let task = into_task(self.queues.calls.apply(id, event).await?)?;
-
-        // A task without a queue record has nowhere to store a lease.
-        let lease = task.queue.and_then(|record| record.waits.tool_lease);
-        Ok(lease.is_none_or(|lease| lease.device == device))
+        Ok(task.queue.and_then(|record| record.waits.tool_lease))
     }
 
     /// Makes the task that asked each question hold the files that the answer mentions.

@@ -171,15 +171,19 @@ pub async fn lease(
 
     let turn = client.get_task(request.turn_id).await?;
     let output = client.load_start(&turn).await?.output;
-    let is_open = !turn.status.is_final();
     // A turn can complete without waiting for a tool's result. That tool must still run.
-    let is_abandoned = !is_open && turn.status != TaskStatus::Completed;
+    let is_abandoned = turn.status.is_final() && turn.status != TaskStatus::Completed;
 
     let mut response = LeaseResponse::default();
     if !is_abandoned && !request.has_result_in(output.parts()) {
         let replies = &core.tasks.replies;
-        response.may_run = Box::pin(replies.lease_tools(turn.id, &request.device)).await?;
-        response.ask_again_ms = is_open.then_some(RENEWAL_INTERVAL_MS);
+        match Box::pin(replies.lease_tools(turn.id, &request.device)).await? {
+            Some(lease) => {
+                response.may_run = lease.device == request.device;
+                response.ask_again_ms = (!lease.is_permanent()).then_some(RENEWAL_INTERVAL_MS);
+            }
+            None => response.may_run = true,
+        }
     }
     Ok(json_response(200, Json::from_value(&response).bytes()))
 }

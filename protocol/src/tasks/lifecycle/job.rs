@@ -725,8 +725,13 @@ impl Job {
             return;
         };
 
+        // The state of a task that ended earlier may have been rebuilt without its failed attempts.
+        let is_ending = |effect: &JobEffect| matches!(effect, JobEffect::Ended(..));
+        if !task.status.is_final() || effects.iter().any(is_ending) {
+            record.tries = self.state.tries_used();
+        }
+
         record.attempt = self.state.attempt;
-        record.tries = self.state.tries_used();
         record.restored_at = self.state.restored_at.or(record.restored_at);
         record.possible_loss_at = possible_loss_at.max(record.possible_loss_at);
         record.input_needed = self.state.input_needed;

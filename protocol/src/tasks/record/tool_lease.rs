@@ -15,33 +15,45 @@ pub const RENEWAL_INTERVAL_MS: i64 = LEASE_MS / 3;
 pub struct ToolLease {
     /// A random id that the device has chosen.
     pub device: String,
-    expires_at: Timestamp,
+    /// This is `None` once a device has got the lease after the turn's end. The lease is then
+    /// permanent, because nobody renews it any more.
+    expires_at: Option<Timestamp>,
 }
 
 impl ToolLease {
-    /// Grants or renews the lease, unless another device holds it. Nobody renews the lease of a turn
-    /// that has ended, so that lease does not expire.
+    /// Grants or renews the lease, unless another device holds it.
     pub(crate) fn request(
         lease: &mut Option<Box<Self>>,
         device: &str,
         has_turn_ended: bool,
         now: Timestamp,
     ) {
-        let expires_at = now.plus_ms(LEASE_MS);
-        let should_grant = match lease {
-            None => true,
-            Some(_) if has_turn_ended => false,
-            // A burst of tool calls must not rewrite the task for each call.
-            Some(held) if held.device == device => {
-                expires_at.ms_since(held.expires_at) >= RENEWAL_INTERVAL_MS / 2
+        let new_expiry = now.plus_ms(LEASE_MS);
+        if let Some(held) = lease {
+            let Some(expiry) = held.expires_at else {
+                return;
+            };
+            let should_grant = if held.device == device {
+                // A burst of tool calls must not rewrite the task for each call.
+                has_turn_ended || new_expiry.ms_since(expiry) >= RENEWAL_INTERVAL_MS / 2
+            } else {
+                expiry <= now
+            };
+            if !should_grant {
+                return;
             }
-            Some(held) => held.expires_at <= now,
-        };
-
-        if should_grant {
-            let device = device.to_owned();
-            *lease = Some(Box::new(Self { device, expires_at }));
         }
+
+        *lease = Some(Box::new(Self {
+            device: device.to_owned(),
+            expires_at: (!has_turn_ended).then_some(new_expiry),
+        }));
+    }
+
+    /// Returns whether the lease can no longer pass to another device.
+    #[must_use]
+    pub const fn is_permanent(&self) -> bool {
+        self.expires_at.is_none()
     }
 }
 
@@ -49,19 +61,48 @@ impl ToolLease {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_lease_passes_on_only_after_its_holder_stops_renewing_it() {
+    /// Applies requests, each a device, whether the turn has ended, and a time in seconds. Returns
+    /// the holder after each.
+    fn holders_after(requests: &[(&str, bool, i64)]) -> Vec<String> {
         let mut lease = None;
-        let mut holder_after = |device: &str, has_turn_ended: bool, seconds: i64| {
+        let mut holders = Vec::new();
+        for &(device, has_turn_ended, seconds) in requests {
             let now = Timestamp::from_unix_ms(seconds * 1_000);
             ToolLease::request(&mut lease, device, has_turn_ended, now);
-            lease.as_ref().unwrap().device.clone()
-        };
+            holders.push(lease.as_ref().unwrap().device.clone());
+        }
+        holders
+    }
 
-        assert_eq!(holder_after("phone", false, 0), "phone");
-        assert_eq!(holder_after("phone", false, 20), "phone");
-        assert_eq!(holder_after("laptop", false, 79), "phone");
-        assert_eq!(holder_after("laptop", false, 80), "laptop");
-        assert_eq!(holder_after("phone", true, 1_000), "laptop");
+    #[test]
+    fn a_lease_passes_on_only_after_its_holder_stops_renewing_it() {
+        let holders = holders_after(&[
+            ("phone", false, 0),
+            ("phone", false, 20),
+            ("laptop", false, 79),
+            ("laptop", false, 80),
+        ]);
+        assert_eq!(holders, ["phone", "phone", "phone", "laptop"]);
+    }
+
+    #[test]
+    fn a_holder_that_has_seen_the_end_of_the_turn_keeps_the_lease() {
+        let holders = holders_after(&[
+            ("phone", false, 0),
+            ("phone", true, 1),
+            ("laptop", true, 1_000),
+        ]);
+        assert_eq!(holders, ["phone", "phone", "phone"]);
+    }
+
+    #[test]
+    fn a_holder_that_left_before_the_end_of_the_turn_is_replaced_once() {
+        let holders = holders_after(&[
+            ("phone", false, 0),
+            ("laptop", true, 10),
+            ("laptop", true, 60),
+            ("phone", true, 1_000),
+        ]);
+        assert_eq!(holders, ["phone", "phone", "laptop", "laptop"]);
     }
 }

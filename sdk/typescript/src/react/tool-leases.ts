@@ -4,6 +4,7 @@
 // turn is the task that writes one answer. Each device then asks again until the call has a result. That renews the
 // holder's lease, and lets another device take over if the holder has gone.
 
+import { Unavailable } from "../client/errors.js";
 import { pause } from "./live.js";
 import { currentTurn } from "./tool-locks.js";
 import { type UserClient, withRetries } from "./user-client.js";
@@ -71,8 +72,16 @@ export async function runOnOneDevice(
       await pause(askAgainMs, signal);
       if (signal.aborted) return;
 
-      const response = await requestLease().catch(() => undefined);
-      if (!response) continue;
+      let response: LeaseResponse;
+      try {
+        response = await requestLease();
+      } catch (error) {
+        if (error instanceof Unavailable) continue;
+        // Asking again would not help, for example if the chat is deleted or the user has signed out.
+        console.warn("Muster no longer answers about a tool call, so this device will not take the call over.", error);
+        return;
+      }
+
       askAgainMs = response.askAgainMs;
       if (response.mayRun && !call.hasRun) {
         call.hasRun = true;
