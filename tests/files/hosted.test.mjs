@@ -52,3 +52,18 @@ test("an instance keeps its owner's files until it no longer refers to them", as
   await passDays(0);
   assert.equal(await files.status(other), 404);
 });
+
+test("an instance does not keep the files of its class's former owner", async (t) => {
+  const world = await World.ofTest(t, ["drills.enabled=true"]);
+  const { server, owner } = world;
+  await world.host("albums.mjs");
+  const files = new Files(server, await server.agent({ owner }));
+  const file = await files.upload("a");
+  await (await world.ready("album", "one")).call("show", [file.url]);
+  await world.hosting.kill();
+
+  const body = { owner_id: (await server.agent()).id };
+  await server.ok("PUT", "/api/v1/admin/agent-classes/Album", { token: server.adminToken, body });
+  await server.advanceClock(2 * DAY_MS, { purge: true });
+  assert.equal(await files.status(file), 404);
+});

@@ -12,6 +12,7 @@ use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
+use super::holds::CLASS_OWNER_OWNS_FILE;
 use super::{COLUMNS, read_file};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
@@ -26,8 +27,8 @@ const RETRY_DELAY_MS: i64 = 60_000;
 /// be missing, because a file is attached before its task is stored, and storing the task can fail.
 const TASK_EXISTS: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
-/// An SQL condition on a row of `file_holds`, which is true if the row's holder exists at the time
-/// `?2`.
+/// An SQL condition on a row of `file_holds`, which is true if the row's holder is a task, a schedule
+/// or a message that exists at the time `?2`.
 const HOLDER_EXISTS: &str = "(EXISTS (SELECT 1 FROM tasks t WHERE t.id = file_holds.holder)
     OR EXISTS (SELECT 1 FROM schedules s WHERE s.id = file_holds.holder)
     OR EXISTS (SELECT 1 FROM messages m WHERE m.id = file_holds.holder AND m.expires_at > ?2))";
@@ -186,7 +187,10 @@ pub async fn discard_unneeded(
     .await?;
 
     let drop_stale_holds = format!(
-        "DELETE FROM file_holds WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HOLDER_EXISTS}"
+        "DELETE FROM file_holds WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HOLDER_EXISTS}
+            AND NOT EXISTS (SELECT 1 FROM hosted_instances i JOIN hosted_classes c ON c.class = i.class
+                JOIN files f ON f.id = file_holds.file JOIN agents a ON a.id = f.client
+                WHERE i.class = file_holds.class AND i.name = file_holds.instance AND {CLASS_OWNER_OWNS_FILE})"
     );
     sql.defer(&drop_stale_holds, &ready_params).await?;
 

@@ -12,6 +12,11 @@ use crate::sql::{Sql, SqlFailure, Value, values};
 /// The maximum number of holds that [`insert`] should receive for a transaction of its own.
 pub const HOLDS_PER_TRANSACTION: usize = 500;
 
+/// An SQL condition that is true if the class `c` has the same owner as the agent `a`, which has
+/// uploaded a file.
+pub const CLASS_OWNER_OWNS_FILE: &str =
+    "(c.owner IN (a.id, a.owner) OR a.owner = (SELECT owner FROM agents WHERE id = c.owner))";
+
 /// A hold that is not stored yet.
 #[derive(Clone, Copy)]
 pub struct NewHold {

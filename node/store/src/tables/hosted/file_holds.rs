@@ -1,10 +1,10 @@
 //! Keeps the files that the state, the database or the timers of a hosted agent's instance mention.
 //! A *hold* is a row of `file_holds` that keeps a file.
 //!
-//! The holder's id is a hash of the instance's class and name, so the job that deletes files cannot
-//! look the instance up. These holds therefore never expire, and this module releases them. A write
-//! contains only the changed pages and can only add holds. Holds are released when the instance is
-//! deleted, or when it starts, because a start reads all of its data anyway.
+//! The holder's id is a hash of the instance's class and name. A write contains only the changed
+//! pages and can only add holds. Holds are released when the instance is deleted, or when it starts,
+//! because a start reads all of its data anyway. The job that deletes files removes any hold whose
+//! instance has gone in another way, or has passed to another owner.
 
 use muster_actors::ports::store::files::HolderId;
 use muster_protocol::base::idempotency::derive_id;
@@ -18,7 +18,7 @@ use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages};
 
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::files::deletion;
-use crate::tables::files::holds::{self, NewHold};
+use crate::tables::files::holds::{self, CLASS_OWNER_OWNS_FILE, NewHold};
 
 fn holder_id(class: &str, name: &str) -> HolderId {
     derive_id(&[b"hosted instance", class.as_bytes(), name.as_bytes()])
@@ -44,11 +44,13 @@ pub async fn add(
     }
 
     let holder = holder_id(&key.class, &key.name);
-    let select_missing = "SELECT f.id FROM files f JOIN agents a ON a.id = f.client JOIN hosted_classes c ON c.class = ?3
-        WHERE f.id = ANY(?1) AND (c.owner IN (a.id, a.owner) OR a.owner = (SELECT owner FROM agents WHERE id = c.owner))
-            AND NOT EXISTS (SELECT 1 FROM file_holds h WHERE h.holder = ?2 AND h.file = f.id)";
+    let select_missing = format!(
+        "SELECT f.id FROM files f JOIN agents a ON a.id = f.client JOIN hosted_classes c ON c.class = ?3
+        WHERE f.id = ANY(?1) AND {CLASS_OWNER_OWNS_FILE}
+            AND NOT EXISTS (SELECT 1 FROM file_holds h WHERE h.holder = ?2 AND h.file = f.id)"
+    );
     let params = [Value::ids(files.ids()), holder.into(), (&*key.class).into()];
-    let missing_files: Vec<FileId> = sql.many(select_missing, &params, |row| row.take()).await?;
+    let missing_files: Vec<FileId> = sql.many(&select_missing, &params, |row| row.take()).await?;
     if missing_files.is_empty() {
         return Ok(());
     }
@@ -57,8 +59,12 @@ pub async fn add(
         .into_iter()
         .map(|file| NewHold::unshared(holder, file))
         .collect();
-    let never = Timestamp::from_unix_ms(i64::MAX);
-    holds::insert(sql, &missing, false, never).await
+    holds::insert(sql, &missing, false, Timestamp::default()).await?;
+
+    let name_instance =
+        "UPDATE file_holds SET class = ?2, instance = ?3 WHERE holder = ?1 AND class IS NULL";
+    sql.defer(name_instance, &values![holder, &*key.class, &*key.name])
+        .await
 }
 
 /// Makes a starting instance hold exactly the files that it mentions.
