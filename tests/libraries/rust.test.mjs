@@ -10,17 +10,15 @@ runTable("rust");
 describe("the deprecated TaskLogger", () => {
   const open = onNode();
 
-  test("TaskLogger stores no text that its logger redacts", async (t) => {
+  test("TaskLogger stores what its logger passes on, and warns if it has to store a line itself", async (t) => {
     const project = await open(t, "rust");
     const worker = project.start([...COMMANDS.rust, "redacting"]);
     const task = await project.submit([]);
     await task.result();
-    await worker.says(/trying \[redacted\]/);
+    await worker.says(/`TaskLogger` stores lines with their task before your logger redacts them/);
 
     const lines = await project.get(`/tasks/${task.id}/logs`, project.env.MUSTER_KEY);
-    const [note, ...others] = lines.map(({ message }) => message);
-    assert.match(note, /^\[This line from \S+redacting\.rs:\d+ is not stored.*Call `log_to_task`/);
-    assert.deepEqual(others, ["rejected [redacted]"]);
-    assert.doesNotMatch(JSON.stringify(lines), /hunter2/);
+    const messages = lines.map(({ message }) => message);
+    assert.deepEqual(messages, ["trying the password", "rejected [redacted]"]);
   });
 });

@@ -30,7 +30,7 @@ pub async fn main() -> Result {
 
     Worker::from_env()?
         .task("script", 1, async |_| {
-            log::warn!("trying hunter2");
+            log::warn!("trying the password");
             log::error!("rejected hunter2");
             Ok(())
         })

@@ -1,6 +1,7 @@
 //! Stores the lines that a handler logs with its task.
 
 use std::cell::Cell;
+use std::sync::Once;
 
 use log::{Level, Log, Metadata, Record};
 
@@ -27,13 +28,13 @@ pub fn log_to_task(level: Level, line: &str) {
         CURRENT_SCOPE.try_with(|(attempt, key)| attempt.state.lock().replay.log(key, level, line));
 }
 
-/// Wraps your logger, and notes in a task's log where its handler has logged a line.
+/// Wraps your logger, so that the log lines of a handler are also stored with its task.
 ///
-/// The line's text is stored only if your logger calls [`log_to_task`]. Your logger may remove
-/// secrets from the text, and the `log` crate does not let a wrapper see the result.
+/// The `log` crate does not let a wrapper see what the inner logger writes. Unless your logger calls
+/// [`log_to_task`] for a line, the line is therefore stored as the handler logged it.
 #[deprecated(
-    note = "this cannot see what the wrapped logger redacts, so it does not store a line's text. \
-            Call `log_to_task` where your logger writes its output"
+    note = "this stores the secrets that the wrapped logger redacts. Call `log_to_task` where your \
+            logger writes its output"
 )]
 pub struct TaskLogger<L>(pub L);
 
@@ -50,7 +51,8 @@ impl<L: Log> Log for TaskLogger<L> {
         // `CURRENT_SCOPE` is set only while a handler or one of its steps is running.
         let is_in_handler = CURRENT_SCOPE.try_with(|_| ()).is_ok();
         if is_in_handler && !HAS_STORED_LINE.get() && self.enabled(record.metadata()) {
-            log_to_task(record.level(), &note_in_place_of(record));
+            log_to_task(record.level(), &record.args().to_string());
+            warn_of_unredacted_lines(&self.0);
         }
     }
 
@@ -59,14 +61,16 @@ impl<L: Log> Log for TaskLogger<L> {
     }
 }
 
-/// Describes a line by its place in the source code, which cannot contain a secret.
-fn note_in_place_of(record: &Record<'_>) -> String {
-    let place = match (record.file(), record.line()) {
-        (Some(file), Some(line)) => format!(" from {file}:{line}"),
-        _ => String::new(),
-    };
-    format!(
-        "[This line{place} is not stored, because `TaskLogger` cannot see what your logger redacts. \
-         Call `log_to_task` where your logger writes its output.]"
-    )
+/// Tells the worker's own log, once, that the task's log bypasses its redaction.
+fn warn_of_unredacted_lines(logger: &impl Log) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        let message = format_args!(
+            "`TaskLogger` stores lines with their task before your logger redacts them. Call \
+             `log_to_task` where your logger writes its output."
+        );
+        let mut record = Record::builder();
+        record.level(Level::Warn).target("muster").args(message);
+        logger.log(&record.build());
+    });
 }
