@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
 import { sized } from "../../harness/size.mjs";
+import { openGate } from "./long-running.mjs";
 import { answer, failureOf, partsOf, questionOf, textOf, warningsOf } from "./project.mjs";
 
 /** The node's settings. At full size it has its default, which is 8 MiB. */
@@ -225,6 +226,37 @@ export const STEP_CASES = {
     assert.deepEqual(await retry.result(), ["a", "b"]);
     const children = [...(await project.children(task)), ...(await project.children(retry))];
     assert.deepEqual([children.length, project.notes(...children)], [3, ["a", "b"]]);
+  },
+
+  async "a parent's retry continues a child that the handler had cancelled"(projects) {
+    const project = await projects.withWorker();
+    const child = ["call", "script", [noting("paid"), ["once", "child", [["note", "hangs"], HANG]], ["value", 1]]];
+    // A retry reopens the calls of a race that failed, but keeps those of an inner race as withdrawn.
+    const inner = ["inner", [["race", ["call", [child]], ["never", [["receive", "never"]]]]]];
+    const failing = [
+      "failing",
+      [
+        [
+          "once",
+          "stop",
+          [
+            ["gate", "cancelled-child"],
+            ["fatal", "no"],
+          ],
+        ],
+        ["receive", "no"],
+      ],
+    ];
+    const task = await project.submit([["race", inner, failing]]);
+    const cancelled = await until("the child exists", async () => (await project.children(task))[0]);
+    await project.noted(cancelled, "hangs");
+    await openGate(project, "cancelled-child");
+    await failureOf(task);
+
+    const retry = await task.retry();
+    assert.deepEqual(await retry.result(), ["inner", ["call", 1]]);
+    const [continued] = await project.children(retry);
+    assert.deepEqual([continued.retry_of, project.notes(continued)], [cancelled.id, []]);
   },
 
   async "a retry finds the children that its parent had not recorded yet"(projects) {

@@ -119,10 +119,9 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
     # An earlier child of this call may have finished some steps. Sending the record's number lets the new
     # child skip those steps. We want that in two cases. In the first, this task is a retry, and the retry has
-    # reset the record to `pending`. In the second, this task cancelled the call itself, which left a
-    # withdrawn record with a nonzero attempt number.
-    continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
-    number = record["number"] if continues else None
+    # reset the record to `pending`. In the second, the handler cancelled the call itself, in this task or
+    # in one that this task retries.
+    number = record["number"] if record.get("status") in ("pending", "withdrawn") else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
 
 

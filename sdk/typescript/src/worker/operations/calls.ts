@@ -113,8 +113,8 @@ function creationRequest(task: Fields, key: string, record: StepRecord | undefin
 
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
   // A new child can pick up the work of the call's earlier child. It does so if this task is a retry that inherited the
-  // call unfinished (`pending`), or if this task cancelled the call itself (`withdrawn`).
-  const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
+  // call unfinished (`pending`), or if the handler cancelled the call itself (`withdrawn`).
+  const continues = record?.status === "pending" || record?.status === "withdrawn";
   return {
     task: { ...task, key: digest(key) + suffix },
     record: continues && !rejected ? record.number : undefined,
