@@ -61,6 +61,20 @@ test("a step that gets the result of other arguments is reported unless it has a
   assert.match(model.warnings[0].message, /'save'/);
 });
 
+test("a message that differs only in the id of a retry is not reported", async () => {
+  const model = new TaskModel();
+  const order = (euros) => (task) => task.publish("room", { text: `order ${task.id}`, euros });
+  await model.run(order(5));
+  model.retry();
+  model.retry();
+  await model.run(order(5));
+  assert.deepEqual(model.warningCodes, []);
+
+  model.retry();
+  await model.run(order(6));
+  assert.deepEqual(model.warningCodes, ["step_input_changed"]);
+});
+
 test("a cleanup whose input changes is reported", async () => {
   const model = new TaskModel();
   model.routes.cleanups = () => ({ id: "cleanup" });

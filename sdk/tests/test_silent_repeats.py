@@ -81,6 +81,23 @@ class SilentRepeats(HandlerTest):
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual((self.effects, self.task.warnings), (["same", 1, 1], ["step_input_changed"]))
 
+    async def test_a_message_that_differs_only_in_the_id_of_a_retry_is_not_reported(self):
+        async def order(task):
+            await task.publish("room", {"text": f"order {task.id}", "euros": euros})
+
+        async def request(*_arguments, **_options):
+            return {"id": "message"}
+
+        euros = 5
+        self.task.request = request
+        await self.task.attempt(order)
+        retry = self.task.retried("second").retried("third")
+        self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", []))
+
+        euros = 6
+        retry = retry.retried("fourth")
+        self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", ["step_input_changed"]))
+
     async def test_a_cleanup_whose_input_changes_is_reported(self):
         async def order(task):
             task._attempt.api.request = mock.AsyncMock(return_value={"id": "cleanup"})

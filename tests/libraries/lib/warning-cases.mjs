@@ -80,6 +80,27 @@ export const WARNING_CASES = {
     for (const how of ["call", "start", "map"]) await check(how);
   },
 
+  async "a message whose data changes in a replay or a retry is not sent again, with a warning"(projects) {
+    const project = await projects.withWorker(STRICT);
+    const publish = (text) => ["publish", "news", text];
+    const changed = await replayed(project, [["first", [publish("old")], [publish("new")]]]);
+    await changed.result();
+    assert.deepEqual(await warningsOf(changed), ["step_input_changed"]);
+
+    // The task publishes in its second attempt, and its retry does so in the first.
+    async function warningsOfRetry(text) {
+      const inRetry = [["once", text, [["retry", 0]]], publish(text)];
+      const task = await project.submit([["first", inRetry, [publish("old"), ["fatal", "no"]]]]);
+      await failureOf(task);
+      const retry = await task.retry();
+      await retry.result();
+      return warningsOf(retry);
+    }
+
+    assert.deepEqual(await warningsOfRetry("old"), []);
+    assert.deepEqual(await warningsOfRetry("new"), ["step_input_changed"]);
+  },
+
   async "a step that parking restarts is reported, and stops a strict worker if it has awaited other work"(projects) {
     const project = await projects.withWorker(STRICT);
     const sleep = ["sleep", 3_600_000];

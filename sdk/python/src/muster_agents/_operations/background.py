@@ -46,6 +46,7 @@ async def run_once(
     *arguments: Any,
     variant: str | None = None,
     is_effect: bool = False,
+    earlier_digests: tuple[str, ...] = (),
     target: str | None = None,
 ) -> Any:
     """Runs one of the library's own requests as a step, so that a replay does not repeat it."""
@@ -57,6 +58,7 @@ async def run_once(
         step.operation(digest_of_arguments(arguments, {})),
         variant=variant,
         is_effect=is_effect,
+        earlier_digests=earlier_digests,
         target=target,
     )
     return await StepRun(attempt, step, work, UNDECLARED).run(operation)

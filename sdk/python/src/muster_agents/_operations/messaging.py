@@ -6,10 +6,12 @@ interchangeable if their arguments are equal.
 """
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
+from .._replay.digests import digest_of_arguments
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
 from .._shared import warnings
@@ -23,6 +25,16 @@ from .meters import exempt_from_budget
 from .steps import Step
 
 T = TypeVar("T")
+
+
+def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str, ...]:
+    """Returns the digests that the tasks before this retry would have recorded for a request, with their own ids."""
+    own_id, *earlier_ids = attempt.replay.task_ids
+    digests = []
+    for earlier_id in earlier_ids:
+        earlier_arguments = json.loads(json.dumps(arguments).replace(own_id, earlier_id))
+        digests.append(digest_of_arguments((digest(earlier_arguments),), {}))
+    return tuple(digests)
 
 
 async def request_once(
@@ -41,10 +53,14 @@ async def request_once(
                 raise
         raise asyncio.CancelledError
 
+    earlier_digests = _earlier_digests(attempt, arguments) if is_effect else ()
     # If the server rejects the request, the task is not tried again. The step runs even if the task's
     # spending limit is used up.
     with refusals_as_fatal(), exempt_from_budget():
-        return cast(T, await run_once(attempt, step, request, digest(arguments), is_effect=is_effect))
+        result = await run_once(
+            attempt, step, request, digest(arguments), is_effect=is_effect, earlier_digests=earlier_digests
+        )
+        return cast(T, result)
 
 
 async def discover(attempt: Attempt, capability: str, raw_filter: AgentFilter) -> list[DiscoveredAgent]:

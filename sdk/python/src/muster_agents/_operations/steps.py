@@ -163,8 +163,11 @@ class StepRun:
         """Returns whether a step without an id got the record of other arguments, because of its position."""
         if operation.matching != "step" or not (self.has_application_arguments or operation.is_effect):
             return False
-        # A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
-        if not record.get("attempt") or "digest" not in record:
+        if "digest" not in record or record["digest"] in operation.earlier_digests:
+            return False
+        # A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id, which
+        # can be told from other changes only in the JSON arguments of an effect.
+        if not record.get("attempt") and not operation.is_effect:
             return False
         # The author has declared that the step under the former name did this work, whatever its arguments.
         if operation.former_name is not None and record["name"] != operation.label:

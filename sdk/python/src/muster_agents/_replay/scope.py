@@ -56,6 +56,8 @@ class Operation:
     # Whether this step makes a charge or sends a message. The digest of such a step covers all of its
     # arguments.
     is_effect: bool = False
+    # For an effect in a retry, what `digest` would be with the id of each earlier task in place of this task's.
+    earlier_digests: tuple[str, ...] = ()
     # The variables that the step's function has captured.
     captured: Captured | None = None
     # The target of a child that has no id, so that a replay finds the child's record by the input.

@@ -55,7 +55,7 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
 
   // The record's key omits the amount. Otherwise a replay that computes a different amount would charge again.
   const operation = {
-    ...requestOperation({ name: "charge", about, isEffect: true }),
+    ...requestOperation(attempt, { name: "charge", about, isEffect: true }),
     name: "charge",
     label: `charge ${about}`,
     pathLabel: "charge",

@@ -13,7 +13,7 @@ import type { Attempt } from "../attempt/attempt.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
-import { asRecorded } from "../replay/earlier-ids.js";
+import { asRecorded, withEarlierIds } from "../replay/earlier-ids.js";
 import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
 import { stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
@@ -175,11 +175,14 @@ interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, 
   about?: unknown;
 }
 
-export function requestOperation(step: RequestStep): Operation {
-  const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
+export function requestOperation({ task }: Attempt, step: RequestStep): Operation {
+  const about = checkedJson(`the arguments of '${step.name}'`, step.about);
+  const earlierValues = step.isEffect ? withEarlierIds(task, about ?? null) : [];
+  const earlierDigests = earlierValues.map((value) => digestOfArguments([digest(value)]));
+
   // With `isInterchangeable`, two requests that have equal arguments may swap records in a replay, because their
   // results are equivalent. `isEffect` is true for a request that pays or sends something, and so must never run twice.
-  return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
+  return { ...operationOf(step, [digest(about)]), isInterchangeable: true, isEffect: step.isEffect, earlierDigests };
 }
 
 /**
@@ -187,7 +190,7 @@ export function requestOperation(step: RequestStep): Operation {
  * budget is spent. A permanent error from the server is thrown as `Fatal`.
  */
 export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
-  return (await runOnce(attempt, requestOperation(step), () => work().catch(throwFatalIfPermanent), {
+  return (await runOnce(attempt, requestOperation(attempt, step), () => work().catch(throwFatalIfPermanent), {
     isExemptFromBudget: true,
   })) as T;
 }
@@ -211,9 +214,11 @@ interface RunOptions extends Partial<StepOptions> {
 
 /** Warns if a step without an id got the finished record of other arguments, because of its position. */
 export function warnIfInputChanged(attempt: Attempt, operation: Operation, record: StepRecord): void {
-  const { recognition, digest, formerName, label } = operation;
-  // A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id.
-  if (recognition !== "step" || !record.attempt || record.digest === undefined) return;
+  const { recognition, digest, earlierDigests, isEffect, formerName, label } = operation;
+  if (recognition !== "step" || record.digest === undefined || earlierDigests?.includes(record.digest)) return;
+  // A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id, which can be told
+  // from other changes only in the JSON arguments of an effect.
+  if (!record.attempt && !isEffect) return;
   // The author has declared that the step under the former name did this work, whatever its arguments.
   if (formerName && record.name !== label) return;
   if (record.digest !== digest) attempt.warn(stepInputChanged(record.name));

@@ -51,6 +51,8 @@ export interface Operation {
   isInterchangeable?: boolean;
   /** True for a step that pays or sends something. */
   isEffect?: boolean | undefined;
+  /** For an effect in a retry, what `digest` is with an earlier task's id in place of this task's id. */
+  earlierDigests?: string[];
   /**
    * Set for a call whose target is an agent id. It is a hash of the call's capability and agreement. These two values
    * may be all that distinguishes two calls to the same agent, so a replay needs the hash to tell the calls apart.
