@@ -88,6 +88,19 @@ export const USAGE_CASES = {
     assert.deepEqual(project.notes(task), ["sent"]);
   },
 
+  async "a step whose earlier work is in an inner step does not time out while it waits for a rate"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 5_000 });
+    const acquire = ["acquire", { requests: 1 }];
+    const inner = ["step", "inner", [["note", "inner"]]];
+    const task = await project.submit([
+      ["step", "first", [acquire]],
+      ["stepWith", { name: "second", retries: 0, timeoutMs: 4_000 }, [inner, acquire]],
+    ]);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["inner"]);
+  },
+
   async "a budget that asks stops a tree, and a yes continues it without repeating a step"(projects) {
     const project = await projects.withWorker();
     const child = (name) => ["call", "script", [paid(`${name}1`, 1), paid(`${name}2`, 1), paid(`${name}3`, 1)]];
