@@ -361,6 +361,7 @@ impl ChildTasks {
             // has retried both the child and its parent. Ask the worker to try again shortly.
             Some(previous) if !previous.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(previous) => {
+                let step_number = spec.step_number;
                 let mut child = self.build_child(worker, parent, spec).await?;
                 let continued = Box::pin(self.continuation.prepare(
                     child.clone(),
@@ -370,7 +371,14 @@ impl ChildTasks {
                 .await;
                 let (new, copied_bytes) = match continued {
                     Err(refusal) if refusal.field.as_deref() == Some("from") => {
-                        if previous.parent() != Some(parent.id) {
+                        let is_cancelled_by_handler = previous.parent() == Some(parent.id)
+                            || match step_number {
+                                Some(record) => {
+                                    self.withdrawn_child(parent, record).await?.is_some()
+                                }
+                                None => false,
+                            };
+                        if !is_cancelled_by_handler {
                             let reason = if previous.has_cleanups() {
                                 "has already run a cleanup"
                             } else {
@@ -381,8 +389,8 @@ impl ChildTasks {
 
                         // The previous child cannot be continued automatically. Some of its steps
                         // may have been undone, so a client would have to choose the step to
-                        // restart from (`from`). No client is involved when a parent runs again by
-                        // itself, so start the new child from the beginning.
+                        // restart from (`from`). No client is involved when a handler repeats a
+                        // call that it has cancelled, so start the new child from the beginning.
                         child.deduct_charges_of(&previous);
                         let request = RetryRequest::default();
                         let continuation = &self.continuation;
@@ -491,9 +499,8 @@ impl ChildTasks {
             return Ok(None);
         };
 
-        match self.withdrawn_child(parent.id, record).await {
-            Ok(None) | Err(StoreError::NotFound) => {}
-            found => return Ok(found?),
+        if let Some(child) = self.withdrawn_child(parent, record).await? {
+            return Ok(Some(child));
         }
 
         let Some(id) = self.context.store.former_child(parent.id, record).await? else {
@@ -502,11 +509,14 @@ impl ChildTasks {
         self.load_child(id).await.map(Some)
     }
 
-    /// Returns the child of this step if an earlier attempt withdrew the step. A step is
-    /// *withdrawn* when the handler waits for the first of several children, and another step's
-    /// child finishes first.
-    async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
-        let record = self.context.store.step_record(parent, record).await?;
+    /// Returns the child of this step if an earlier attempt, or a task that `parent` retries,
+    /// withdrew the step. A step is *withdrawn* when the handler stops waiting for the child, for
+    /// example because another step's child finishes first.
+    async fn withdrawn_child(&self, parent: &Task, record: u32) -> StoreResult<Option<Task>> {
+        let record = match self.context.store.step_record(parent.id, record).await {
+            Err(StoreError::NotFound) => return Ok(None),
+            found => found?,
+        };
         if record.status != StepStatus::Withdrawn {
             return Ok(None);
         }
@@ -514,9 +524,15 @@ impl ChildTasks {
             return Ok(None);
         };
 
-        let child = self.context.store.task_without_input(id).await?;
+        let child = match self.context.store.task_without_input(id).await {
+            Err(StoreError::NotFound) => return Ok(None),
+            found => found?,
+        };
+
         // A worker can write any id into a record, so check that the task really is a child.
-        Ok(Some(child).filter(|child| child.parent() == Some(parent)))
+        let mut parent_ids = std::iter::once(parent.id).chain(parent.predecessors());
+        let is_child = parent_ids.any(|parent_id| child.parent() == Some(parent_id));
+        Ok(is_child.then_some(child))
     }
 
     async fn load_child(&self, id: TaskId) -> Result<Task, Refusal> {

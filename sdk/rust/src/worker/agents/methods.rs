@@ -121,7 +121,7 @@ impl Task {
         let agent = agent.into().name;
         let payload = to_json(payload)?;
         let step =
-            Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
+            Step::new(&format!("send {kind} to {agent}")).with_effect(&self.0, payload.clone());
         let sending = async {
             let key = self.idempotency_key().await?;
             send_message(
@@ -146,7 +146,7 @@ impl Task {
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("publish to {channel}");
-        let step = Step::new(&name).with_effect(digest(data.clone()));
+        let step = Step::new(&name).with_effect(&self.0, data.clone());
         let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let publishing = async {
             let key = self.idempotency_key().await?;
@@ -164,7 +164,7 @@ impl Task {
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("send to peer {peer}");
-        let step = Step::new(&name).with_effect(digest(data.clone()));
+        let step = Step::new(&name).with_effect(&self.0, data.clone());
         let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let sending = async {
             let key = self.idempotency_key().await?;

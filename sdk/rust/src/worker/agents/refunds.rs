@@ -6,12 +6,11 @@ use serde_json::json;
 use crate::client::agents::refunds::{self, Dispute, Refund};
 use crate::error::Result;
 use crate::worker::operations::steps::Step;
-use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
-fn payment_step(verb: &str, task_id: &str, key: Option<&str>) -> Step {
-    Step::new(&format!("{verb} {task_id}")).with_effect(digest(json!([task_id, key])))
+fn payment_step(task: &Task, verb: &str, task_id: &str, key: Option<&str>) -> Step {
+    Step::new(&format!("{verb} {task_id}")).with_effect(&task.0, json!([task_id, key]))
 }
 
 impl Task {
@@ -37,14 +36,14 @@ impl Task {
 
         // The amount does not identify the step. Otherwise, a replay that computes a different
         // amount would not find the record, and would refund again.
-        request_step(self, payment_step("refund", task_id, key), refunding).await
+        request_step(self, payment_step(self, "refund", task_id, key), refunding).await
     }
 
     /// Accepts the result of a task that this agent has bought, which pays the seller before the
     /// review period is over.
     pub async fn accept(&self, task_id: &str) -> Result {
         let accepting = refunds::accept(&self.0.api, task_id);
-        request_step(self, payment_step("accept", task_id, None), accepting).await
+        request_step(self, payment_step(self, "accept", task_id, None), accepting).await
     }
 
     /// Disputes the result of a task that this agent has bought. See
@@ -54,12 +53,17 @@ impl Task {
             let key = self.idempotency_key().await?;
             refunds::open_dispute(&self.0.api, task_id, reason, &key).await
         };
-        request_step(self, payment_step("dispute", task_id, None), disputing).await
+        request_step(
+            self,
+            payment_step(self, "dispute", task_id, None),
+            disputing,
+        )
+        .await
     }
 
     /// Withdraws the dispute of a task, which pays the seller immediately.
     pub async fn withdraw_dispute(&self, task_id: &str) -> Result<Dispute> {
-        let step = payment_step("withdraw dispute", task_id, None);
+        let step = payment_step(self, "withdraw dispute", task_id, None);
         request_step(self, step, refunds::withdraw_dispute(&self.0.api, task_id)).await
     }
 }

@@ -70,6 +70,16 @@ impl Warning {
         Self::new("child_input_changed", message, remedy).stopping()
     }
 
+    pub fn step_input_changed(name: &str) -> Self {
+        let message = format!(
+            "A replay passed other arguments to '{name}' than an earlier attempt did. The earlier outcome \
+             was used, and the new arguments had no effect."
+        );
+        let remedy =
+            "Compute values that change, such as the time or the rows of a query, in a step.";
+        Self::new("step_input_changed", message, remedy)
+    }
+
     /// The step `name` ran after `failed_step` had failed, and the try then ended with `error`.
     pub fn step_after_failure(name: &str, failed_step: &str, error: &Error) -> Self {
         let message = format!(

@@ -32,6 +32,8 @@ use crate::time::milliseconds;
 use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
 use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
 use crate::worker::attempt::step_restarts::watch_for_other_work;
+use crate::worker::attempt::warnings::Warning;
+use crate::worker::replay::digests::digest;
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
@@ -63,6 +65,8 @@ pub struct Step {
     /// A hash of the step's arguments. It is set only for steps that the library itself creates,
     /// because the library cannot see the arguments of a user's closure.
     digest: Option<String>,
+    /// In a retry, what `digest` would be with the id of each earlier task in place of this task's.
+    earlier_digests: Vec<String>,
     match_by: MatchBy,
     /// The target of the child that the step starts, if the child is identified by its input.
     child_target: Option<String>,
@@ -82,6 +86,7 @@ impl Step {
             timeout: None,
             undo: None,
             digest: None,
+            earlier_digests: Vec::new(),
             match_by: MatchBy::Step,
             child_target: None,
             is_exempt_from_budget: false,
@@ -175,10 +180,17 @@ impl Step {
     }
 
     /// Like [`Self::with_arguments`], for a step that sends something.
-    pub(crate) fn with_effect(self, digest: String) -> Self {
+    pub(crate) fn with_effect(self, attempt: &Attempt, arguments: Value) -> Self {
+        let mut earlier_digests = Vec::new();
+        for earlier_id in attempt.task.earlier_ids() {
+            let text = arguments.to_string().replace(attempt.id(), earlier_id);
+            earlier_digests.extend(serde_json::from_str(&text).map(digest));
+        }
+
         Self {
+            earlier_digests,
             match_by: MatchBy::Effect,
-            ..self.with_digest(digest)
+            ..self.with_digest(digest(arguments))
         }
     }
 
@@ -273,6 +285,7 @@ impl Step {
         let operation = Operation::begin(attempt, self.identity()).await?;
         let outcome = async {
             if operation.is_finished() {
+                warn_if_effect_changed(&operation, &self.earlier_digests)?;
                 return replay_outcome(&operation).await;
             }
 
@@ -535,6 +548,29 @@ pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
     }
 
     Err(operation.replay_error())
+}
+
+/// Warns if a charge or a message got the finished record of other arguments, because of its
+/// position. The arguments of a retry rightly differ in the task's id, so the record may also have
+/// one of the `earlier_digests`.
+pub(crate) fn warn_if_effect_changed(operation: &Operation, earlier_digests: &[String]) -> Result {
+    let warning = {
+        let replay = &operation.attempt.state.lock().replay;
+        let identity = &replay.scope(&operation.key).identity;
+        let Some(record) = replay.records.get(&operation.key) else {
+            return Ok(());
+        };
+        let Some(recorded_digest) = &record.digest else {
+            return Ok(());
+        };
+
+        let is_same = record.digest == identity.digest || earlier_digests.contains(recorded_digest);
+        if identity.match_by != MatchBy::Effect || is_same {
+            return Ok(());
+        }
+        Warning::step_input_changed(&record.name)
+    };
+    operation.attempt.warn(&warning)
 }
 
 pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {

@@ -459,10 +459,10 @@ pub(crate) fn build_creation_request(
             idempotency_key += &format!("-{}", record.tries);
         }
         // The call may have had a child before. That is the case if this task is a retry and
-        // inherited the call from the failed task (`Pending`). It is also the case if this task
+        // inherited the call from the failed task (`Pending`). It is also the case if the handler
         // made the call earlier and then cancelled it. Ask the server to let the new child continue
         // where that earlier child stopped.
-        if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
+        if record.status == RecordStatus::Pending || is_withdrawn {
             continued_record = Some(record.number);
         }
         // The rejection has replaced the status from which the earlier request was built.
