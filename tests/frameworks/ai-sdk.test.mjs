@@ -9,7 +9,7 @@ import path from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { Fatal, Worker } from "muster-agents";
+import { Client, Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
 import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
 import { inRepository } from "../harness/manual.mjs";
@@ -142,31 +142,104 @@ test("a replay restores large variables, typed arrays and the arrays in private 
   }
 });
 
-test("a replay fails if the handler goes on to read a variable that a tool has assigned to", async () => {
+test("a replay that lacks a tool's assignment to a variable is reported, and goes on", async () => {
   const world = comparison.open({ turns: [], script: calling("add") });
-  async function readsLater(task) {
-    let total = 0;
-    await run(task, agentWith(world, { add: { inputSchema: z.object({}).loose(), execute: () => (total += 3) } }), {
-      prompt: "go",
-    });
+  async function handler(task) {
+    let rate;
+    const add = { inputSchema: z.object({}).loose(), execute: () => (rate ??= 3) };
+    await run(task, agentWith(world, { add }), { prompt: "go" });
     await task.approve("Pay?");
-    return task.step("charge", () => `Charged ${total}.`);
+    return rate ?? 3;
   }
-  async function readsEarlier(task) {
-    let total = 0;
-    await run(task, agentWith(world, { add: { inputSchema: z.object({}).loose(), execute: () => (total += 3) } }), {
-      prompt: "go",
-    });
-    const saved = await task.step("save", () => total);
-    await task.approve(`Pay ${saved}?`);
-    return { total: saved, note: "the total" };
-  }
-  comparison.server.serve(new Worker().task("later", readsLater).task("earlier", readsEarlier));
+  comparison.server.serve(new Worker().task("cached", handler));
 
-  const options = { answers: () => true };
-  await assert.rejects(comparison.server.run("later", "one", options), { code: "replay_diverged" });
-  const { result, warnings } = await comparison.server.run("earlier", "one", options);
-  assert.deepEqual([result.total, warnings.map(({ code }) => code)], [3, ["run_state_changed"]]);
+  const { result, warnings } = await comparison.server.run("cached", "one", { answers: () => true });
+  assert.deepEqual([result, warnings.map(({ code }) => code)], [3, ["run_state_changed"]]);
+});
+
+test("a replay does not repeat the handler's own edit of a large variable or a buffer as a tool's", async () => {
+  async function turn(world, text, task) {
+    const rows = Array(text.endsWith("large") ? 12_000 : 5_000).fill(0);
+    const scores = new Float64Array(1);
+    const items = [];
+    const started = Promise.withResolvers();
+    const edited = Promise.withResolvers();
+    const running = runTool(world, async () => {
+      // These pauses use up the comparisons for `rows`, but not those for `items`.
+      for (let count = 0; text.startsWith("slow") && count < 500; count += 1) await null;
+      started.resolve();
+      await edited.promise;
+      items.push("tea");
+      return rows.length + scores.length;
+    });
+
+    await Promise.race([started.promise, running]);
+    if (text === "buffer") scores[0] += 1;
+    else rows[0] += 1;
+    edited.resolve();
+    await running;
+    await task.approve("Pay?");
+    return [rows[0] + scores[0], items];
+  }
+  const turns = ["large", "buffer", "slow large", "slow small"];
+  const world = await comparison.onMuster({ turns, script: calling("add"), turn });
+  assert.deepEqual(world.results, Array(4).fill([1, ["tea"]]));
+  assert.deepEqual(codesOf(world), Array(4).fill(["run_state_changed"]));
+});
+
+test("a tool may use or create a Muster client, in a variable or in its context", async () => {
+  const options = { url: comparison.server.url, key: comparison.server.env.MUSTER_CLIENT_KEY };
+  async function turn(world, _, task) {
+    const client = new Client(options);
+    const conversation = new Client(options).conversation(world.name);
+    const toolsContext = { add: { client: new Client(options) } };
+    async function execute(_, { context }) {
+      context.lazyClient ??= new Client(options);
+      await Promise.all([client.conversations(), context.client.conversations(), conversation.history()]);
+      return "listed";
+    }
+    const tools = { add: { inputSchema: z.object({}).loose(), execute } };
+    await world.run(agentWith(world, tools, { toolsContext }));
+    await task.approve("Pay?");
+  }
+  const world = await oneTurn({ script: calling("add"), turn });
+  assert.equal(world.requests.at(-1).prompt.at(-1).content[0].output.value, "listed");
+  assert.deepEqual(codesOf(world), [[]], world.failure);
+});
+
+test("a lost private field of one instance does not keep a replay from restoring another instance", async () => {
+  async function turn(world, _, task) {
+    const priced = new Basket();
+    const free = new Basket();
+    await runTool(world, () => [priced.add("tea", 3), free.add("water", 0)]);
+    await task.approve("Pay?");
+    return [priced.content[0], free.content[0]];
+  }
+  const world = await oneTurn({ script: calling("add"), turn });
+  assert.deepEqual(world.results, [[[], ["water"]]]);
+  assert.doesNotMatch(JSON.stringify(world.outcomes[0].warnings), /variable free/);
+});
+
+test("a strict replay names the data that is too large to track, and restores the rest", async () => {
+  const world = comparison.open({ turns: [], script: calling("add") });
+  async function handler(task) {
+    const numbers = Array(1_000_000).fill(0);
+    const bytes = new Uint8Array(64 * 1024 * 1024);
+    const baskets = Array.from({ length: 2_000 }, () => new Basket());
+    const rows = Array.from({ length: 150_000 }, (_, id) => ({ id }));
+    const toolsContext = { add: { rows, order: { cart: new Cart() } } };
+    const execute = (_, { context }) => context.order.cart.items.push(numbers.length + bytes[0] + baskets.length);
+    const tools = { add: { inputSchema: z.object({}).loose(), execute } };
+    await run(task, agentWith(world, tools, { toolsContext }), { prompt: "go" });
+    await task.approve("Pay?");
+    return toolsContext.add.order.cart.items;
+  }
+  comparison.server.serve(new Worker({ strict: true }).task("huge", handler));
+
+  const { result, warnings } = await comparison.server.run("huge", "one", { answers: () => true });
+  assert.deepEqual(result, [1_002_000]);
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0].message, /in `toolsContext`, `variable numbers`, `variable bytes`, `variable baskets`, so/);
 });
 
 test("a credential in a context's data is reported, but the token of a page is not", async () => {

@@ -37,8 +37,6 @@ export interface Change {
   isData: boolean;
   /** Whether a correct program may do without the change, so that a replay which lacks it only warns. */
   isOptional: boolean;
-  /** Whether the path leads through a `#private` field. */
-  isInPrivateField?: boolean;
   /** The calls that may run again, although the value may include their edits. */
   includes: string[];
   /** The encoded `Update`. It is absent if the new value could not be stored. */

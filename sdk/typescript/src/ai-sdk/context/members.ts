@@ -5,6 +5,8 @@
 
 import { EventEmitter } from "node:events";
 import { types } from "node:util";
+import { Api } from "../../client/http/api.js";
+import { Client } from "../../client/index.js";
 import { isBuffer, isOpaque, STATE, stateOf, writeState } from "./opaque.js";
 import { privateFieldsOf } from "./scopes.js";
 
@@ -19,16 +21,29 @@ export const PRIVATE_FIELDS = "<private fields>";
 
 /** Stands for the `#private` fields of an instance. They can be read, and the objects in them changed, but not assigned. */
 export class PrivateFields {
+  #areIgnored: boolean | undefined;
+
   constructor(readonly instance: object) {}
+
+  read(): Members {
+    this.#areIgnored ??= holdsConnection(this.instance);
+    return this.#areIgnored ? new Map() : privateFieldsOf(this.instance);
+  }
 }
 
 const DATA_PROTOTYPES: unknown[] = [
   null,
   ...[Object, Array, Map, Set, Date].map(({ prototype }): unknown => prototype),
 ];
-const RESOURCE_CLASSES = [EventEmitter, EventTarget, Promise, ReadableStream, WritableStream];
+/** Muster's client and its handles send their requests through an `Api`. */
+const RESOURCE_CLASSES = [Api, EventEmitter, EventTarget, Promise, ReadableStream, WritableStream];
 /** How deeply a new object is searched for resources. */
 const RESOURCE_LEVELS_MAX = 3;
+const RESOURCE_SEARCH_VALUES_MAX = 10_000;
+/** Reading this many bytes of a buffer takes about as long as reading one value. */
+const BYTES_PER_VALUE = 256;
+/** A request to the inspector takes about as long as reading this many values. */
+const PRIVATE_FIELDS_COST = 500;
 
 /** For each object, the only attempt's inspector that has seen it, or `null` if several have. */
 const viewers = new WeakMap<object, symbol | null>();
@@ -49,12 +64,19 @@ function isResource(value: unknown): boolean {
 }
 
 /** Whether a value is a resource, or a client that holds one. */
-export const isClient = (value: unknown): boolean => !isData(value) && holds(value, isResource, RESOURCE_LEVELS_MAX);
+export const isClient = (value: unknown): boolean =>
+  value instanceof Client || (!isData(value) && holds([value], isResource));
 
-function holds(value: unknown, isWanted: (inner: unknown) => boolean, levels: number): boolean {
-  if (isWanted(value)) return true;
-  if (!isObject(value) || isBuffer(value) || levels === 0) return false;
-  return [...childrenIn(membersOf(value)).values()].some((child) => holds(child, isWanted, levels - 1));
+function holds(origins: unknown[], isWanted: (inner: unknown) => boolean): boolean {
+  const pending = origins.map((value) => ({ value, level: 0 }));
+  for (const { value, level } of pending) {
+    if (isWanted(value)) return true;
+    if (!isObject(value) || isBuffer(value) || level === RESOURCE_LEVELS_MAX) continue;
+    if (pending.length + sizeOf(value) > RESOURCE_SEARCH_VALUES_MAX) continue;
+
+    for (const child of childrenIn(membersOf(value)).values()) pending.push({ value: child, level: level + 1 });
+  }
+  return false;
 }
 
 function usesPrivateFields(prototype: object | null): boolean {
@@ -73,13 +95,13 @@ function usesPrivateFields(prototype: object | null): boolean {
 function holdsConnection(instance: object): boolean {
   const isConnection = (value: unknown): boolean => isObject(value) && isResource(value);
   const fields = [...membersOf(instance).values(), ...privateFieldsOf(instance).values()];
-  return fields.some((value) => holds(value, isConnection, RESOURCE_LEVELS_MAX));
+  return holds(fields, isConnection);
 }
 
 /** Reads the objects in the contexts of one attempt. */
 export class Inspector {
   readonly #token = Symbol();
-  readonly #privateFields = new WeakMap<object, PrivateFields | undefined>();
+  readonly #privateFields = new WeakMap<object, PrivateFields>();
 
   /** Whether another attempt has seen the object, which therefore outlives a replay. */
   isShared(value: unknown): boolean {
@@ -89,10 +111,14 @@ export class Inspector {
     return !isOwn;
   }
 
+  tracks(value: unknown): value is object {
+    return isObject(value) && !isResource(value) && !this.isShared(value);
+  }
+
   /** Returns a copy of a value's members, or `undefined` if the value is not tracked. */
   members(value: unknown): Members | undefined {
-    if (!isObject(value) || isResource(value) || this.isShared(value)) return undefined;
-    if (value instanceof PrivateFields) return privateFieldsOf(value.instance);
+    if (!this.tracks(value)) return undefined;
+    if (value instanceof PrivateFields) return value.read();
     if (isOpaque(value)) return new Map([[STATE, stateOf(value)]]);
 
     const members = membersOf(value);
@@ -100,11 +126,19 @@ export class Inspector {
     return privateFields ? members.set(PRIVATE_FIELDS, privateFields) : members;
   }
 
+  /** Like `members`, but does not copy a map. A replay may read a large one for each of many changes. */
+  currentMembers(value: unknown): Members | undefined {
+    return this.tracks(value) && value instanceof Map ? (value as Members) : this.members(value);
+  }
+
+  childOf(owner: unknown, key: unknown): unknown {
+    if (this.tracks(owner) && Array.isArray(owner) && typeof key === "number") return owner[key];
+    return childrenIn(this.currentMembers(owner)).get(key);
+  }
+
   #privateFieldsOf(value: object): PrivateFields | undefined {
     if (!usesPrivateFields(Reflect.getPrototypeOf(value))) return undefined;
-    if (!this.#privateFields.has(value)) {
-      this.#privateFields.set(value, holdsConnection(value) ? undefined : new PrivateFields(value));
-    }
+    if (!this.#privateFields.has(value)) this.#privateFields.set(value, new PrivateFields(value));
     return this.#privateFields.get(value);
   }
 }
@@ -127,6 +161,12 @@ export function reachFrom(origins: unknown[], limit: number): { values: Set<unkn
     for (const child of childrenIn(membersOf(value)).values()) values.add(child);
   }
   return { values, isComplete };
+}
+
+/** Estimates the work of reading an object's members, as a number of values. */
+export function costOf(value: object): number {
+  if (value instanceof PrivateFields) return PRIVATE_FIELDS_COST;
+  return 1 + (isBuffer(value) ? Math.ceil(value.byteLength / BYTES_PER_VALUE) : sizeOf(value));
 }
 
 function sizeOf(value: object): number {

@@ -23,6 +23,8 @@ export const isBuffer = (value: unknown): value is BufferLike =>
 export const isOpaque = (value: object): boolean =>
   isBuffer(value) || WEB_CLASS_TAGS.includes(Reflect.get(value, Symbol.toStringTag));
 
+export const isWritableBuffer = (value: unknown): boolean => isBuffer(value) && value.byteLength <= STORED_BYTES_MAX;
+
 export function stateOf(value: object): string | number {
   if (!isBuffer(value)) {
     const entries = Symbol.iterator in value ? [...(value as Iterable<unknown>)] : value;
@@ -30,7 +32,7 @@ export function stateOf(value: object): string | number {
   }
 
   const bytes = bytesOf(value);
-  return bytes.length <= STORED_BYTES_MAX ? PREFIX + bytes.toString("base64") : checksumOf(bytes);
+  return isWritableBuffer(value) ? PREFIX + bytes.toString("base64") : checksumOf(bytes);
 }
 
 export const canWriteState = (before: unknown, after: unknown): boolean =>

@@ -25,7 +25,7 @@ export class Slot {
   settled: unknown;
   /** The calls that may run again, although `settled` may include their edits. */
   readonly includedCalls = new Set<string>();
-  /** Whether the value was edited while no call was executing, as it is by the handler's own code. */
+  /** Whether the value may have been edited while no call was executing, as it is by the handler's own code. */
   hasUnknownAuthor = false;
   #latest: unknown;
   #pending: PendingEdit[] = [];

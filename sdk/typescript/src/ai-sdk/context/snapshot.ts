@@ -1,68 +1,129 @@
 // Finds the members of some objects that have changed since the last look.
 
-import { childrenIn, CONTENT, type Inspector, memberIn, type Members, PrivateFields } from "./members.js";
-import { STATE } from "./opaque.js";
+import { childrenIn, CONTENT, costOf, type Inspector, memberIn, type Members, PrivateFields } from "./members.js";
+import { isOpaque, isWritableBuffer } from "./opaque.js";
+
+/** The most values that are tracked for one root. */
+const TRACKED_VALUES_MAX = 200_000;
+/** How many values of one root the quick looks may compare in total. */
+const COMPARISONS_MAX = 1_000_000;
+/** Objects with more values are added last, so that a huge list does not crowd out the small objects beside it. */
+const SMALL_OBJECT_VALUES_MAX = 1_000;
 
 export interface Edit {
   owner: object;
   key: unknown;
   before: unknown;
   after: unknown;
-  /** Whether the owner is costly, so that the edit may be older than the last look. */
+  /** Whether quick looks skip the owner, so that the edit may be older than the last look. */
   isLate: boolean;
 }
 
-/**
- * Remembers the members of every object that its roots lead to.
- *
- * An object is costly if it is opaque, needs the inspector, or is part of a large variable. A quick look skips those.
- */
+/** The objects that were first found through one root. Each region has its own limits, so it cannot use up another's. */
+class Region {
+  /** The objects that a quick look compares. */
+  readonly quickObjects: object[] = [];
+  /** The objects that are slow to read. The author of their edits hardly matters, because no replay restores those. */
+  readonly slowObjects: object[] = [];
+  trackedValues = 0;
+  comparisons = 0;
+  hasMissedLook = false;
+}
+
+/** Remembers the members of the objects that its roots lead to. */
 export class Snapshot {
-  /** The number of values that a quick look compares. */
-  size = 0;
   readonly #objects = new Map<unknown, Members>();
-  readonly #cheapObjects: unknown[] = [];
-  readonly #costlyObjects = new Set<unknown>();
+  readonly #regions: Region[] = [];
+  /** The objects that did not fit into their region. */
+  readonly #omitted = new Set<unknown>();
 
   constructor(readonly inspector: Inspector) {}
 
-  add(roots: Iterable<unknown>, isCostly = false): void {
-    const pending = [...roots];
-    for (const value of pending) {
-      const members = this.#objects.has(value) ? undefined : this.inspector.members(value);
-      if (!members) continue;
-      this.#objects.set(value, members);
-      const children = childrenIn(members);
-      if (isCostly || members.has(STATE) || value instanceof PrivateFields) {
-        this.#costlyObjects.add(value);
-      } else {
-        this.#cheapObjects.push(value);
-        this.size += children.size + 1;
-      }
-      for (const child of children.values()) pending.push(child);
-    }
+  get isComplete(): boolean {
+    return this.#omitted.size === 0;
   }
 
+  addRoot(root: unknown): void {
+    const region = new Region();
+    this.#add([root], region);
+    if (region.trackedValues > 0) this.#regions.push(region);
+  }
+
+  omits(value: unknown): boolean {
+    return this.#omitted.has(value);
+  }
+
+  /** An omitted object appears to be empty. */
   membersOf(value: unknown): Members | undefined {
-    return this.#objects.get(value);
+    return this.omits(value) ? new Map() : this.#objects.get(value);
   }
 
+  /** A quick look is one of the many between the pieces of a call's code. It skips what it cannot afford. */
   takeEdits(isQuick = false): Edit[] {
     const edits: Edit[] = [];
-    for (const owner of [...this.#cheapObjects, ...(isQuick ? [] : this.#costlyObjects)]) {
-      const before = this.#objects.get(owner) as Members;
-      const now = this.inspector.members(owner);
-      const keys = now ? changedKeys(before, now) : [];
-      if (!now || keys.length === 0) continue;
+    for (const region of this.#regions) {
+      if (isQuick && region.comparisons > COMPARISONS_MAX) {
+        region.hasMissedLook = true;
+        continue;
+      }
 
-      this.#objects.set(owner, now);
-      const isLate = this.#costlyObjects.has(owner);
-      this.add(childrenIn(now).values(), isLate);
-      for (const key of keys) {
-        edits.push({ owner: owner as object, key, before: memberIn(before, key), after: memberIn(now, key), isLate });
+      for (const owner of [...region.quickObjects]) {
+        if (isQuick) region.comparisons += costOf(owner);
+        for (const edit of this.#editsOf(owner, region, region.hasMissedLook)) edits.push(edit);
+      }
+      for (const owner of isQuick ? [] : [...region.slowObjects]) {
+        for (const edit of this.#editsOf(owner, region, true)) edits.push(edit);
       }
     }
     return edits;
+  }
+
+  #editsOf(owner: object, region: Region, isLate: boolean): Edit[] {
+    const before = this.#objects.get(owner) as Members;
+    const now = this.inspector.members(owner);
+    const keys = now ? changedKeys(before, now) : [];
+    if (!now || keys.length === 0) return [];
+
+    this.#objects.set(owner, now);
+    this.#add(childrenIn(now).values(), region);
+    return keys.map((key) => ({ owner, key, before: memberIn(before, key), after: memberIn(now, key), isLate }));
+  }
+
+  #add(values: Iterable<unknown>, region: Region): void {
+    const largeObjects = this.#addSmallObjects(values, region);
+    for (const largeObject of largeObjects) {
+      const children = this.#addObject(largeObject, region);
+      for (const inner of this.#addSmallObjects(children, region)) largeObjects.add(inner);
+    }
+  }
+
+  /** Returns the large objects at which the search has stopped. */
+  #addSmallObjects(values: Iterable<unknown>, region: Region): Set<object> {
+    const largeObjects = new Set<object>();
+    const pending = [...values];
+    for (const value of pending) {
+      if (this.#objects.has(value) || !this.inspector.tracks(value)) continue;
+      if (costOf(value) > SMALL_OBJECT_VALUES_MAX) largeObjects.add(value);
+      else pending.push(...this.#addObject(value, region));
+    }
+    return largeObjects;
+  }
+
+  /** Returns the object's children, or none if the object does not fit. */
+  #addObject(value: object, region: Region): Iterable<unknown> {
+    const cost = costOf(value);
+    const members = region.trackedValues + cost <= TRACKED_VALUES_MAX && this.inspector.members(value);
+    if (!members) {
+      this.#omitted.add(value);
+      return [];
+    }
+
+    this.#omitted.delete(value);
+    this.#objects.set(value, members);
+    region.trackedValues += cost;
+    const isSlow = value instanceof PrivateFields || (isOpaque(value) && !isWritableBuffer(value));
+    (isSlow ? region.slowObjects : region.quickObjects).push(value);
+    return childrenIn(members).values();
   }
 }
 

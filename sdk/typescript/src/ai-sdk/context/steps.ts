@@ -53,10 +53,10 @@ const observer = createHook({
 
 const executingCall = (): TrackedCall | undefined => creators.get(executionAsyncResource());
 
-const assignmentTo = (name: string, isNeeded: boolean): Change => ({
+const assignmentTo = (name: string): Change => ({
   label: VARIABLE + name,
   isData: false,
-  isOptional: !isNeeded,
+  isOptional: true,
   includes: [],
   loss: "only a change inside an object or array can be restored, not an assignment to a variable",
 });
@@ -138,14 +138,10 @@ export class TrackedStep {
     const recorded = this.#failingTask(() => this.#state.tracker.end(this.#call, active, lastOrder, hasFailed));
     for (const warning of this.#call.warnings) this.attempt.warn(warning);
 
-    const changes = recorded?.changes ?? [];
     for (const [name, value] of this.variables.readAssigned()) {
-      if (Object.is(value, assignedBefore.get(name)) || isClient(value)) continue;
-      changes.push(assignmentTo(name, this.variables.isNeededLater(name)));
+      if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) recorded.changes.push(assignmentTo(name));
     }
-    if (changes.length > 0) {
-      scope.state.context_changes = JSON.stringify({ rank: recorded?.rank ?? [lastOrder, 0], changes });
-    }
+    if (recorded.changes.length > 0 || recorded.untrackedRoots) scope.state.context_changes = JSON.stringify(recorded);
   }
 
   /** A divergence must fail the task even if the handler catches errors. */

@@ -23,7 +23,6 @@ import {
 } from "./changes.js";
 import { hasCertainCredential, hasCredential } from "./credentials.js";
 import {
-  childrenIn,
   CONTENT,
   Inspector,
   isClient,
@@ -38,11 +37,6 @@ import { isBuffer, STATE } from "./opaque.js";
 import { Slot } from "./slots.js";
 import { commonLength, type Edit, Snapshot } from "./snapshot.js";
 
-/**
- * How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the edits
- * of those calls apart.
- */
-const COMPARISONS_MAX = 2_000_000;
 /** The most that one call stores for a large variable. Sorting such a variable, for example, changes all its values. */
 const LARGE_CHANGES_BYTES_MAX = 256 * 1024;
 const SHARED = Symbol("shared");
@@ -57,6 +51,8 @@ export interface RecordedChanges {
   /** A higher rank means a later state. A change includes the earlier changes of parallel calls to that value. */
   rank: [number, number];
   changes: Change[];
+  /** The names of the roots that were too large to track completely, so that `changes` may be incomplete. */
+  untrackedRoots?: string[];
 }
 
 export interface Call {
@@ -64,7 +60,7 @@ export interface Call {
   key: string;
   name: string;
   roots: Roots;
-  /** The names of the roots that are compared only when a call begins or ends. */
+  /** The names of the roots whose stored changes are limited in size. */
   largeRoots: string[];
   /** The objects that must not be recorded through a variable, because they outlive the attempt. */
   shared: ReadonlySet<unknown>;
@@ -104,71 +100,74 @@ export class Tracker {
   readonly #running = new Set<Call>();
   readonly #known = new MemberMap<KnownState>();
   #sequence = 0;
-  /** Private fields keep invariants, such as an array and its count, so restoring only some could corrupt an object. */
-  #hasLostPrivateChange = false;
-  // These three start afresh whenever no call is running.
+  /**
+   * The `PrivateFields` of the instances that lack a change. Private fields keep invariants, such as an array and its
+   * count, so restoring only some could corrupt an instance.
+   */
+  readonly #incompleteInstances = new Set<unknown>();
+  // These two start afresh whenever no call is running.
   #snapshot = new Snapshot(this.#inspector);
   #slots = new MemberMap<Slot>();
-  #comparisons = 0;
 
   tracks(roots: Roots): boolean {
-    return Object.values(roots).some((root) => this.#inspector.members(root));
+    return Object.values(roots).some((root) => this.#inspector.tracks(root));
   }
 
   begin(call: Call, active: Call | undefined): void {
     this.#look(active);
     const smallRoots = Object.keys(call.roots).filter((name) => !call.largeRoots.includes(name));
-    const rootNamed = (name: string): unknown => call.roots[name];
-    this.#snapshot.add(smallRoots.map(rootNamed));
-    this.#snapshot.add(call.largeRoots.map(rootNamed), true);
+    // A large root may contain a small one, which then keeps limits of its own.
+    for (const name of [...smallRoots, ...call.largeRoots]) this.#snapshot.addRoot(call.roots[name]);
     this.#running.add(call);
   }
 
   /** Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable. */
   lookIfParallel(active: Call | undefined): void {
-    if (this.#comparisons > COMPARISONS_MAX) return;
     // The handler's other code runs in parallel too, and may edit its variables.
     const rootNames = [...this.#running].flatMap(({ roots }) => Object.keys(roots));
     if (this.#innermostCalls().length < 2 && !rootNames.some((name) => name.startsWith(VARIABLE))) return;
     this.#look(active, true);
-    this.#comparisons += this.#snapshot.size;
   }
 
   /** Returns the call's changes. `lastOrder` is the `order` of the task's latest record. */
-  end(call: Call, active: Call | undefined, lastOrder: number, hasFailed: boolean): RecordedChanges | undefined {
+  end(call: Call, active: Call | undefined, lastOrder: number, hasFailed: boolean): RecordedChanges {
     this.#look(active);
     this.#running.delete(call);
     this.#sequence += 1;
     try {
-      return this.#settle(call, [lastOrder, this.#sequence], hasFailed);
+      const rank: RecordedChanges["rank"] = [lastOrder, this.#sequence];
+      const changes = this.#settle(call, rank, hasFailed);
+      const untrackedRoots = this.#untrackedRootsOf(call);
+      return { rank, changes, ...(untrackedRoots.length > 0 && { untrackedRoots }) };
     } finally {
       if (this.#running.size === 0) {
         this.#snapshot = new Snapshot(this.#inspector);
         this.#slots = new MemberMap();
-        this.#comparisons = 0;
       }
     }
   }
 
   /** Repeats the changes of a call that a replay has skipped. Throws `ReplayDiverged` if that is impossible. */
-  restore(call: Call, { rank, changes }: RecordedChanges): Warning[] {
+  restore(call: Call, { rank, changes, untrackedRoots }: RecordedChanges): Warning[] {
     this.#look(call.parent);
     const warnings: Warning[] = [];
-    this.#hasLostPrivateChange ||= changes.some(
-      (change) => change.isInPrivateField && this.#reasonForLoss(call, change),
-    );
+    for (const change of changes) {
+      if (this.#reasonForLoss(call, change)) this.#markInstanceIncomplete(call, change);
+    }
+
     for (const change of changes) {
       const reason = change.update
         ? this.#restoreUpdate(call, change, decodeUpdate(change.update), rank)
         : this.#reasonForLoss(call, change);
       if (!reason) continue;
-      if (change.isInPrivateField) this.#hasLostPrivateChange = true;
+      this.#markInstanceIncomplete(call, change);
 
       const warning = contextNotRestored(call.name, change.label, reason);
       const isNeeded = change.update ? change.isData : !change.isOptional;
       if (isNeeded) throw new ReplayDiverged(`${warning.message} ${warning.remedy}`);
       warnings.push(warning);
     }
+    if (untrackedRoots) warnings.push(tooLargeToTrack(untrackedRoots));
 
     for (const edit of this.#snapshot.takeEdits()) {
       const slot = this.#slotFor(edit, call.parent ? [call.parent] : []);
@@ -184,14 +183,14 @@ export class Tracker {
     const edits = this.#snapshot.takeEdits(isQuick);
     if (edits.length === 0) return;
 
-    const isKnown = active && this.#running.has(active) && this.#comparisons <= COMPARISONS_MAX;
+    const isKnown = active && this.#running.has(active);
     const innermost = this.#innermostCalls();
     for (const edit of edits) {
       const authors = isKnown && !edit.isLate ? [active] : innermost;
       const keys = authors.map(({ key }) => key);
       const slot = this.#slotFor(edit, authors);
       slot.add(edit, keys);
-      slot.hasUnknownAuthor ||= !active && !edit.isLate && this.#comparisons <= COMPARISONS_MAX;
+      slot.hasUnknownAuthor ||= !active || edit.isLate;
     }
   }
 
@@ -207,7 +206,7 @@ export class Tracker {
     return slot;
   }
 
-  #settle(call: Call, rank: RecordedChanges["rank"], hasFailed: boolean): RecordedChanges | undefined {
+  #settle(call: Call, rank: RecordedChanges["rank"], hasFailed: boolean): Change[] {
     const repeated = new Set<Slot>();
     for (const slot of call.slots) {
       const includedCalls = this.#known.of(slot.owner).get(slot.key)?.includedCalls ?? [];
@@ -218,7 +217,7 @@ export class Tracker {
       if (!hasFailed) slot.includedCalls.delete(call.key);
       this.#known.set(slot.owner, slot.key, { rank, includedCalls });
     }
-    if (call.slots.size === 0) return undefined;
+    if (call.slots.size === 0) return [];
 
     const changesByRoot = new Map(Object.keys(call.roots).map((name): [string, Change[]] => [name, []]));
     for (const route of this.#routesOf(call)) {
@@ -234,10 +233,15 @@ export class Tracker {
       warnOfStoredCredentials(call, route, slots);
     }
 
-    const changes = [...changesByRoot].flatMap(([name, rootChanges]) =>
+    return [...changesByRoot].flatMap(([name, rootChanges]) =>
       call.largeRoots.includes(name) ? withinSizeLimit(name, rootChanges) : rootChanges,
     );
-    return changes.length > 0 ? { rank, changes } : undefined;
+  }
+
+  #untrackedRootsOf(call: Call): string[] {
+    if (this.#snapshot.isComplete) return [];
+    const omittedRoutes = this.#routesOf(call).filter(({ value }) => this.#snapshot.omits(value));
+    return [...new Set(omittedRoutes.map(({ path }) => path[0] as string))];
   }
 
   #routesOf({ roots, shared }: Call): Route[] {
@@ -264,12 +268,23 @@ export class Tracker {
     return this.#ownerAt(roots, ownerPath ?? []) === SHARED ? undefined : loss;
   }
 
+  #markInstanceIncomplete({ roots }: Call, { update, ownerPath = [] }: Change): void {
+    const privateFields = this.#privateFieldsOn(roots, update ? decodeUpdate(update).path : ownerPath);
+    if (privateFields) this.#incompleteInstances.add(privateFields);
+  }
+
+  /** Returns the outermost private fields that the path leads through, because their invariants cover the inner ones. */
+  #privateFieldsOn(roots: Roots, path: unknown[]): unknown {
+    const index = path.indexOf(PRIVATE_FIELDS);
+    return index < 0 ? undefined : this.#ownerAt(roots, path.slice(0, index + 1));
+  }
+
   /** Returns `SHARED` for an object that outlives the attempt. It still has its changes, and maybe those of others. */
   #ownerAt(roots: Roots, [name, ...keys]: unknown[]): unknown {
     let owner = roots[name as string];
     for (const key of keys) {
       if (this.#inspector.isShared(owner)) return SHARED;
-      owner = childrenIn(this.#inspector.members(owner)).get(key);
+      owner = this.#inspector.childOf(owner, key);
     }
     return this.#inspector.isShared(owner) ? SHARED : owner;
   }
@@ -278,8 +293,8 @@ export class Tracker {
   #restoreUpdate(call: Call, change: Change, update: Update, rank: RecordedChanges["rank"]): string | undefined {
     const owner = this.#ownerAt(call.roots, update.path);
     if (owner === SHARED) return undefined;
-    if (change.isInPrivateField && this.#hasLostPrivateChange) return PRIVATE_STATE_LOST;
-    const members = this.#inspector.members(owner);
+    if (this.#incompleteInstances.has(this.#privateFieldsOn(call.roots, update.path))) return PRIVATE_STATE_LOST;
+    const members = this.#inspector.currentMembers(owner);
     const key = update.start === undefined ? update.key : CONTENT;
     if (!members || members.has(CONTENT) !== (key === CONTENT)) return "the replay has no such object";
 
@@ -317,15 +332,15 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
     if (isFlag || isClient(slot.settled)) continue;
 
     const isUncertain = slot.hasUnknownAuthor && isVariable(route);
-    const update = isBesideCredential || isUncertain ? undefined : encodeUpdate(slot, route);
+    const encoded = isBesideCredential ? undefined : encodeUpdate(slot, route);
+    const update = isUncertain ? undefined : encoded;
     let loss = slot.owner instanceof PrivateFields ? PRIVATE_ASSIGNMENT : UNSTORABLE;
-    if (isUncertain) loss = UNCERTAIN_AUTHOR;
+    if (encoded && isUncertain) loss = UNCERTAIN_AUTHOR;
     if (isBesideCredential) loss = CREDENTIAL;
     changes.push({
       label: labelOf(target),
       isData: target.isData,
       isOptional: !update && (isBesideCredential || isOptional(route, target)),
-      ...(route.path.includes(PRIVATE_FIELDS) && { isInPrivateField: true }),
       includes: [...slot.includedCalls],
       ...(update ? { update } : { loss, ownerPath: route.path.map(storableKey) }),
     });
@@ -377,6 +392,15 @@ const contextChangeUncertain = (step: string, label: string): Warning => ({
     "because a parallel call recorded that value.",
   remedy: "Let parallel calls change different values, or run them one at a time.",
   stops: true,
+});
+
+/** This warning does not stop a strict worker, because most tools only read data of this size. */
+const tooLargeToTrack = (rootNames: string[]): Warning => ({
+  code: "run_state_changed",
+  message:
+    `There is too much data to track in \`${rootNames.join("`, `")}\`, so the replay may lack changes that tools ` +
+    "made there.",
+  remedy: "Load data that tools only read outside the handler. Keep what they change in a small, separate object.",
 });
 
 const repeatedChange = ({ name }: Call, label: string): ReplayDiverged =>

@@ -6,11 +6,10 @@
 // an enclosing function refers to do not count, because they outlive the attempt.
 
 import { type Roots, VARIABLE } from "./changes.js";
-import { isReadAfterLastWait } from "./later-reads.js";
 import { isObject, reachFrom } from "./members.js";
 import { type CapturedScope, lacksInspector, scopesOf } from "./scopes.js";
 
-/** A variable with more values than this is too large to compare whenever a call pauses. */
+/** A variable with more values than this is large, which limits the size of the changes that a call stores. */
 const VALUES_MAX = 10_000;
 const SHARED_VALUES_MAX = 20_000;
 /** The most functions that are inspected for one tool, including the helpers that it calls. */
@@ -26,14 +25,12 @@ const users = new WeakMap<object, WeakRef<object> | null>();
 
 export interface UsedVariables {
   roots: Roots;
-  /** The names of the roots that are compared only when a call begins or ends. */
+  /** The names of the roots that have more than `VALUES_MAX` values. */
   largeRoots: string[];
   /** The objects that must not be recorded, even if a root leads to them. */
   shared: ReadonlySet<unknown>;
   /** Reads the variables that the code assigns to. Nothing can assign to them from outside, not even the inspector. */
   readAssigned: () => Map<string, unknown>;
-  /** Whether the handler would go on with a wrong value if this variable lacked the code's assignment. */
-  isNeededLater: (name: string) => boolean;
   /** Whether the code may use variables that cannot be found, because the runtime has no inspector. */
   areUnseen: boolean;
 }
@@ -94,18 +91,8 @@ export class HandlerVariables {
       largeRoots: Object.keys(roots).filter((name) => !reachFrom([roots[name]], VALUES_MAX).isComplete),
       shared,
       readAssigned: () => readAssigned(variables),
-      isNeededLater: (name) => this.#isNeededLater(name, variables, [...functions]),
       areUnseen: lacksInspector() && typeof code === "function" && !this.#isShared(code),
     };
-  }
-
-  #isNeededLater(name: string, variables: OwnVariable[], functions: unknown[]): boolean {
-    const handlerSource = sourceOf(this.attempt.handler);
-    // If the assignment is elsewhere, the handler's variable with this name is another one.
-    const isHandlersOwn = variables.some(
-      (variable) => variable.name === name && variable.assigner && handlerSource.includes(sourceOf(variable.assigner)),
-    );
-    return isHandlersOwn && isReadAfterLastWait(name, handlerSource, functions.map(sourceOf));
   }
 
   /** A function that another attempt has used was not created by this one. */
