@@ -9,6 +9,7 @@ import io
 import sqlite3
 import threading
 import uuid
+from collections import ChainMap
 
 from comparison import Pattern
 from scripted_model import Reply, say
@@ -141,31 +142,70 @@ def codes_of(outcome):
     return [warning["code"] for warning in outcome.warnings]
 
 
-def check_large_variables_and_buffers(comparison, call_tools):
+def messages_of(outcome):
+    return " ".join(warning["message"] for warning in outcome.warnings)
+
+
+def check_buffers_in_a_context(comparison, call_tools):
+    async def add(context):
+        context["scores"][1] = 1.5
+        await asyncio.sleep(0)
+        context["log"].extend(b"b")
+        context["upload"].read()
+
     async def handler(world, task):
-        rows = [{"number": number} for number in range(12_000)]
-        scores = array.array("d", [0, 0])
-        context = {"log": bytearray(b"a"), "unchanged": io.StringIO("text")}
-
-        async def add(context):
-            rows[-1]["number"] = "last"
-            rows.append("tea")
-            await asyncio.sleep(0)
-            scores[1] = 1.5
-            context["log"].extend(b"b")
-
+        context = {"scores": array.array("d", [0, 0]), "log": bytearray(b"a"), "upload": io.StringIO("text")}
         await call_tools(world, task, context, [add])
         await task.approve("Pay?")
-        return [task.attempt, rows[-2:], list(scores), context["log"].decode()]
+        return [task.attempt, list(context["scores"]), context["log"].decode()]
 
     outcome = outcome_of(comparison, handler)
-    assert outcome.result == [2, [{"number": "last"}, "tea"], [0, 1.5], "ab"]
+    assert outcome.result == [2, [0, 1.5], "ab"]
     assert "run_state_changed" not in codes_of(outcome)
+
+
+def check_edits_of_the_handler_beside_a_tool(comparison, call_tools):
+    async def handler(world, task):
+        rows = list(range(12_000))
+        log = bytearray(b"a")
+        has_begun = asyncio.Event()
+        has_edited = asyncio.Event()
+
+        async def count(_):
+            has_begun.set()
+            await has_edited.wait()
+            return len(rows) + len(log)
+
+        async def edit():
+            await has_begun.wait()
+            rows.append("tea")
+            log.extend(b"b")
+            has_edited.set()
+
+        async def use_tool():
+            await call_tools(world, task, {}, [count])
+            has_begun.set()
+
+        await asyncio.gather(use_tool(), edit())
+        await task.approve("Pay?")
+        return [task.attempt, rows[12_000:], log.decode()]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"], "ab"]
+    assert "`variable rows`" in messages_of(outcome) and "`variable log`" in messages_of(outcome)
+
+
+def outcome_when_strict(comparison, handler):
+    async def strict_handler(world, task):
+        task._attempt.is_strict = True
+        return await handler(world, task)
+
+    return outcome_of(comparison, strict_handler)
 
 
 def check_changes_that_are_only_detected(comparison, call_tools):
     async def handler(world, task):
-        numbers = list(range(100_000))
+        numbers = list(range(20_000))
 
         async def add(context):
             numbers.reverse()
@@ -174,8 +214,59 @@ def check_changes_that_are_only_detected(comparison, call_tools):
         await call_tools(world, task, {"report": io.StringIO()}, [add])
         await task.approve("Pay?")
 
-    messages = str([warning["message"] for warning in outcome_of(comparison, handler).warnings])
-    assert "`variable numbers`" in messages and "report`" in messages
+    messages = messages_of(outcome_of(comparison, handler))
+    assert "changed `variable numbers`" in messages and "report`" in messages
+    assert "may have changed `" not in messages
+
+
+def check_cache_of_a_library(comparison, call_tools):
+    async def look_up(context):
+        context["cache"]["tea"] = 3
+
+    async def handler(world, task):
+        await call_tools(world, task, {"cache": ChainMap()}, [look_up])
+        await task.approve("Pay?")
+        return task.attempt
+
+    outcome = outcome_when_strict(comparison, handler)
+    assert outcome.result == 2
+    assert "may have changed `" in messages_of(outcome) and "cache`" in messages_of(outcome)
+
+
+def check_data_that_is_too_large_to_track(comparison, call_tools):
+    async def handler(world, task):
+        rows = [0] * 1_000_000
+        cart = Cart()
+        cart.video = bytearray(20_000_000)
+
+        async def add(_):
+            cart.items.append(len(rows))
+
+        await call_tools(world, task, {}, [add])
+        await task.approve("Pay?")
+        return [task.attempt, cart.items]
+
+    outcome = outcome_when_strict(comparison, handler)
+    assert outcome.result == [2, [1_000_000]]
+    assert "`variable rows`" in messages_of(outcome) and "`variable cart.video`" in messages_of(outcome)
+
+
+def check_variable_that_refers_to_shared_data(comparison, call_tools):
+    catalog = [0] * 1_000_000
+
+    async def handler(world, task):
+        order = {"catalog": catalog, "count": 0}
+
+        async def add(_):
+            order["count"] += 1
+
+        await call_tools(world, task, {}, [add])
+        await task.approve("Pay?")
+        return [task.attempt, order["count"]]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, 1]
+    assert "run_state_changed" not in codes_of(outcome)
 
 
 def check_large_buffer(comparison, call_tools):
@@ -289,7 +380,11 @@ def check_inseparable_changes(comparison, call_tools):
 CHECKS = [
     check_restored_changes,
     check_handler_variables,
-    check_large_variables_and_buffers,
+    check_buffers_in_a_context,
+    check_edits_of_the_handler_beside_a_tool,
+    check_cache_of_a_library,
+    check_data_that_is_too_large_to_track,
+    check_variable_that_refers_to_shared_data,
     check_changes_that_are_only_detected,
     check_large_buffer,
     check_credentials,

@@ -119,6 +119,24 @@ def test_a_thread_that_runs_again_may_append_an_item_that_the_restored_list_lack
     assert [warning.code for warning in slow.found_warnings] == ["run_state_changed"]
 
 
+def test_an_edit_of_a_variable_is_not_restored_once_the_tracker_has_stopped_looking_at_each_pause():
+    def call_using(rows):
+        return Call("call", "a tool", {"variable rows": Root(rows, "warn")}, is_unobserved=False)
+
+    rows, tracker = [0] * 9_000, Tracker()
+    tracker.begin(call := call_using(rows))
+    for _ in range(200):
+        tracker.look_if_parallel(call)
+    rows.append("from the handler")
+    recorded = tracker.end(call, 0, has_failed=False)
+
+    rows = [0] * 9_000
+    assert [warning.code for warning in Tracker().restore(call_using(rows), recorded)] == [
+        "run_state_changed"
+    ]
+    assert len(rows) == 9_000
+
+
 async def call_tools(world, task, context, tools):
     def as_tool(function):
         async def call(wrapper: RunContextWrapper):

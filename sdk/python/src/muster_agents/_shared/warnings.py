@@ -299,6 +299,15 @@ def graph_state_not_saved(reason: str) -> WorkerWarning:
     )
 
 
+def graph_state_rolled_back() -> WorkerWarning:
+    return WorkerWarning(
+        "memory_conflict",
+        "An earlier turn was stopped or has failed. The graph received that turn's messages, but none of its "
+        "other changes to the state.",
+        "If a value must outlast a stopped turn, derive it from the messages, or save it in your own database.",
+    )
+
+
 def thread_ignored() -> WorkerWarning:
     return WorkerWarning(
         "option_ignored",
@@ -333,6 +342,16 @@ def context_not_restored(subject: str, label: str, reason: str) -> WorkerWarning
         "Create the context with the same values in every attempt, and put only storable values into it. If the "
         "attribute is a cache, leave it out in its class's `__getstate__`.",
         stops=True,
+    )
+
+
+def context_maybe_not_restored(subject: str, label: str, reason: str) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"{_capitalized(subject)} may have changed `{label}`, and the replay would lack that change, because "
+        f"{reason}.",
+        "If later code depends on such a change, keep the changed values in a list or dict in the context. If the "
+        "object is a cache or is only read, create it outside the handler.",
     )
 
 

@@ -71,7 +71,7 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
 
 
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    before = Snapshot(_members_outside_hooks)
+    before = Snapshot(lambda value, _bytes_max: _members_outside_hooks(value))
     before.add(argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list))
     await call_maybe_async(hook, *args, **kwargs)
     if before.take_edits():

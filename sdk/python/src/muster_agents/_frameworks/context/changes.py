@@ -13,7 +13,7 @@ from ..._replay.results import DeclaredType, decode_result, encode_result
 from ..._shared.encoding import SCALARS
 from ..._shared.errors import Fatal
 from .members import CELL_VALUE, CONTENT, MISSING, Inspector, Members, attributes_of, children_in, is_private
-from .opaque import STATE, can_write_state
+from .opaque import STATE, Checksum, can_write_state
 from .slots import Slot
 
 # One object may be reachable by several paths. A change to it is recorded once for each path, because in a
@@ -31,7 +31,8 @@ class Root(NamedTuple):
     on_mismatch: Literal["overwrite", "fail", "warn"]
     # The `id()` of each object that must not be recorded, even if this root leads to it.
     excluded: Container[int] = ()
-    # Whether the root has so many values that it is compared only when a call begins or ends.
+    # Whether the root has so many values that it is compared only when a call begins or ends. The author of
+    # its changes is then unknown.
     is_large: bool = False
 
 
@@ -55,6 +56,8 @@ class Change(TypedDict, total=False):
     is_optional: bool
     # Why the new value was not stored, if it was not.
     loss: str
+    # Whether the loss may be no real change, so that its warning does not stop a strict worker.
+    is_doubtful: bool
     # The calls that may run again, although the value may include their edits.
     includes: list[str]
 
@@ -147,6 +150,6 @@ def outline(value: Any) -> str:
 
 
 def _outline_of_item(value: Any) -> str:
-    if value is None or isinstance(value, (str, bytes, int, float, enum.Enum, *SCALARS)):
+    if value is None or isinstance(value, (str, bytes, int, float, enum.Enum, Checksum, *SCALARS)):
         return ascii(value)
     return "-" if value is MISSING else "?"

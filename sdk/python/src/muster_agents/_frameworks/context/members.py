@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any
 
 from ..._shared.encoding import is_model
-from .opaque import STATE, is_opaque_class, state_of, write_state
+from .opaque import READ_BYTES_MAX, STATE, is_opaque_class, state_of, write_state
 
 Members = dict[Any, Any]
 
@@ -99,7 +99,10 @@ class Inspector:
         package = name.partition(".")[0]
         return package in self._calling_packages or not _is_library(package)
 
-    def members(self, value: Any) -> Members | None:
+    def is_tracked(self, value: Any) -> bool:
+        return isinstance(value, _COLLECTIONS) or self.members(value, bytes_max=0) is not None
+
+    def members(self, value: Any, bytes_max: int = READ_BYTES_MAX) -> Members | None:
         """Returns a copy of a value's members, or None if the value is not tracked."""
         if value is None or isinstance(value, str | int | float):
             return None
@@ -113,7 +116,7 @@ class Inspector:
         if self.is_data(value):
             return _public_attributes(value)
         if is_opaque_class(cls) and not self.is_shared(value):
-            return None if (state := state_of(value)) is None else {STATE: state}
+            return None if (state := state_of(value, bytes_max)) is None else {STATE: state}
         return None
 
 
@@ -138,6 +141,11 @@ def _is_library(package: str) -> bool:
     # A namespace package has folders instead of a file.
     locations = [file] if file else getattr(sys.modules.get(package), "__path__", ())
     return any(folder in location for location in locations for folder in _LIBRARY_FOLDERS)
+
+
+def length_of(value: Any) -> int:
+    """Returns the number of items in a collection without copying them, and 0 for any other value."""
+    return len(value) if isinstance(value, _COLLECTIONS) else 0
 
 
 def data_members(value: Any) -> Members | None:

@@ -40,7 +40,7 @@ class Slot:
     included_calls: set[str] = field(default_factory=set)
     # Whether a call that is not a step may have edited the value. A replay makes that call's edits again.
     has_unrecorded_author: bool = False
-    # Whether the value was edited while no call was executing, as it is by the handler's own code.
+    # Whether the value may have been edited while no call was executing, as it is by the handler's own code.
     has_unknown_author: bool = False
 
     def add(self, edit: Edit, authors: Set[str]) -> None:

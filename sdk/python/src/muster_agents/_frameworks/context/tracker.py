@@ -5,31 +5,31 @@ several agents may share a context. This module does no I/O.
 """
 
 import itertools
-import json
 import types
 from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
+from ..._replay.records import RecordChanges
 from ..._shared import warnings
 from ..._shared.errors import Fatal, ReplayDiverged
 from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
 from .credentials import has_certain_credential, has_credential
 from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
-from .opaque import STATE, is_buffer
+from .opaque import STATE, is_buffer, may_be_cache
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
 # How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the
 # edits of those calls apart.
 _COMPARISONS_MAX = 1_000_000
-# The most that one call stores for a large variable. Sorting such a variable, for example, changes all its values.
-_LARGE_CHANGES_BYTES_MAX = 256 * 1024
+# The most changes that one call lists for a large variable, and the most oversized objects that it names.
+_LISTED_MAX = 20
 
 _NO_SUCH_OBJECT = "the replay has no such object"
 _UNSTORABLE = "the new value cannot be stored"
-_TOO_LARGE = "the change is too large to store"
+_OVERSIZED = "it is too large to be tracked"
 _CREDENTIAL = "the change may involve a credential, which Muster does not store"
 _UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time"
 
@@ -86,7 +86,7 @@ class Tracker:
 
     def tracks(self, roots: Roots) -> bool:
         self._adopt(roots)
-        return any(self._inspector.members(root.value) is not None for root in roots.values())
+        return any(self._inspector.is_tracked(root.value) for root in roots.values())
 
     def _adopt(self, roots: Roots) -> None:
         for root in roots.values():
@@ -97,8 +97,13 @@ class Tracker:
 
     def begin(self, call: Call, active: Call | None = None) -> None:
         self.look(active)
-        self._snapshot.add(root.value for root in call.roots.values() if not root.is_large)
-        self._snapshot.add((root.value for root in call.roots.values() if root.is_large), is_costly=True)
+        # An object that several roots lead to is tracked in the way of the first, so the most exact come first.
+        for name, root in call.roots.items():
+            if not name.startswith(VARIABLE):
+                self._snapshot.add([root.value])
+        variables = [root for name, root in call.roots.items() if name.startswith(VARIABLE)]
+        for root in sorted(variables, key=lambda variable: variable.is_large):
+            self._snapshot.add_variable(root.value, root.excluded, is_costly=root.is_large)
         self._running.append(call)
 
     def look_if_parallel(self, active: Call | None) -> None:
@@ -116,14 +121,15 @@ class Tracker:
 
         innermost = self._innermost_calls()
         authors = [call for call in innermost if call is active or call.is_unobserved]
-        is_author_unknown = not authors and self._comparisons <= _COMPARISONS_MAX
+        is_author_unknown = not authors
         if not authors or self._comparisons > _COMPARISONS_MAX:
             authors = innermost
         for edit in edits:
             edit_authors = innermost if edit.is_late else authors
             slot = self._slot_for(edit, edit_authors)
             slot.add(edit, {author.key for author in edit_authors})
-            slot.has_unknown_author |= is_author_unknown and not edit.is_late
+            # The handler may have made a late edit while the calls were paused, and would repeat it in a replay.
+            slot.has_unknown_author |= is_author_unknown or edit.is_late
             slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
@@ -133,7 +139,9 @@ class Tracker:
         try:
             if not call.is_recorded:
                 return None
-            return self._settle(call, [last_order, next(self._sequence)], has_failed)
+            rank = [last_order, next(self._sequence)]
+            changes = self._settle(call, rank, has_failed) + self._oversized_objects(call)
+            return {"rank": rank, "changes": changes} if changes else None
         finally:
             if not self._running:
                 self._snapshot = Snapshot(self._inspector.members)
@@ -153,7 +161,7 @@ class Tracker:
             self._slots[address] = Slot(edit.owner, edit.key, edit.before, edit.before, edit.before)
         return self._slots[address]
 
-    def _settle(self, call: Call, rank: list[int], has_failed: bool) -> RecordedChanges | None:
+    def _settle(self, call: Call, rank: list[int], has_failed: bool) -> list[Change]:
         slots_by_owner: dict[int, list[Slot]] = {}
         repeated: set[_Address] = set()
         for address in call.addresses:
@@ -170,7 +178,7 @@ class Tracker:
             self._inspector.note_change(slot.owner)
             slots_by_owner.setdefault(id(slot.owner), []).append(slot)
         if not slots_by_owner:
-            return None
+            return []
 
         routes = self._routes_to(call.roots, slots_by_owner.keys())
         # A token is often accompanied by its expiry time. Restoring only that would keep a replay from getting a token.
@@ -192,14 +200,29 @@ class Tracker:
 
         changes: list[Change] = []
         for name, root_changes in changes_by_root.items():
-            if call.roots[name].is_large and len(json.dumps(root_changes)) > _LARGE_CHANGES_BYTES_MAX:
-                path = self._codec.encode([name])
-                changes.append(
-                    {"label": name, "path": path, "is_data": False, "loss": _TOO_LARGE, "is_optional": True}
-                )
+            if call.roots[name].is_large and len(root_changes) > _LISTED_MAX:
+                changes.append(self._loss_at(Route((name,), None, is_data=False), _UNCERTAIN_AUTHOR))
             else:
                 changes += root_changes
-        return {"rank": rank, "changes": changes} if changes else None
+        return changes
+
+    def _oversized_objects(self, call: Call) -> list[Change]:
+        """Names what the call may have changed unseen, so that a replay which skips the call can warn."""
+        if not self._snapshot.oversized:
+            return []
+        routes = self._routes_to(call.roots, self._snapshot.oversized)
+        return [self._loss_at(route, _OVERSIZED) | {"is_doubtful": True} for route in routes[:_LISTED_MAX]]
+
+    def _loss_at(self, route: Route, reason: str) -> Change:
+        path = self._encoded_path(route)
+        return {"label": route.label, "path": path, "is_data": False, "loss": reason, "is_optional": True}
+
+    def _encoded_path(self, route: Route) -> RecordChanges:
+        """Returns only the root if the path itself cannot be stored."""
+        try:
+            return self._codec.encode(list(route.path))
+        except Fatal:
+            return self._codec.encode(list(route.path[:1]))
 
     def _routes_to(self, roots: Roots, owner_ids: Container[int]) -> list[Route]:
         routes = [
@@ -268,10 +291,9 @@ class Tracker:
                     change |= {"loss": _UNSTORABLE, "is_optional": _is_optional(route, target)}
 
             if "loss" in change:
-                # The path itself may be what cannot be stored, so only its root is certain.
-                change["path"] = self._codec.encode(list(route.path[:1]))
-                with suppress(Fatal):
-                    change["path"] = self._codec.encode(list(route.path))
+                change["path"] = self._encoded_path(route)
+                if slot.key == STATE and may_be_cache(slot.owner):
+                    change["is_doubtful"] = True
             if slot.included_calls:
                 change["includes"] = sorted(slot.included_calls)
             changes.append((slot, change))
@@ -294,7 +316,10 @@ class Tracker:
         for change in recorded["changes"]:
             if reason := self._restore_change(call, change, recorded["rank"]):
                 is_needed = not change["is_optional"] if "loss" in change else change["is_data"]
-                warning = warnings.context_not_restored(call.subject, change["label"], reason)
+                if change.get("is_doubtful"):
+                    warning = warnings.context_maybe_not_restored(call.subject, change["label"], reason)
+                else:
+                    warning = warnings.context_not_restored(call.subject, change["label"], reason)
                 if is_needed:
                     raise ReplayDiverged(f"{warning.message} {warning.remedy}")
                 found_warnings.append(warning)

@@ -19,7 +19,7 @@ from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from .changes import VARIABLE, Root, Roots
-from .members import Inspector
+from .members import Inspector, length_of
 from .opaque import is_opaque_class
 
 # A variable with more values than this is too large to compare whenever a call pauses.
@@ -104,7 +104,11 @@ class HandlerVariables:
         return gc.get_referents(value) if self._is_trackable(value) else []
 
     def _contents_of_data(self, value: Any) -> list[Any]:
-        return gc.get_referents(value) if type(value) is CellType else self._contents_of_shared(value)
+        """Leaves out what a look does not compare one by one: shared objects and the insides of a library."""
+        cls = type(value)
+        if cls is CellType or issubclass(cls, _COLLECTIONS) or self._inspector.is_application_class(cls):
+            return [child for child in gc.get_referents(value) if id(child) not in self._shared]
+        return []
 
 
 def _module_of(frame: FrameType) -> str:
@@ -138,8 +142,8 @@ class _Reach:
 
         pending = list(self.by_id.values())
         for value in pending:
-            children = contents_of(value)
-            if len(children) > limit:
+            # Checking the length first avoids a copy of a huge collection.
+            if length_of(value) > limit or len(children := contents_of(value)) > limit:
                 self.is_complete = False
                 continue
             limit -= len(children)
