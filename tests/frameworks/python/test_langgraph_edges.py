@@ -1,6 +1,8 @@
 """Turns that have failed, graphs that have changed, and messages that are not LangChain's objects."""
 
+import asyncio
 import operator
+import threading
 from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
@@ -155,6 +157,32 @@ def test_a_state_that_is_foreign_or_not_saved_is_reported(bench):
     assert codes(bench.turn("a first")) == codes(bench.turn("a first")) == []
     assert codes(bench.turn("a second")) == ["option_ignored"]
     assert codes(bench.turn("b second")) == codes(bench.turn("b second again")) == ["memory_conflict"]
+
+
+@pytest.mark.parametrize("ending", ["stop", "fail"])
+@pytest.mark.parametrize(("state", "expected"), [(Counted, ["memory_conflict"]), (MessagesState, [])])
+def test_the_turn_after_an_unfinished_one_reports_the_state_that_it_lacks(bench, state, expected, ending):
+    is_waiting = threading.Event()
+
+    async def finish(values):
+        if values["messages"][-1].text == "fail":
+            raise Fatal("no")
+        if values["messages"][-1].text == "stop":
+            is_waiting.set()
+            await asyncio.sleep(60)
+
+    bench.use_graph(sequence(state, add=lambda _: {"count": 1}, finish=finish).compile())
+    assert codes(bench.turn()) == []
+
+    if ending == "stop":
+        turn = bench.server.client.submit("bench", "stop", conversation=bench.conversation)
+        assert is_waiting.wait(60)
+        turn.cancel()
+    else:
+        bench.failure("fail")
+
+    assert codes(bench.turn()) == expected
+    assert codes(bench.turn()) == []
 
 
 def test_a_node_that_asks_after_a_model_call_is_reported(bench):

@@ -168,12 +168,16 @@ class Memory:
         ] in self._saved_state.get("blocked", ())
 
     def save(self, saver: Saver, state: Any) -> None:
+        # If the state has only messages, the next turn can pass them again.
+        has_other_values = not isinstance(state, Mapping) or any(name != "messages" for name in state)
         if self._name is None:
-            # If the state has only messages, the next turn can pass them again.
-            has_other_values = not isinstance(state, Mapping) or any(name != "messages" for name in state)
             if self._unsaved_reason and has_other_values:
                 self._task._attempt.warn(warnings.graph_state_not_saved(self._unsaved_reason))
             return
+
+        has_state = self._has_earlier_messages or "messages" in self._graph.channels
+        if has_state and has_other_values and self._follows_unfinished_turn():
+            self._task._attempt.warn(warnings.graph_state_rolled_back())
 
         saved_state: GraphState = {
             "upto": self._task.id,
@@ -183,6 +187,15 @@ class Memory:
         if self._thread:
             saved_state["thread"] = self._thread
         self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
+
+    def _follows_unfinished_turn(self) -> bool:
+        """Returns whether the graph has received the messages of a turn that ended before it could save a state."""
+        for turn in reversed(self._turns[:-1]):
+            if turn["id"] == self.upto:
+                return False
+            if turn["status"] in ("cancelled", "failed"):
+                return True
+        return False
 
     async def release_after_error(self, error: Exception) -> None:
         """Frees the memory name after an error, so the handler may run the graph again or finish without it."""
