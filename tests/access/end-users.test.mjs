@@ -222,6 +222,24 @@ describe("end users", () => {
     assert.deepEqual([(await steer(ada)).data, (await steer(app.user("bob"))).status], [(await steer(ada)).data, 404]);
   });
 
+  test("unread steering messages become the user's turn if the user has sent any of them", async () => {
+    for (const isRead of [false, true]) {
+      const { fleet, ada, chat, worker } = await serving();
+      const turn = await chat.send("a");
+      const claim = await worker.next();
+      const steer = (who, content) => fleet.ok(who, `POST /${turn.id}/messages`, { content });
+      const { id } = await steer(ada, "user");
+      await steer(fleet.client, "backend");
+      await steer(fleet.client, "again");
+      if (isRead) await write(worker, claim, { type: "message", id, text: "user" });
+      await act(worker, "complete", claim);
+
+      const { input, claims } = (await worker.next()).task;
+      const expected = isRead ? ["backend\n\nagain", undefined] : ["user\n\nbackend\n\nagain", { plan: "pro" }];
+      assert.deepEqual([input.text, claims], expected);
+    }
+  });
+
   test("each user has their own rate of turns", async () => {
     const { fleet, app, chat } = await serving({ turns_per_minute: 2 });
     for (const message of "ab") await chat.send(message);

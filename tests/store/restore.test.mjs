@@ -5,13 +5,13 @@ import { register } from "node:module";
 import { test } from "node:test";
 import { UserClient } from "../../sdk/typescript/dist/react/user-client.js";
 import { muster } from "../harness/cli.mjs";
-import { Chat } from "../harness/conversations.mjs";
+import { act, Chat } from "../harness/conversations.mjs";
 import { Terminal } from "../harness/manual.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { freshDatabase, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { openGate, step } from "../libraries/lib/long-running.mjs";
-import { Project, textOf } from "../libraries/lib/project.mjs";
+import { Project, textOf, warningsOf } from "../libraries/lib/project.mjs";
 
 // React is only a peer of the library, so it has to come from the tests' packages.
 const RESOLVE_REACT = `export const resolve = (name, context, next) =>
@@ -105,6 +105,7 @@ test("each library's worker replays, and its readers start over", async (t) => {
       assert.equal((await task.steps()).length, 6);
       const timesRun = (n) => project.notes(task).filter((note) => note === `ran ${n}`).length;
       assert.deepEqual([1, 2, 3, 4].map(timesRun), [1, 1, 2, 2]);
+      assert.deepEqual(await warningsOf(task), ["store_restored"]);
       assert.deepEqual((await read).slice(1), [{ error: "restarted" }, "1 2 3 4 5 6 "]);
     });
   }
@@ -146,6 +147,18 @@ test("no worker continues after the output that a restore has lost", async (t) =
   for (const { task, attempt } of [successor, await claimOf(fleet, agent, pooled)])
     assert.equal((await fleet.ok(agent, `PUT /${task.id}/complete`, { attempt })).status, "completed");
   await write(fleet, agent, { task: await fleet.ok(fleet.client, `POST /${begun.id}/retry`) }, "again");
+});
+
+test("a strict worker continues a restored task", async (t) => {
+  const { fleet, backUp, restore } = await operate(t);
+  const task = await fleet.give();
+  await backUp();
+  await restore();
+  const worker = await fleet.worker({ records: { strict: true } });
+  const claim = await worker.next();
+  await act(worker, "complete", claim);
+  const { status, warnings } = await fleet.show(task);
+  assert.deepEqual([status, warnings.map(({ code }) => code)], ["completed", ["store_restored"]]);
 });
 
 test("a reader starts over, even if the stream has grown past its position again", async (t) => {

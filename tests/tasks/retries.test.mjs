@@ -64,6 +64,20 @@ describe("retries", () => {
     assert.ok(second.warnings[0].message.includes(first.id));
   });
 
+  test("a parent and its child cannot be retried at once, in either order", async () => {
+    for (const isParentFirst of [true, false]) {
+      const { fleet, worker, task, claim } = await claimed();
+      const child = await call(worker, claim, 1);
+      for (const failing of [child, claim]) await act(worker, "fail", failing, { error: "no", retry: false });
+
+      const [first, second] = isParentFirst ? [task, child.task] : [child.task, task];
+      const retry = await fleet.ok(fleet.owner, `POST /${first.id}/retry`);
+      const { status, error } = await fleet.ask(fleet.owner, `POST /${second.id}/retry`);
+      assert.deepEqual([status, error.code], [409, "TASK_NOT_ACTIVE"]);
+      assert.ok(error.message.includes(retry.id), error.message);
+    }
+  });
+
   test("a retry is warned that it starts without the checkpoint, unless it asks for that", async () => {
     for (const [body, codes] of [
       [undefined, ["checkpoint_not_inherited"]],

@@ -7,7 +7,10 @@ import { muster } from "../harness/cli.mjs";
 import { act, answers, approval, delegate, textOf, write } from "../harness/conversations.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
+
+const codesOf = ({ warnings = [] }) => warnings.map(({ code }) => code);
 
 const LIMITS = [
   "limits.steps_per_task_max=300",
@@ -217,6 +220,49 @@ describe("step records", () => {
     assert.deepEqual([await stepsAfter(worker.agent), await stepsAfter(await fleet.agent())], [1, 0]);
   });
 
+  test("reassigning warns of deleted progress, and a strict worker stops until the task is retried", async () => {
+    async function reassigned(progress, records) {
+      const { fleet, worker, task, claim } = await claimed();
+      await act(worker, "release", claim, { ...progress, questions: [approval("q")] });
+      const successor = await fleet.worker({ records });
+      const moved = await fleet.ok(fleet.client, `POST /${task.id}/reassign`, {
+        provider_agent_id: successor.agent.id,
+      });
+      await fleet.ok(fleet.client, `POST /${task.id}/answers`, { answers: [{ question: "q", value: true }] });
+      return { fleet, task, successor, codes: codesOf(moved) };
+    }
+
+    for (const [progress, strict, expected] of [
+      [{ records: [record(1, "pay")] }, false, ["handler_restarted"]],
+      [{ checkpoint: { paid: true } }, false, ["handler_restarted"]],
+      [{ records: [record(1, "q", { kind: "approval", status: "waiting" })] }, true, []],
+    ]) {
+      const { task, successor, codes } = await reassigned(progress, { strict });
+      assert.deepEqual([codes, (await successor.next()).task.id], [expected, task.id]);
+    }
+
+    const { fleet, task, successor } = await reassigned({ records: [record(1, "pay")] }, { strict: true });
+    const error = await until("the stop", async () => (await fleet.show(task)).error);
+    assert.deepEqual([error.type, error.details.warning], ["strict_stop", "handler_restarted"]);
+    const retry = await fleet.ok(fleet.client, `POST /${task.id}/retry`);
+    assert.equal((await successor.next()).task.id, retry.id);
+  });
+
+  test("a plain cancellation warns only of a descendant that it does not reach", async () => {
+    for (const isDetached of [true, false]) {
+      const { fleet, worker, task, claim } = await claimed();
+      await worker.push("work.ready", { slots: 3 });
+      await delegate(worker, claim);
+      const child = await worker.next();
+      const grandchild = await delegate(worker, child);
+      if (isDetached) await act(worker, "complete", child);
+
+      const cancelled = await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+      assert.deepEqual(codesOf(cancelled), isDetached ? ["descendant_not_cancelled"] : []);
+      if (isDetached) assert.ok(cancelled.warnings[0].message.includes(grandchild.id));
+    }
+  });
+
   test("cancelling with descendants reaches below a completed child", async () => {
     const { fleet, worker, task, claim } = await claimed();
     await worker.push("work.ready", { slots: 3 });
@@ -224,7 +270,7 @@ describe("step records", () => {
     const child = await worker.next();
     const grandchild = await delegate(worker, child);
     await act(worker, "complete", child);
-    await fleet.ok(fleet.client, `POST /${task.id}/cancel`, { descendants: true });
+    assert.deepEqual(codesOf(await fleet.ok(fleet.client, `POST /${task.id}/cancel`, { descendants: true })), []);
     const statusOf = async ({ id }) => (await fleet.ok(fleet.owner, `GET /${id}`)).status;
     assert.deepEqual([await statusOf(child.task), await statusOf(grandchild)], ["completed", "cancelled"]);
   });

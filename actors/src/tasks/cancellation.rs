@@ -11,6 +11,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::access::{TaskAccess, TaskRequester};
@@ -18,6 +19,7 @@ use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
+use crate::streams::queued::WorkClaims;
 
 /// How many of a banned client's tasks are cancelled concurrently. Concurrent cancellations share
 /// transactions.
@@ -99,6 +101,7 @@ impl TaskCancellation {
         reason: Option<&str>,
     ) -> Result<Task, Refusal> {
         self.access.load_as_client(requester, id).await?;
+        Box::pin(self.warn_of_detached_descendant(id)).await;
         self.completion
             .finish(id, TaskOutcome::cancelled(reason), requester.agent(), None)
             .await
@@ -128,6 +131,10 @@ impl TaskCancellation {
         request: CancelRequest,
     ) -> Result<Task, Refusal> {
         let includes_descendants = request.includes_descendants();
+        if !includes_descendants {
+            Box::pin(self.warn_of_detached_descendant(id)).await;
+        }
+
         let task = match self
             .completion
             .finish(
@@ -158,6 +165,25 @@ impl TaskCancellation {
         }
 
         Ok(task)
+    }
+
+    /// Warns a task that is about to be cancelled if one of its descendants will keep running. Errors
+    /// are ignored, because the cancellation matters more than its warning.
+    async fn warn_of_detached_descendant(&self, id: TaskId) {
+        let Ok(Some(descendant)) = self.context.store.detached_descendant(id).await else {
+            return;
+        };
+
+        let warning = TaskWarning::from_server(
+            "descendant_not_cancelled",
+            format!(
+                "Cancelling this task does not cancel its descendant {descendant}, because a task \
+                 between the two has completed."
+            ),
+            "To stop all descendants, cancel this task again with `descendants` set to true.",
+            self.context.environment.now(),
+        );
+        let _ = self.queues.calls.warn(id, warning).await;
     }
 
     /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::{AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
@@ -48,6 +49,20 @@ fn ignored_parent_warning(now: Timestamp) -> TaskWarning {
         "A handoff named this task in `parent_task_id`, but only the task's worker can give it children. \
          The handoff's task does not share this task's budget, and is not cancelled with it.",
         "Send the handoff from the task's worker, or cancel the handoff's task yourself.",
+        now,
+    )
+}
+
+/// Returns the warning for an open task whose client has handed off a copy of it.
+fn overlap_warning(copy: TaskId, now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
+        "handoff_overlaps",
+        format!(
+            "A handoff has copied this task as {copy} while it was open, so both tasks may run and be \
+             paid for."
+        ),
+        "Unless you want both, cancel one of them. To move a task, cancel it before you hand it off, or \
+         reassign it.",
         now,
     )
 }
@@ -206,6 +221,29 @@ impl Handoffs {
             .await?
             .pop()
             .ok_or(ErrorCode::Internal)?)
+    }
+
+    /// Warns the task that a stored handoff has copied, if another agent may still run that task. A
+    /// provider that hands off its own task only delegates the work, and gets no warning.
+    pub(crate) async fn warn_open_original(
+        &self,
+        payload: &Json,
+        handoff: &Handoff,
+    ) -> Result<(), Refusal> {
+        let request = HandoffRequest::parse(payload, &self.context.limits)?;
+        let (Some(id), None) = (request.task_id, &request.task) else {
+            return Ok(());
+        };
+
+        let original = self.context.store.task_without_input(id).await?;
+        let is_senders_order = original.client == handoff.from && original.provider != handoff.from;
+        if !is_senders_order || original.status.is_final() {
+            return Ok(());
+        }
+
+        let warning = overlap_warning(handoff.task, handoff.created_at);
+        let warning = warning.private_to(original.client_side());
+        self.queues.calls.warn(id, warning).await
     }
 
     async fn is_duplicate(&self, new_message: &MessageToStore) -> Result<bool, StoreError> {

@@ -135,8 +135,13 @@ impl SteeredTurn {
             ..old.retry(id, now)
         };
 
-        // Apply the tags and the budget of whoever sent the newest steering message.
-        if let Some(sender) = &ended.state.steered_by {
+        // An end user's text must not pass as the backend's, or escape that user's budget. So the
+        // turn belongs to the end user if any of its messages does.
+        let sender = match &ended.state.earlier_end_user_steering {
+            Some((message, end_user)) if messages.contains(message) => Some(end_user),
+            _ => ended.state.steered_by.as_ref(),
+        };
+        if let Some(sender) = sender {
             sender.apply_to(&mut task);
         }
 

@@ -361,8 +361,8 @@ impl<'a> Assigner<'a> {
 
     /// Marks a job to be failed if this worker is strict and must not begin it, and returns whether
     /// the job was marked. That applies if another owner's price is not in escrow, or if the job
-    /// would repeat the steps of a removed message handler. Such a job gets this far only if no other
-    /// agent could run it, so it must not keep waiting.
+    /// would repeat the steps of a removed message handler or a former provider. Such a job gets this
+    /// far only if no other agent could run it, so it must not keep waiting.
     fn stop_if_strict(&self, job: &mut Job, worker_id: u64) -> bool {
         let Some((task, free_worker)) = job.task().zip(self.batch.workers.get(&worker_id)) else {
             return false;

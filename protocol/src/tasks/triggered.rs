@@ -84,10 +84,16 @@ pub fn warn_of_restart(task: &mut Task, earlier: TaskId) {
     }
 }
 
-/// Returns the warning of [`warn_of_restart`], unless a worker has already begun the task.
+/// Returns the warning of [`warn_of_restart`], or the same warning from a reassignment, unless a
+/// worker has begun the task since.
 #[must_use]
 pub fn pending_restart_warning(task: &Task) -> Option<&TaskWarning> {
-    let record = task.queue.as_ref().filter(|record| record.attempt == 0)?;
+    let record = task.queue.as_ref()?;
+    // A reassignment clears the list of workers, even if the task keeps its step records.
+    if !record.recent_workers.is_empty() || record.replay.is_some() {
+        return None;
+    }
+
     let mut warnings = record.warnings.iter();
     warnings.find(|warning| warning.is_from_server(HANDLER_RESTARTED))
 }

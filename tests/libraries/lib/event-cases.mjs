@@ -41,6 +41,22 @@ export const EVENT_CASES = {
     );
   },
 
+  async "a task that completes is warned only of an event for which its last wait has timed out"(projects) {
+    const project = await projects.withWorker();
+    const timeOut = [receive("paid", 1, "none"), ["note", "timed out"], receive("end")];
+    for (const [script, expected] of [
+      [timeOut, ["event_unread"]],
+      [[...timeOut, receive("paid")], []],
+    ]) {
+      const task = await project.submit(script);
+      await project.noted(task, "timed out");
+      await project.parked(task);
+      for (const name of ["paid", "paid", "never awaited", "end"]) await task.notify(name, 1);
+      await task.result();
+      assert.deepEqual(await warningsOf(task), expected);
+    }
+  },
+
   async "a race's loser gives back an event that it has not acted on, and warns of any other"(projects) {
     const project = await projects.fresh();
     const slow = [receive("a"), ["note", "taken"], ["pause", 60_000]];

@@ -33,6 +33,9 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren>;
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
+    /// Returns an open descendant that cancelling the open task `task` would not reach, because a
+    /// task between the two has completed. Another owner's descendants do not count.
+    async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
 
     /// After a task's parent has ended, a client can still retry that task on its own. Given the
     /// ended task `task`, this looks for a descendant that is open again because of such a retry.

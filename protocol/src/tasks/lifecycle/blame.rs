@@ -14,6 +14,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::record::budget::BUDGET_SPENT;
 use crate::tasks::record::payment::EscrowState;
+use crate::tasks::record::warnings::{HANDLER_RESTARTED, PRICE_UNPAID};
 use crate::tasks::record::{Task, underlying_error};
 
 /// The error types that say nothing about the provider's work.
@@ -106,7 +107,10 @@ fn names_client(error: &ErrorFields) -> bool {
     let message = error.message.as_deref().unwrap_or_default();
     EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
         || details.client_fault
-        || details.warning.as_deref() == Some("price_unpaid")
+        || matches!(
+            details.warning.as_deref(),
+            Some(PRICE_UNPAID | HANDLER_RESTARTED)
+        )
         || RELEASED_CLIENT_FAULTS
             .iter()
             .any(|ending| message.ends_with(ending))

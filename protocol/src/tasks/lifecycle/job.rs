@@ -736,7 +736,9 @@ impl Job {
         record.possible_loss_at = possible_loss_at.max(record.possible_loss_at);
         record.input_needed = self.state.input_needed;
         record.waits.clone_from(&self.state.waits);
-        if let Some(sender) = &self.state.steered_by {
+        if let Some((_, end_user)) = &self.state.earlier_end_user_steering {
+            record.steering_limits = Some(end_user.without_claims());
+        } else if let Some(sender) = &self.state.steered_by {
             record.steering_limits = Some(sender.without_claims());
         }
 

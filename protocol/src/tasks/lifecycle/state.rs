@@ -194,6 +194,13 @@ pub struct JobState {
     /// them, and gives that turn these settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderSettings>>,
+    /// The end user's last steering message and settings, if the backend has steered the task since.
+    /// While that message is unread, these settings take precedence over `steered_by`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_end_user_steering: Option<(MessageId, Box<SenderSettings>)>,
+    /// Whether an external event has arrived while the task was open.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_external_events: bool,
     /// When a signal marked the task as cancelled, and the error to end it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<(Timestamp, Json)>,
@@ -248,6 +255,8 @@ impl JobState {
             open_children: Vec::new(),
             steering_messages: Vec::new(),
             steered_by: None,
+            earlier_end_user_steering: None,
+            has_external_events: false,
             cancellation: None,
             version: None,
             is_strict: false,

@@ -15,6 +15,12 @@ use super::queue_record::SenderSettings;
 use super::tags::Tags;
 
 impl SenderSettings {
+    /// Returns whether the sender is an end user. A backend has no settings.
+    #[must_use]
+    pub fn is_end_user(&self) -> bool {
+        *self != Self::default()
+    }
+
     /// Returns a copy without the token's claims. The copy is stored in the task's queue record,
     /// which must not keep the user's claims after the conversation is deleted.
     #[must_use]

@@ -24,7 +24,7 @@ use crate::base::time::Timestamp;
 pub const STRICT_STOP: &str = "strict_stop";
 /// The code of the warning about a price that is not in escrow.
 pub const PRICE_UNPAID: &str = "price_unpaid";
-/// The code of the warning about a message whose earlier handler had already recorded steps.
+/// The code of the warning about a task that starts without the progress of an earlier handler.
 pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
 /// The codes that have a series of their own in the metric. A worker may send any other code.
@@ -43,8 +43,11 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_started_early",
     "cleanup_withdrawn",
     "credential_stored",
+    "descendant_not_cancelled",
     "error_not_restored",
+    "event_unread",
     "handler_restarted",
+    "handoff_overlaps",
     "history_shortened",
     "event_not_returned",
     "input_field_ignored",
@@ -76,9 +79,29 @@ pub const KNOWN_CODES: &[&str] = &[
     "step_not_replayed",
     "step_restarted",
     "step_still_running",
+    "store_restored",
     "summary_unusable",
+    "task_restarted",
     "undo_not_run",
     "usage_missing",
+];
+/// The codes of the warnings about an effect that may be repeated, skipped or unpaid. A task stores
+/// the first warning with such a code even if it is full, so that lesser ones cannot hide it.
+const SERIOUS_CODES: &[&str] = &[
+    "child_input_changed",
+    "cleanup_failed",
+    "cleanup_skipped",
+    "cleanup_withdrawn",
+    "handler_restarted",
+    "message_repeated",
+    "possible_loss",
+    "price_unpaid",
+    "rule_not_enforced",
+    "run_state_changed",
+    "step_after_failure",
+    "step_not_replayed",
+    "step_restarted",
+    "undo_not_run",
 ];
 /// The metric's label for all codes that are not in [`KNOWN_CODES`].
 pub const OTHER_CODE: &str = "other";
@@ -222,6 +245,9 @@ impl TaskWarning {
             same_code_count += usize::from(other.code == self.code);
         }
 
+        if same_code_count == 0 && SERIOUS_CODES.contains(&self.code.as_str()) {
+            return true;
+        }
         count < WARNINGS_MAX && same_code_count < WARNINGS_PER_CODE_MAX
     }
 

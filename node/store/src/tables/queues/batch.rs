@@ -132,6 +132,9 @@ pub async fn apply(
     .await?;
 
     for job in &mut jobs {
+        if job.may_have_completed_with_events() {
+            Box::pin(events::batch::warn_of_unread_events(sql, job, batch.now)).await?;
+        }
         waits::save(sql, job, batch.now).await?;
     }
 

@@ -47,6 +47,10 @@ const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_l
 /// Writes those effects of a job (a queued task) that are stored outside the task's row. Call this
 /// before saving the job itself, because saving the job closes the stream if the task has ended.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), SqlFailure> {
+    if job.restarts_after_reassignment() && has_saved_progress(sql, job.id).await? {
+        job.warn_of_discarded_progress(now);
+    }
+
     let mut part_rows = Vec::new();
     for effect in &job.effects {
         match (effect, &mut job.subject) {
@@ -113,6 +117,13 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
     }
 
     Ok(())
+}
+
+/// Returns whether the task has a checkpoint, or a record of work that may have had an effect.
+async fn has_saved_progress(sql: &Sql<'_>, task: TaskId) -> Result<bool, SqlFailure> {
+    let query = "SELECT 1 WHERE EXISTS (SELECT 1 FROM worker_checkpoints WHERE task = ?1)
+        OR EXISTS (SELECT 1 FROM steps WHERE task = ?1 AND kind IN ('step', 'call') AND status <> 'pending')";
+    sql.exists(query, &values![task]).await
 }
 
 async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), SqlFailure> {
@@ -337,6 +348,26 @@ async fn open_descendants(
     .await
 }
 
+async fn detached_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskId>, SqlFailure> {
+    let stored = reads::without_input(sql, root).await?;
+    let record = stored.queue.as_ref();
+    let may_have_descendants =
+        record.is_some_and(|record| record.links.has_children || record.retry_of.is_some());
+    if stored.status.is_final() || !may_have_descendants {
+        return Ok(None);
+    }
+
+    let side = boundary::side("c");
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at, status, side, is_detached) AS (SELECT id, ended_at, status, {side}, false FROM tasks c WHERE id = ANY(?1)
+            UNION ALL SELECT c.id, c.ended_at, c.status, {side}, tree.is_detached OR tree.status = 'completed'
+            FROM tree JOIN tasks c ON c.parent = tree.id WHERE {side} = tree.side)
+        SELECT id FROM tree WHERE ended_at IS NULL AND is_detached LIMIT 1"
+    );
+    let roots = [Value::ids(stored.predecessors().chain([root]))];
+    sql.optional(&query, &roots, |row| row.take()).await
+}
+
 /// Searches the descendants of the ended task `root` for an open task that was retried on its own.
 /// For example, a user may have retried one failed child without retrying `root`.
 async fn separately_retried_descendant(
@@ -386,6 +417,11 @@ impl WaitStore for SqlStore {
 
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| open_descendants(sql, task, limit).await))
+            .await
+    }
+
+    async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| detached_descendant(sql, task).await))
             .await
     }
 

@@ -8,7 +8,8 @@ use crate::base::time::Timestamp;
 use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
 
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
@@ -53,6 +54,54 @@ impl Job {
         );
         let client_side = task.client_side();
         self.warn_at_creation(warning.private_to(client_side));
+    }
+
+    /// Returns whether this transaction has reassigned the task, and the task keeps no step records.
+    #[must_use]
+    pub fn restarts_after_reassignment(&self) -> bool {
+        let is_reassignment = |effect: &JobEffect| matches!(effect, JobEffect::Reassigned { .. });
+        self.effects.iter().any(is_reassignment)
+            && self.record().is_some_and(|record| record.replay.is_none())
+    }
+
+    /// Warns a reassigned task that its former provider's progress is deleted.
+    pub fn warn_of_discarded_progress(&mut self, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            HANDLER_RESTARTED,
+            "The task had recorded steps or a checkpoint when it was reassigned. It starts from the \
+             beginning, and may repeat that work.",
+            "Check what the former provider has done. If a strict worker has stopped the task, retry \
+             it to start again on purpose.",
+            now,
+        );
+        self.warn(warning, now);
+    }
+
+    /// Returns whether this transaction has completed a task that may have external events. Most
+    /// tasks have none, and their completion must not cost a query.
+    #[must_use]
+    pub fn may_have_completed_with_events(&self) -> bool {
+        // A retry inherits the events of the earlier task.
+        let is_retry = self
+            .record()
+            .is_some_and(|record| record.retry_of.is_some());
+        (self.state.has_external_events || is_retry)
+            && self.state.status() == TaskStatus::Completed
+            && self.has_just_ended()
+    }
+
+    /// Warns a completed task of an event that arrived after its handler had stopped waiting for it.
+    pub fn warn_of_unread_event(&mut self, name: &str, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "event_unread",
+            format!(
+                "The task has completed without receiving an event '{name}', because its last wait for \
+                 that event had timed out or lost a race."
+            ),
+            "Read the event in the task's list of events, and act on it if it still matters.",
+            now,
+        );
+        self.warn(warning, now);
     }
 
     /// Adds a warning to a task that is not stored yet.

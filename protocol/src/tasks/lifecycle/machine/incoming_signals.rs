@@ -62,6 +62,7 @@ pub(super) fn apply(
             parking::on_child_ended(state, effects, now, *child, *has_completed);
         }
         Signal::ExternalEventStored(name) => {
+            state.has_external_events = true;
             if state.waits.awaited_events.contains(name) {
                 parking::wake(state, effects);
             }

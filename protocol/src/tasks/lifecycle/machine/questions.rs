@@ -172,13 +172,27 @@ pub(super) fn apply_client_message(
         apply_answer(state, effects, now, &answer, AnsweredBy::Client);
         state.waits.answering_messages.push(message.id);
     } else {
-        state.steering_messages.push(message.id);
-        state.steered_by = Some(Box::new(sender.clone()));
+        add_steering_message(state, message, sender);
         parking::on_steering_message(state, effects);
     }
 
     effects.push(JobEffect::MessageReceived(Box::new(message.clone())));
     Ok(())
+}
+
+fn add_steering_message(state: &mut JobState, message: &TaskMessage, sender: &SenderSettings) {
+    let previous_sender = state.steered_by.replace(Box::new(sender.clone()));
+    let previous_message = state.steering_messages.last().copied();
+    state.steering_messages.push(message.id);
+
+    if sender.is_end_user() {
+        state.earlier_end_user_steering = None;
+    } else if previous_sender
+        .as_deref()
+        .is_some_and(SenderSettings::is_end_user)
+    {
+        state.earlier_end_user_steering = previous_message.zip(previous_sender);
+    }
 }
 
 /// Closes a question with an answer, and wakes the task if its wait is over. Does nothing if the

@@ -15,6 +15,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use crate::tasks::lifecycle::state::{JobClaim, JobState, RESTORE_ATTEMPT_GAP};
+use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
@@ -51,8 +52,21 @@ pub(super) fn apply(
         return;
     }
 
+    effects.push(JobEffect::Warned(Box::new(restore_warning(now))));
     take_from_worker(state, effects, now, RESTORED);
     skip_attempt_numbers(state, restored_at);
+}
+
+/// Returns the warning for a task that continues after a restore. It does not stop a strict worker,
+/// because the operator has restored the store in order to continue these tasks.
+fn restore_warning(now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
+        "store_restored",
+        "The store was restored from a backup in which this task was open. The task repeats any work \
+         that it did after the backup, even if it had ended or was cancelled.",
+        "Check the task's effects for duplicates. Cancel the task if it had already ended.",
+        now,
+    )
 }
 
 /// Ends the job's claim, if there is one, without using up a try.

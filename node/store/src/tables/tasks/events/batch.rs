@@ -11,11 +11,12 @@ use std::collections::HashMap;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::tasks::events::event::{AwaitedEvents, EventKey};
+use muster_protocol::tasks::events::event::{AwaitedEvents, DEAL_PREFIX, EventKey};
 use muster_protocol::tasks::events::inbox::{EventArrival, EventDelivery, EventInbox};
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 
+use super::{IS_RECEIVED, IS_VISIBLE};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::retries;
 
@@ -128,4 +129,41 @@ pub async fn insert_new_events(
 
     let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     sql.defer_each(insert, &rows).await
+}
+
+/// Warns a task that has just completed of the events that its handler has missed. Call this after
+/// the batch has written its step records and events.
+///
+/// An event counts only if the handler's last wait for its name ended without an event. Other unread
+/// events are normal: a service may report one result twice, and an event that is addressed by tags
+/// also reaches tasks that never wait for it.
+pub async fn warn_of_unread_events(
+    sql: &Sql<'_>,
+    job: &mut Job,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let names_query = format!(
+        "SELECT DISTINCT name FROM task_events e WHERE task = ?1 AND {IS_VISIBLE} AND NOT {IS_RECEIVED} ORDER BY name"
+    );
+    let unread_names: Vec<String> = sql
+        .many(&names_query, &values![job.id], |row| row.take())
+        .await?;
+    if unread_names.is_empty() {
+        return Ok(());
+    }
+
+    let waits_query =
+        "SELECT name, event IS NULL AND status NOT IN ('pending', 'running', 'waiting')
+        FROM steps WHERE task = ?1 AND kind = 'event' ORDER BY number";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let waits: Vec<(String, bool)> = sql.many(waits_query, &values![job.id], read).await?;
+    // A later wait replaces an earlier one with the same name.
+    let has_given_up_by_name: HashMap<String, bool> = waits.into_iter().collect();
+
+    for name in unread_names {
+        if has_given_up_by_name.get(&name) == Some(&true) && !name.starts_with(DEAL_PREFIX) {
+            job.warn_of_unread_event(&name, now);
+        }
+    }
+    Ok(())
 }
