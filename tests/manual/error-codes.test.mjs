@@ -65,6 +65,7 @@ test("every warning has a row in the page of warnings, and a series in the metri
 
   const [knownCodes] = /const KNOWN_CODES[^;]+/.exec(read("protocol/src/tasks/record/warnings.rs"));
   const counted = [...knownCodes.matchAll(/"(\w+)"/g)].map(([, code]) => code);
-  // The reasons for which a task is queued are not stored, so the metric does not count them.
-  assert.deepEqual(rows.filter((code) => !code.startsWith("no_worker")).sort(), counted.sort());
+  // The reasons for which a task is queued or overdue are not stored, so the metric does not count them.
+  const stored = rows.filter((code) => !code.startsWith("no_worker") && code !== "no_deadline");
+  assert.deepEqual(stored.sort(), counted.sort());
 });
