@@ -6,7 +6,8 @@
 )]
 
 use muster_agents::{
-    Agent, Args, Closed, Connection, Context, Error, Host, Message, Result, Stream, Upgrade, Value,
+    Admission, Agent, Args, Closed, Connection, Context, Error, Host, Message, Result, Stream,
+    Upgrade, Value,
 };
 
 struct ChatAgent;
@@ -14,16 +15,14 @@ struct ChatAgent;
 impl Agent for ChatAgent {
     type State = u64; // any serde type; () for none
 
-    async fn on_connect(
-        &self,
-        _: &Context<Self>,
-        connection: &Connection,
-        upgrade: &Upgrade,
-    ) -> Result {
-        if upgrade.header("authorization").is_none() {
+    // This hook runs before the client is sent the state.
+    async fn admit(&self, context: &Context<Self>, upgrade: &Upgrade) -> Result<Admission> {
+        if upgrade.header("authorization").is_none()
+            && let Some(connection) = context.connection()
+        {
             connection.close(4000, "Unauthorized");
         }
-        Ok(())
+        Ok(Admission::default())
     }
     async fn on_message(
         &self,

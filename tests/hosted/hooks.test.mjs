@@ -18,6 +18,16 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
   const world = World.ofSuite(() => world.host("hooks.mjs", { env: sized({ SLEEP_AFTER_MS }, {}) }), SMALL);
   const lines = (text) => world.hosting.logs.split("\n").filter((line) => line.includes(text));
 
+  test("the host warns if onConnect rejects a client that has been sent the state", async () => {
+    const finished = world.connect("late-guard", "1000");
+    await becomes(() => finished.closes[0]?.[0], 1000);
+    finished.close();
+    assert.deepEqual(lines("LateGuard.onConnect"), []);
+
+    world.connect("late-guard", "4001");
+    await world.logged("LateGuard.onConnect has closed a connection");
+  });
+
   test("clients call only what is marked callable", async () => {
     const caller = await world.ready("counter", "marks");
     for (const name of ["notForClients", "destroy", "setState"])

@@ -63,6 +63,12 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await until("on_close", () => hosting.logs.includes("closed: 1000 bye clean: true"));
     const stranger = world.connect("ChatAgent", "one");
     await becomes(() => stranger.closes, [[4000, "Unauthorized"]]);
+    assert.deepEqual(stranger.heard, []);
+  });
+
+  test("the host warns if on_connect rejects a client", async () => {
+    world.connect("room", "late", { query: { late: "1" } });
+    await world.logged("room/late: on_connect has closed a connection");
   });
 
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {

@@ -230,3 +230,12 @@ export class Lobby extends Agent {
     this.broadcast(`${[...this.getConnections()].length} left`);
   }
 }
+
+/** Closes every connection with the code that is the instance's name. */
+export class LateGuard extends Agent {
+  initialState = "private";
+
+  onConnect(connection) {
+    connection.close(Number(this.name));
+  }
+}

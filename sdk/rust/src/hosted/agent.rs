@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::ready;
 use std::mem::take;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, ReentrantMutex};
@@ -85,7 +86,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(Admission::default()))
     }
 
-    /// Called after a client has connected and the state has been sent to it.
+    /// Called after a client has connected and the state has been sent to it. Check access in [`Agent::admit`]
+    /// instead, which runs before that.
     ///
     /// Messages from that client are delivered after this hook finishes. An error closes the connection with code
     /// 1011.
@@ -241,6 +243,9 @@ pub struct InstanceData<A: Agent> {
     pub writing: ReentrantMutex<WriteGuards>,
     pub connections: Mutex<BTreeMap<u64, Connection>>,
     pub connection_ids: ConnectionIds,
+    /// All instances of a class share this flag, because one warning is enough. It is false from the
+    /// start in a raw class, whose clients are not sent the state.
+    pub may_warn_of_sent_state: Arc<AtomicBool>,
     sender: Arc<InstanceSender>,
     inbox: InboxSender,
     class: String,
@@ -452,6 +457,7 @@ impl<A: Agent> Context<A> {
         agent: &Arc<A>,
         sender: Arc<InstanceSender>,
         inbox: InboxSender,
+        may_warn_of_sent_state: Arc<AtomicBool>,
         start: &mut IncomingFrame,
         load_state: fn(&A, &InstanceSender, &LazyJson) -> Result<A::State>,
     ) -> Result<Self> {
@@ -468,6 +474,7 @@ impl<A: Agent> Context<A> {
             writing: ReentrantMutex::new(writing),
             connections: Mutex::default(),
             connection_ids: ConnectionIds::default(),
+            may_warn_of_sent_state,
             sender,
             inbox,
             class: take(&mut start.class),

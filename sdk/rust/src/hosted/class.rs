@@ -2,6 +2,7 @@
 //! function that creates an *instance*, such as one particular chat room.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -90,10 +91,13 @@ impl Class {
             Duration::from_secs(u32::MAX.into()),
         );
 
+        let may_warn_of_sent_state = Arc::new(AtomicBool::new(!options.raw));
+
         let start: Box<Start> = Box::new(move |start, sender, inbox| {
             Box::pin(instance::run(
                 make.clone(),
                 sleep_after,
+                may_warn_of_sent_state.clone(),
                 start,
                 sender,
                 inbox,

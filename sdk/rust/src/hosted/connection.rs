@@ -145,6 +145,9 @@ struct ConnectionStatus {
     admission: Admission,
     state: LazyJson,
     open: bool,
+    /// Whether the agent has closed the connection with a code that applications use for a failed
+    /// access check.
+    is_rejected: bool,
 }
 
 impl ConnectionStatus {
@@ -188,6 +191,7 @@ impl Connection {
             },
             state,
             open: true,
+            is_rejected: false,
         });
 
         Self(Arc::new(ConnectionData {
@@ -244,6 +248,10 @@ impl Connection {
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.status.lock().open
+    }
+
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.0.status.lock().is_rejected
     }
 
     /// Whether the client is sent identity and state frames.
@@ -305,6 +313,7 @@ impl Connection {
             } else {
                 1011
             };
+            self.0.status.lock().is_rejected = matches!(code, 1008 | 3000..);
             let reason = truncate(reason, CLOSE_REASON_BYTES_MAX);
             self.0.sender.notify(
                 self.frame("close")

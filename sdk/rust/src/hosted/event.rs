@@ -7,6 +7,7 @@
 use std::future::poll_fn;
 use std::mem::take;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use futures_util::future::BoxFuture;
@@ -267,9 +268,26 @@ async fn open_connection<A: Agent>(
     let mut hook = pin!(agent.on_connect(context, connection, upgrade));
     let first_poll = poll_fn(|task_context| Poll::Ready(hook.as_mut().poll(task_context))).await;
     drop(announced);
-    match first_poll {
+    let result = match first_poll {
         Poll::Ready(result) => result,
         Poll::Pending => hook.await,
+    };
+
+    if result.is_err() || connection.is_rejected() {
+        warn_of_sent_state(context, connection);
+    }
+    result
+}
+
+/// Warns that `on_connect` is too late to keep the state from a client.
+fn warn_of_sent_state<A: Agent>(context: &Context<A>, connection: &Connection) {
+    let has_state = size_of::<A::State>() > 0;
+    let may_warn = &context.shared.may_warn_of_sent_state;
+    if has_state && connection.is_protocol_enabled() && may_warn.swap(false, Ordering::Relaxed) {
+        context.log(
+            "on_connect has closed a connection or failed, but the client had already been sent the \
+             state. If that hook checks access, move the check to `admit`.",
+        );
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use crate::error::{GENERIC_FAILURE_MESSAGE, catch_panic};
 pub async fn run<A: Agent>(
     make: Arc<impl Fn(&str) -> A>,
     sleep_after: Duration,
+    may_warn_of_sent_state: Arc<AtomicBool>,
     mut start: Box<IncomingFrame>,
     sender: Arc<InstanceSender>,
     mut inbox: InstanceInbox,
@@ -49,6 +51,7 @@ pub async fn run<A: Agent>(
             &agent,
             sender.clone(),
             inbox.sender.clone(),
+            may_warn_of_sent_state,
             &mut start,
             state::load,
         )?;

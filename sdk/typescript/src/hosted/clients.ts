@@ -5,7 +5,7 @@
 // frame). The field `c` identifies the connection, and `n` identifies the event. This process answers with a `done`
 // frame when it has handled the event.
 
-import { Connection, REPLACED } from "./connection.js";
+import { Connection, type ConnectionContext, REPLACED } from "./connection.js";
 import { ConnectionIds } from "./connection-ids.js";
 import { type EventContext, eventContexts } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
@@ -13,6 +13,7 @@ import type { Frame, ListedConnection } from "./frames.js";
 import { rejectionCloseCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 import { serveClient } from "./routing.js";
+import { warnOnce } from "./warn-once.js";
 
 export class Clients {
   readonly #instance: Instance;
@@ -137,7 +138,7 @@ export class Clients {
         connection.admit(protocol);
         // Do not await `onConnect` here. That hook may wait for the connection to close, and `runInTurn` would block
         // all later hooks for this id in the meantime.
-        connecting = Promise.resolve(agent.onConnect(connection, ctx));
+        connecting = this.#callOnConnect(connection, ctx);
       });
     } finally {
       // Normally, `closed` frees the id. But it ignores a connection that never reached `onConnect`, so free that
@@ -145,6 +146,23 @@ export class Clients {
       if (!isAnnounced) this.#ids.release(connection);
     }
     await connecting;
+  }
+
+  /** Calls `onConnect`, and warns if the hook turns away a client that has already been sent the state. */
+  async #callOnConnect(connection: Connection, ctx: ConnectionContext): Promise<void> {
+    const { agent, hosted, state } = this.#instance;
+    let isRejected = true;
+    try {
+      await agent.onConnect(connection, ctx);
+      isRejected = connection.isRejected;
+    } finally {
+      if (isRejected && state.exists && connection.protocol && !hosted.options.raw) {
+        warnOnce(
+          `${hosted.className}.onConnect has closed a connection or thrown an error, but the client had already been ` +
+            "sent the state. If that hook checks access, move the check to `fetch` or `onBeforeConnect`.",
+        );
+      }
+    }
   }
 
   /**

@@ -9,6 +9,7 @@ import type { Caller, ListedConnection } from "./frames.js";
 import type { Instance } from "./instance.js";
 import { encodeConnectionState, decodeConnectionState, hasChangedFrom } from "./stored-state.js";
 
+const POLICY_VIOLATION = 1008;
 const STATE_BYTES_MAX = 16 * 1024;
 export const REASON_BYTES_MAX = 123;
 export const TAGS_MAX = 10;
@@ -58,6 +59,7 @@ export class Connection<State = unknown> {
    */
   #admitted: boolean;
   #open = true;
+  #isRejected = false;
 
   /** @internal */
   constructor(instance: Instance, listed: ListedConnection, admitted: boolean) {
@@ -154,6 +156,16 @@ export class Connection<State = unknown> {
     });
 
     this.#open = false;
+    this.#isRejected = code === POLICY_VIOLATION || code >= 3000;
+  }
+
+  /**
+   * Whether the agent has closed the connection with a code that applications use for a failed access check.
+   *
+   * @internal
+   */
+  get isRejected(): boolean {
+    return this.#isRejected;
   }
 
   /** @internal */

@@ -34,6 +34,10 @@ export class SharedState {
     return this.#value;
   }
 
+  get exists(): boolean {
+    return this.#value !== undefined;
+  }
+
   /** Returns whether the agent's code has modified the value in place. */
   hasUnstoredChange(): boolean {
     return this.#storedText !== undefined && hasChangedFrom(this.#storedText, this.#value);

@@ -98,6 +98,9 @@ impl Agent for Room {
         upgrade: &Upgrade,
     ) -> Result {
         assert!(upgrade.query("panic").is_none(), "secret of on_connect");
+        if upgrade.query("late").is_some() {
+            connection.close(4001, "Unauthorized");
+        }
         if context.name() == "register" {
             context.broadcast(format!("open {}", connection.id()))?;
         }
