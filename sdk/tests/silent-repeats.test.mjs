@@ -36,6 +36,23 @@ test("a misspelt field and a default from the clock are reported", async () => {
   assert.deepEqual(model.warningCodes, ["input_field_ignored", "input_varies"]);
 });
 
+test("a nested field is reported only if it resembles an absent one", async () => {
+  const input = { "~standard": { validate: (value) => ({ value }) } };
+  const item = { properties: { euros: {}, unitPrice: {}, line2: {} } };
+  const items = { anyOf: [{ items: { $ref: "#/$defs/item" } }, { type: "null" }] };
+  const inputSchema = { properties: { items }, $defs: { item } };
+  const typed = withType(() => {}, { capability: "job", input, inputSchema });
+  const sent = [
+    { euro: 5, colour: "red", line3: "" },
+    { eruos: 5, unit_price: 1 },
+    { euros: 5, euro: 5 },
+  ];
+  const model = new TaskModel({ input: { items: sent } });
+  await model.run(typed);
+  assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
+  assert.match(model.warnings[0].message, /fields 'items\[].eruos', 'items\[].euro', 'items\[].unit_price', and lacks/);
+});
+
 test("a schema that adds a function, or that accepts an input only once, is not reported", async () => {
   const seenIn = new Set();
   const model = new TaskModel({ input: {} });

@@ -11,6 +11,7 @@ from test_error_handling import HandlerTest
 
 from muster_agents import Step, TaskType, TimedOut
 from muster_agents._attempt import going_on
+from muster_agents._typed.task_type import input_warnings
 from muster_agents._worker.handler import with_type
 
 
@@ -19,6 +20,11 @@ class Order:
     number: int
     euros: int = 40
     reference: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
+
+
+@dataclasses.dataclass
+class Basket:
+    orders: list[Order] | None
 
 
 class SilentRepeats(HandlerTest):
@@ -69,6 +75,18 @@ class SilentRepeats(HandlerTest):
         self.task.view["input"] = {"number": 7}
         await self.task.attempt(typed)
         self.assertEqual(self.task.warnings[1:], ["input_varies"])
+
+    async def test_a_nested_field_is_reported_only_if_it_resembles_an_absent_one(self):
+        basket = TaskType("basket", Basket)
+
+        def messages(*orders):
+            return [
+                warning.message for warning in input_warnings(basket, {"orders": [*orders]}, is_replay=False)
+            ]
+
+        self.assertEqual(messages({"number": 7, "colour": "red", "euros2": 1}), [])
+        (message,) = messages({"number": 7, "euro": 5}, {"number": 8, "eruos": 5})
+        self.assertIn("fields 'orders[].eruos', 'orders[].euro', and lacks", message)
 
     async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
         async def order(task):

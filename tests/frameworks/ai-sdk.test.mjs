@@ -508,7 +508,7 @@ test("the state has references to files, and the model gets those within the bud
   const files = await Promise.all(contents.map((content, n) => client.upload(content, { name: `${n}.pdf` })));
   const [seen, states] = [[], []];
   const beginning = ({ text, data }) => text ?? atob(String(data.data ?? data).slice(0, 8));
-  await comparison.onMuster({
+  const { outcomes } = await comparison.onMuster({
     turns: files.map((file) => ({ parts: [file] })),
     script({ prompt }) {
       seen.push(prompt.filter(({ role }) => role === "user").map(({ content }) => beginning(content[0])));
@@ -522,6 +522,8 @@ test("the state has references to files, and the model gets those within the bud
   const note = `[File 1.pdf (application/pdf) at ${files[1].url}, no longer shown]`;
   assert.deepEqual(seen, [["%PDF-a"], ["%PDF-a", "%PDF-b"], ["%PDF-a", note, "%PDF-c"]]);
   assert.ok(states[2].includes(note) && states[2].length < 2_000);
+  const codes = outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
+  assert.deepEqual(codes, [[], [], ["history_shortened"]]);
 });
 
 test("a summary rolls on unseen, is counted, keeps system messages, and is written once through a replay", async () => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 pub trait ShorteningListener: Send + Sync {
     fn on_shortened_list(&self);
+    fn on_unloaded_file(&self);
 }
 
 tokio::task_local! {
@@ -16,4 +17,10 @@ tokio::task_local! {
 /// Gives the current task a warning. Outside a handler, this does nothing.
 pub fn report_shortened_list() {
     let _outside_handler = SHORTENING_LISTENER.try_with(|listener| listener.on_shortened_list());
+}
+
+/// Like [`report_shortened_list`], for a stored file whose content was not loaded. The handler may
+/// have asked for that.
+pub fn report_unloaded_file() {
+    let _outside_handler = SHORTENING_LISTENER.try_with(|listener| listener.on_unloaded_file());
 }

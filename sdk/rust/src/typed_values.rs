@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use self::fields::declared_fields;
+pub use self::fields::FieldMismatch;
 use crate::error::{Error, Result};
 use crate::json::{into_record, object_or_default, or_default, view};
 use crate::parts::{DataPart, PartView, TurnMessage};
@@ -151,41 +151,12 @@ pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Re
     Ok(input)
 }
 
-/// How the fields of a valid input differ from those of its type.
-#[derive(Default)]
-pub struct FieldMismatch {
-    pub unknown: Vec<String>,
-    pub absent: Vec<String>,
-}
-
-impl FieldMismatch {
-    fn new(declared: &[&str], input: &Value) -> Self {
-        let mut mismatch = Self::default();
-        let Some(sent) = input.as_object() else {
-            return mismatch;
-        };
-
-        for name in sent.keys() {
-            // The client's options travel beside a text input.
-            if !declared.contains(&name.as_str()) && name != "options" {
-                mismatch.unknown.push(name.clone());
-            }
-        }
-        for name in declared {
-            if !sent.contains_key(*name) {
-                mismatch.absent.push((*name).to_owned());
-            }
-        }
-        mismatch
-    }
-}
-
 /// Deserializes a task's input. If the input is a chat message, the value is read from its first
 /// `data` part. Without such a part, the value is read from the message's text.
 pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<(T, FieldMismatch)> {
     let decode = |value: &Value| -> Result<(T, FieldMismatch)> {
         let decoded = decode::<T>("invalid_input", "the input", value)?;
-        Ok((decoded, FieldMismatch::new(declared_fields::<T>(), value)))
+        Ok((decoded, FieldMismatch::find::<T>(value)))
     };
     let is_message = is_message(input);
     if is_message {

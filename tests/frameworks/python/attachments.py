@@ -6,6 +6,7 @@ from unittest import mock
 from comparison import IS_FULL_SIZE, Pattern
 from scripted_model import say
 
+from muster_agents._frameworks import state_files
 from muster_agents._rest import attachments
 
 BUDGET_BYTES = 20 * 1024 * 1024 if IS_FULL_SIZE else 512 * 1024
@@ -28,7 +29,11 @@ def check_attachments(comparison, handler):
     a, b, c = (base64.b64encode(it[:6]).decode() for it in contents)
     pattern = Pattern("attachments", script, None, handler, turns=tuple(turns))
     assert attachments._BYTES_MAX == 20 * 1024 * 1024
-    with mock.patch.object(attachments, "_BYTES_MAX", BUDGET_BYTES):
+    with (
+        mock.patch.object(attachments, "_BYTES_MAX", BUDGET_BYTES),
+        mock.patch.object(state_files, "history_shortened", wraps=state_files.history_shortened) as warning,
+    ):
         assert comparison.stored_bytes(pattern) < 100_000
     note = f"[File 1.pdf (application/pdf) at {files[1]['url']}, no longer shown]"
     assert seen == [[a], [a, b], [a, note, c]]
+    assert warning.called

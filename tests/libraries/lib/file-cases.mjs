@@ -5,7 +5,7 @@ import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import http from "node:http";
-import { answer, failureOf, partsOf } from "./project.mjs";
+import { answer, failureOf, partsOf, warningsOf } from "./project.mjs";
 
 const MIB = 1024 * 1024;
 const NAME = 'é "a"/b&c=\n.CSV';
@@ -119,6 +119,21 @@ export const FILE_CASES = {
     assert.deepEqual(urlsOf(reference), [text.url, old.url, image.url]);
     assert.equal(urlsOf(signed)[0], csv);
     assert.deepEqual(Buffer.from(await (await fetch(urlsOf(signed)[2])).arrayBuffer()), png(99));
+    assert.deepEqual(await warningsOf(task), ["history_shortened"]);
+  },
+
+  async "an attachment that a message list leaves out gives a warning, unless it is meant for a tool"(projects) {
+    const project = await projects.withWorker();
+    for (const [name, mediaType, mode, expected] of [
+      ["photo.heic", "image/heic", "content", ["history_shortened"]],
+      ["photo.heic", "image/heic", "reference", []],
+      ["data.zip", "application/zip", "content", []],
+    ]) {
+      const file = await project.client.upload(Buffer.alloc(8), { name, mediaType });
+      const task = await project.submit([["attachments", mode]], { files: [file] });
+      await task.result();
+      assert.deepEqual(await warningsOf(task), expected, `${name} as ${mode}`);
+    }
   },
 };
 

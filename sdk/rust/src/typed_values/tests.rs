@@ -74,3 +74,21 @@ fn a_misspelt_optional_field_is_both_unknown_and_absent() {
     assert_eq!(mismatch.unknown, ["euro"]);
     assert_eq!(mismatch.absent, ["euros"]);
 }
+
+#[test]
+fn a_nested_field_is_misspelt_only_if_it_resembles_an_absent_one() {
+    #[derive(Serialize, Deserialize)]
+    struct Line {
+        euros: Option<u32>,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Basket {
+        lines: Option<Vec<Line>>,
+    }
+
+    let input =
+        json!({ "lines": [{ "colour": "red", "euros2": 1 }, { "euro": 5 }, { "eruos": 5 }] });
+    let (_, mismatch) = decode_input::<Basket>(&input).unwrap();
+    let paths: Vec<String> = mismatch.misspelt.into_keys().collect();
+    assert_eq!(paths, ["lines[].eruos", "lines[].euro"]);
+}

@@ -23,11 +23,15 @@ const mapItems = (messages: ModelMessage[], change: (item: Item) => Item): Model
       : message,
   );
 
-/** Replaces placeholders with the files' content. `files` has a reference for each placeholder, in order. */
+/**
+ * Replaces placeholders with the files' content. `files` has a reference for each placeholder, in order. `onLeftOut` is
+ * called for each placeholder that stays.
+ */
 export async function withFiles(
   attachments: Attachments,
   messages: ModelMessage[],
   files: FilePart[],
+  onLeftOut: () => void,
 ): Promise<ModelMessage[]> {
   const placeholders = files.map(placeholderOf);
   const parts = structuredClone(files);
@@ -39,7 +43,10 @@ export async function withFiles(
 
     const part = parts[next];
     next += 1;
-    if (!part?.file_id) return item;
+    if (!part?.file_id) {
+      onLeftOut();
+      return item;
+    }
     const { url, mediaType, name } = new HistoryFile(part);
     return { type: "file", data: url, mediaType, ...(name && { filename: name }) };
   });

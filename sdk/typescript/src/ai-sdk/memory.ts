@@ -7,7 +7,7 @@ import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
-import { memoryConflict } from "../worker/attempt/warnings.js";
+import { HISTORY_SHORTENED, memoryConflict } from "../worker/attempt/warnings.js";
 import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { transfersOf } from "../worker/operations/uploads.js";
 import { limitDepth } from "./calls.js";
@@ -65,7 +65,8 @@ export async function readMessages(
   const later =
     inputMessages ??
     withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), savedMessages);
-  const allMessages = [...(await withFiles(attachments, savedMessages, files)), ...later];
+  const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn(HISTORY_SHORTENED));
+  const allMessages = [...earlier, ...later];
 
   function save(): void {
     if (name === null) return;

@@ -7,7 +7,7 @@ import type { DiscoveredAgent, DiscoverOptions } from "../client/agents/discover
 import type { Refund, RefundOptions } from "../client/agents/refunds.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
 import { type History, historyOf } from "../client/history/history.js";
-import { shorteningListeners } from "../client/history/normalization.js";
+import { referenceOnlyMessages, shorteningListeners } from "../client/history/normalization.js";
 import { HISTORY_SHORTENED } from "./attempt/warnings.js";
 import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
@@ -205,6 +205,9 @@ export interface WorkerTask<Input = Json> {
   /**
    * Returns the conversation history, including the message of the current turn. To get only the turns that follow a
    * particular turn, pass `{ after: turnId }`. Pass `last: 5` to get at most five earlier turns.
+   *
+   * With `after`, the history lacks the system messages of the first turn. To get them, call `system()` on the result
+   * of `history({ last: 0 })`.
    */
   history: (options?: { after?: string | undefined; last?: number | undefined } & HistoryFiles) => Promise<History>;
   /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
@@ -618,7 +621,10 @@ export async function readHistory(
   );
 
   const warn = (): void => attempt.warn(HISTORY_SHORTENED);
-  for (const message of history) shorteningListeners.set(message, warn);
+  for (const message of history) {
+    shorteningListeners.set(message, warn);
+    if (attachments.wantsReferences) referenceOnlyMessages.add(message);
+  }
   return history;
 }
 

@@ -18,6 +18,7 @@ from .._operations.task_files import transfers_of
 from .._rest.attachments import FILES_MAX, Attachments
 from .._shared.file_values import reference_to
 from .._shared.parts import FilePart
+from .._shared.warnings import history_shortened
 
 T = TypeVar("T")
 
@@ -53,9 +54,11 @@ class StateFiles:
         self.attachments = Attachments(transfers_of(attempt))
         # The file references for the next saved state, oldest first.
         self.references: list[FilePart] = []
+        self._attempt = attempt
         self._as_file = as_file
         self._as_text = as_text
         self._loaded_files: list[_LoadedFile] = []
+        self._unloaded_placeholders: list[Any] = []
 
     async def load(self, state: SavedState, *, restores_new: bool = False) -> None:
         """Loads the files that a saved state lists, so that `restored` can replace their placeholders.
@@ -69,6 +72,7 @@ class StateFiles:
         await self.attachments.load(earlier)
 
         # Only the parts whose content was loaded have a `file_id`.
+        self._unloaded_placeholders = [self._placeholder(part) for part in earlier if "file_id" not in part]
         restorable = [*earlier, *new] if restores_new else earlier
         restored = [_reference_of(part) for part in restorable if "file_id" in part]
         distinct = {str(_reference_of(part)): part for part in [*earlier, *new] if "file_id" in part}
@@ -78,10 +82,12 @@ class StateFiles:
             # A file may appear many times in the conversation, and each occurrence counts towards the size
             # limit. Restore only as many occurrences as were loaded.
             restores_max = restored.count(reference) if reference in earlier else math.inf
-            placeholder = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
             self._loaded_files.append(
-                _LoadedFile(self._as_file(File.of(part)), self._as_text(placeholder), restores_max)
+                _LoadedFile(self._as_file(File.of(part)), self._placeholder(reference), restores_max)
             )
+
+    def _placeholder(self, reference: FilePart) -> Any:
+        return self._as_text(File.of(reference).note.removesuffix("not shown]") + "no longer shown]")
 
     def state_fields(self) -> SavedState:
         """Returns the fields that `load` needs in the next turn's state."""
@@ -104,9 +110,13 @@ class StateFiles:
                 if restores_left[index] and _is_same(item, file.placeholder):
                     restores_left[index] -= 1
                     return copy.deepcopy(file.item)
+
+            if any(_is_same(item, placeholder) for placeholder in self._unloaded_placeholders):
+                self._attempt.warn(history_shortened())
             return item
 
-        return cast(T, _replace_items(value, restore)) if self._loaded_files else value
+        has_files = self._loaded_files or self._unloaded_placeholders
+        return cast(T, _replace_items(value, restore)) if has_files else value
 
 
 def _reference_of(part: FilePart) -> FilePart:

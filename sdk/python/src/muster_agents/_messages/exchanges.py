@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from .._shared.class_paths import pin_class_paths
+from .._shared.file_values import referenced_id
 from .._shared.parts import Part, ToolCallPart
 from .._shared.values import Object, as_text
 from .files import CUT_FILE_NOTE, File, without_files
@@ -117,12 +118,14 @@ def exchanges_of(
     suits: Callable[[File], bool],
     is_older: bool = False,
     on_shortened: Callable[[], None] | None = None,
+    wants_references: bool = False,
 ) -> list[Exchange]:
     """Converts messages into exchanges. A file for which `suits` returns false is replaced with text.
 
-    `on_shortened` is called if the exchanges omit part of a text, a file or a tool call.
+    `on_shortened` is called if the exchanges omit part of a text, a file or a tool call. With
+    `wants_references`, a stored file that was not loaded does not count as omitted.
     """
-    reader = _ExchangeBuilder(suits, is_older)
+    reader = _ExchangeBuilder(suits, is_older, wants_references)
     for number, message in enumerate(messages, 1):
         reader.read(message, is_last=number == len(messages))
 
@@ -158,10 +161,11 @@ def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
 class _ExchangeBuilder:
     """Splits messages into exchanges, and attaches each tool result to its call."""
 
-    def __init__(self, suits: Callable[[File], bool], is_older: bool) -> None:
+    def __init__(self, suits: Callable[[File], bool], is_older: bool, wants_references: bool) -> None:
         self.exchanges: list[Exchange] = []
         self.is_shortened = False
         self._suits = suits
+        self._wants_references = wants_references
         self._is_legacy = is_older
         # Whether the last exchange belongs to the message that is being read.
         self._is_open = False
@@ -215,6 +219,7 @@ class _ExchangeBuilder:
         elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
             # These protocol endpoints store an attachment without a URL as a raw part.
             self._add_paragraph(role, "[Attachment, not shown]")
+            self.is_shortened = True
         elif part["type"] == "raw" and role == "assistant" and part["protocol"] == "openai":
             delta = object_at(part, "event", "delta")
             if is_reasoning(delta):
@@ -283,17 +288,20 @@ class _ExchangeBuilder:
 
     def _add_file(self, role: str, file: File) -> None:
         is_attachment = role == "user" and self._suits(file)
-        if self._is_suspect:
-            text = file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy)
-            self.is_shortened |= is_attachment or text != file.as_text(is_older=self._is_legacy)
-            self._exchange_for_content(role).paragraphs.append(text)
-        elif is_attachment:
-            self._exchange_for_content(role).files.append(file)
-        else:
-            text = file.as_text(is_older=self._is_legacy)
-            self.is_shortened |= text.endswith(CUT_FILE_NOTE)
-            self._add_paragraph(role, text)
         self._is_in_text = False
+        if is_attachment and not self._is_suspect:
+            self._exchange_for_content(role).files.append(file)
+            return
+
+        full_text = file.as_text(is_older=self._is_legacy)
+        text = file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy) if self._is_suspect else full_text
+        is_left_out = role == "user" and text == file.note and self._is_missed(file)
+        self.is_shortened |= is_attachment or is_left_out or text != full_text or text.endswith(CUT_FILE_NOTE)
+        self._exchange_for_content(role).paragraphs.append(text)
+
+    def _is_missed(self, file: File) -> bool:
+        """Returns whether a handler would expect the model to see this file of the user's."""
+        return file.is_meant_for_model and not (self._wants_references and referenced_id(file.link or ""))
 
     def _add_text(self, role: str, text: str) -> None:
         # Ignore blank text after a tool call, because some models write a line break between parallel calls.

@@ -103,6 +103,14 @@ class File:
     def is_image(self) -> bool:
         return self.media_type == "image/*" or (self.media_type in _SIGNATURES and not self.is_pdf)
 
+    @property
+    def is_meant_for_model(self) -> bool:
+        """Whether a user expects a model to read the file. Other files are usually meant for a tool."""
+        return self.media_type.startswith(("image/", "text/")) or self.media_type in (
+            _PDF,
+            "application/json",
+        )
+
     def _link_starts_with(self, *schemes: str) -> bool:
         return (self.link or "").lower().startswith(schemes)
 

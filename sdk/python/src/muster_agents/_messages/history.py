@@ -28,6 +28,8 @@ class History(list[Object]):
     _has_older_lists = False
     # Gives the task a warning. A history that a client has loaded has no task.
     _on_shortened: Callable[[], None] | None = None
+    # Whether the handler has chosen not to load stored files. Their placeholders then need no warning.
+    _wants_references = False
 
     def __getstate__(self) -> Object:
         # A copy may outlive the attempt, and `pickle` cannot store the function.
@@ -57,7 +59,12 @@ class History(list[Object]):
 
     def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
         """:meta private:"""
-        return exchanges_of(self, suits, self._has_older_lists, self._on_shortened)
+        return exchanges_of(self, suits, self._has_older_lists, self._on_shortened, self._wants_references)
+
+    def system(self) -> str:
+        """Returns the text of the system messages, separated by blank lines. It is empty if the history has none."""
+        texts = [message["text"] for message in self if message["role"] in ("system", "developer")]
+        return "\n\n".join(text for text in texts if text)
 
     def openai(self) -> list[Any]:
         """Returns the history as `messages` for OpenAI's Chat Completions API. LangChain accepts the same format."""
@@ -67,6 +74,7 @@ class History(list[Object]):
         """Returns the history as `messages` for Anthropic's API.
 
         `anthropic()` omits system messages, because Anthropic does not accept the `system` role in `messages`.
+        Pass the result of `system()` as the `system` parameter.
         """
         exchanges = [
             exchange

@@ -33,11 +33,13 @@ async def read_turns(
     return await attachments.load_turns([*earlier, {**current, "parts": []}])
 
 
-def history_of(attempt: Attempt, turns: list[Turn]) -> History:
+def history_of(attempt: Attempt, turns: list[Turn], *, wants_references: bool = False) -> History:
     """Returns a history that warns the task if a message list for a model omits some content."""
     # If an older release began this task, format the history as that release did, so that the replay matches.
     history = History.of(turns, bool(attempt.replay.records.legacy_keys))
     history._on_shortened = lambda: attempt.warn(warnings.history_shortened())
+    if wants_references:
+        history._wants_references = True
     return history
 
 

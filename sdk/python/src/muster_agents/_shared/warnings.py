@@ -213,7 +213,7 @@ def agent_not_metered() -> WorkerWarning:
 def history_shortened() -> WorkerWarning:
     return WorkerWarning(
         "history_shortened",
-        "The message list for the model omits part of an earlier text, file or tool call.",
+        "The message list for the model omits all or part of a text, a file or a tool call.",
         "If the model needs that content, send it again, or let a tool read it from the history's `parts`.",
     )
 

@@ -17,6 +17,7 @@ from .._shared.values import Object
 from .._shared.warnings import WorkerWarning, input_field_ignored, input_varies
 from .codecs import check_classes, codec_of
 from .inputs import find_input
+from .misspelt_fields import has_optional_fields, misspelt_fields
 from .shapes import ShapeMismatch
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> 
     codec = task_type._input
     found: list[WorkerWarning] = []
     declared = codec.schema.get("properties", {})
-    if not is_replay and declared.keys() <= {*codec.schema.get("required", ())}:
+    if not is_replay and not has_optional_fields(codec.schema):
         return found
 
     # The application's validators and serializers run here. Their errors must not fail a task whose input is valid.
@@ -155,6 +156,9 @@ def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> 
             has_used_all = len(getattr(decoded, "model_fields_set", ())) >= len(sent)
             if unknown and absent and not has_used_all:
                 found.append(input_field_ignored(unknown, absent))
+
+        if misspelt := misspelt_fields(codec, sent):
+            found.append(input_field_ignored(list(misspelt), list(misspelt.values())))
 
         # The values are compared as JSON, because their classes need not define equality.
         if is_replay and codec.write(decoded) != codec.write(codec.read(sent)):

@@ -103,7 +103,8 @@ class Task(TaskFields):
         """Returns the conversation history, including the message of the current turn.
 
         Pass `after=turn_id` to get only the turns that follow that turn. Pass `last=5` to get at most five earlier
-        turns.
+        turns. With `after`, the history lacks the system messages of the first turn. To get them, call `system()` on
+        the result of `history(last=0)`.
 
         By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
         not fit within that limit stays a reference, which methods such as `History.openai` turn into a text note. With
@@ -112,7 +113,7 @@ class Task(TaskFields):
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
-        return history_of(self._attempt, turns)
+        return history_of(self._attempt, turns, wants_references=files == "reference")
 
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::files::placeholder_text;
+use super::files::{is_meant_for_model, placeholder_text};
 use crate::client::files::file::{File, referenced_id};
 use crate::client::files::transfers::{Transfers, URL_LIFETIME};
 use crate::error::Result;
@@ -226,8 +226,9 @@ fn references_in(turns: &[String]) -> Result<Vec<FileReference>> {
 /// Loads files into turns that are given as JSON text, without changing the rest of that text.
 ///
 /// The turns will be forwarded to another server, which cannot resolve `muster:file:` references.
-/// Any file that is not loaded is therefore replaced with a text note.
-pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
+/// Any file that is not loaded is therefore replaced with a text note. Returns whether that
+/// has happened to a message's file that a model was meant to read.
+pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result<bool> {
     let mut references = references_in(turns)?;
     let message_parts: Vec<&mut Value> = references
         .iter_mut()
@@ -236,16 +237,18 @@ pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> R
         .collect();
     load(transfers, message_parts, HistoryFiles::Content).await?;
 
+    let mut has_left_out = false;
     // Replace from the end, so that the remaining byte ranges stay valid.
     references.sort_by_key(|reference| std::cmp::Reverse(reference.bytes.start));
     for FileReference {
         turn,
         bytes,
         mut part,
-        ..
+        is_in_message,
     } in references
     {
         if stored_id(&part).is_some() {
+            has_left_out |= is_in_message && is_meant_for_model(&part);
             let note = format!("\n\n{}\n\n", placeholder_text(&part));
             let seq = take_field(&mut part, "seq");
             let parent = take_field(&mut part, "parent");
@@ -257,5 +260,5 @@ pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> R
         turns[turn].replace_range(bytes, &part.to_string());
     }
 
-    Ok(())
+    Ok(has_left_out)
 }

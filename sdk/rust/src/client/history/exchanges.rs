@@ -349,24 +349,14 @@ impl ExchangeBuilder {
             }
             "file" => {
                 let file = HistoryFile::from_part(part, is_last);
-                if self.is_suspect {
-                    let text = file.to_text(SUSPECT_LENGTH_MAX);
-                    if (role == "user" && is_supported(&file)) || text != file.to_text(usize::MAX) {
-                        report_shortened_list();
-                    }
-                    self.exchange(role).paragraphs.push(text);
-                    self.is_in_text = false;
-                } else if role == "user" && is_supported(&file) {
-                    self.exchange(role).files.push(file);
-                    self.is_in_text = false;
-                } else {
-                    self.add_paragraph(role, file.to_text(usize::MAX));
-                }
+                let is_attachment = role == "user" && is_supported(&file);
+                self.add_file(role, file, is_attachment);
             }
             "reasoning" if role == "assistant" => self.exchange(role).reasoning.add(part),
             // The OpenAI and AG-UI endpoints store an attachment as a `raw` part if it has no URL.
             "raw" if role == "user" && matches!(fields.protocol, "openai" | "ag-ui") => {
                 self.add_paragraph(role, "[Attachment, not shown]".to_owned());
+                report_shortened_list();
             }
             "raw" if role == "assistant" && fields.protocol == "openai" => {
                 let delta = view::<RawPart>(part).event.delta;
@@ -465,6 +455,28 @@ impl ExchangeBuilder {
         let paragraph = truncate_if_suspect(paragraph, self.is_suspect);
         self.exchange(role).paragraphs.push(paragraph);
         self.is_in_text = false;
+    }
+
+    fn add_file(&mut self, role: &'static str, file: HistoryFile, is_attachment: bool) {
+        self.is_in_text = false;
+        if is_attachment && !self.is_suspect {
+            self.exchange(role).files.push(file);
+            return;
+        }
+
+        let mut text = file.to_text(usize::MAX);
+        if self.is_suspect {
+            let safe_text = file.to_text(SUSPECT_LENGTH_MAX);
+            if is_attachment || safe_text != text {
+                report_shortened_list();
+            }
+            text = safe_text;
+        }
+
+        if role == "user" {
+            file.report_if_left_out(&text);
+        }
+        self.exchange(role).paragraphs.push(text);
     }
 
     fn add_text(&mut self, role: &'static str, content: &str) {

@@ -19,7 +19,7 @@ use crate::client::files::media_types::UNKNOWN_TYPE;
 use crate::json::text;
 use crate::legacy_lists::uses_legacy_lists;
 use crate::parts::PartView;
-use crate::shortened_lists::report_shortened_list;
+use crate::shortened_lists::{report_shortened_list, report_unloaded_file};
 
 const PDF: &str = "application/pdf";
 /// The formats that every provider accepts, each with the offset and the bytes of its file
@@ -156,6 +156,26 @@ impl HistoryFile {
         self.media_type != PDF && self.is_image_or_pdf()
     }
 
+    /// Returns whether a user expects a model to read the file. Other files are usually meant for a
+    /// tool.
+    pub fn is_meant_for_model(&self) -> bool {
+        self.media_type.starts_with("image/")
+            || self.media_type.starts_with("text/")
+            || matches!(self.media_type.as_str(), PDF | "application/json")
+    }
+
+    /// Warns the current task if `shown` is only a note, although a model was meant to read the file.
+    pub fn report_if_left_out(&self, shown: &str) {
+        if !self.is_meant_for_model() || shown != self.to_text(0) {
+            return;
+        }
+        if self.link.starts_with("muster:file:") {
+            report_unloaded_file();
+        } else {
+            report_shortened_list();
+        }
+    }
+
     fn is_image_or_pdf(&self) -> bool {
         self.media_type == "image/*" || has_signature(&self.media_type)
     }
@@ -281,6 +301,11 @@ impl HistoryFile {
 /// Returns the text that replaces a file whose content was not loaded.
 pub fn placeholder_text(part: &Value) -> String {
     HistoryFile::from_part(part, false).to_text(0)
+}
+
+/// Returns whether a user expects a model to read the file in this part.
+pub fn is_meant_for_model(part: &Value) -> bool {
+    HistoryFile::from_part(part, false).is_meant_for_model()
 }
 
 /// Replaces base64 files in a tool's output with text. A model cannot read base64, and each

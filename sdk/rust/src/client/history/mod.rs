@@ -72,6 +72,20 @@ impl History {
         Self(messages)
     }
 
+    /// Returns the text of the system messages, separated by blank lines. It is empty if the
+    /// history has none.
+    #[must_use]
+    pub fn system(&self) -> String {
+        let mut texts = Vec::new();
+        for message in &self.0 {
+            let is_system = matches!(message.role.as_str(), "system" | "developer");
+            if is_system && !message.text.is_empty() {
+                texts.push(message.text.as_str());
+            }
+        }
+        texts.join("\n\n")
+    }
+
     /// Returns the history as `messages` for OpenAI's Chat Completions API.
     #[must_use]
     pub fn openai(&self) -> Vec<Value> {
@@ -82,7 +96,8 @@ impl History {
     }
 
     /// Returns the history as `messages` for Anthropic's API. The list contains no system messages,
-    /// because that API does not accept them there.
+    /// because that API does not accept them there. Pass [`Self::system`] as the `system`
+    /// parameter.
     #[must_use]
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = to_exchanges(&self.0, HistoryFile::is_supported_by_anthropic);

@@ -359,14 +359,21 @@ impl Attempt {
     }
 
     /// Warns if an unknown field of the input may be a misspelt optional field.
-    pub fn warn_of_ignored_fields(
-        &self,
-        FieldMismatch { unknown, absent }: &FieldMismatch,
-    ) -> Result {
-        if unknown.is_empty() || absent.is_empty() {
-            return Ok(());
+    pub fn warn_of_ignored_fields(&self, mismatch: &FieldMismatch) -> Result {
+        let FieldMismatch {
+            unknown,
+            absent,
+            misspelt,
+        } = mismatch;
+        if !unknown.is_empty() && !absent.is_empty() {
+            self.warn(&Warning::input_field_ignored(unknown, absent))?;
         }
-        self.warn(&Warning::input_field_ignored(unknown, absent))
+
+        if !misspelt.is_empty() {
+            let (sent, meant): (Vec<_>, Vec<_>) = misspelt.clone().into_iter().unzip();
+            self.warn(&Warning::input_field_ignored(&sent, &meant))?;
+        }
+        Ok(())
     }
 
     /// Stops the handler, and parks the task for `ms` milliseconds. The task is not woken earlier,
@@ -590,5 +597,12 @@ pub fn ended() -> Error {
 impl ShorteningListener for Attempt {
     fn on_shortened_list(&self) {
         let _never_stops = self.warn(&Warning::history_shortened());
+    }
+
+    fn on_unloaded_file(&self) {
+        let wants_file_references = self.state.lock().wants_file_references;
+        if !wants_file_references {
+            self.on_shortened_list();
+        }
     }
 }

@@ -65,6 +65,8 @@ pub struct AttemptState {
     pub message_ids: HashSet<String>,
     /// The states that the handler saved for later turns, by name.
     pub turn_states: HashMap<String, Value>,
+    /// Whether the handler has chosen not to load the stored files of a history.
+    pub wants_file_references: bool,
     /// An error that fails the task even if the handler catches it.
     pub fault: Option<Error>,
     pub warnings: ReportedWarnings,
@@ -126,6 +128,7 @@ impl AttemptState {
             last_suffixes: HashMap::new(),
             message_ids: HashSet::new(),
             turn_states: HashMap::new(),
+            wants_file_references: false,
             fault: None,
             warnings: ReportedWarnings::default(),
             is_strict: false,

@@ -54,7 +54,7 @@ impl Warning {
 
     pub fn history_shortened() -> Self {
         let message =
-            "The message list for the model omits part of an earlier text, file or tool call.";
+            "The message list for the model omits all or part of a text, a file or a tool call.";
         let remedy = "If the model needs that content, send it again, or let a tool read it from the \
              history's `parts`.";
         Self::new("history_shortened", message.into(), remedy)

@@ -166,6 +166,9 @@ impl Task {
     }
 
     /// Like [`Self::history`], but includes only the turns after the given turn id.
+    ///
+    /// The result lacks the system messages of the first turn. To get them, call
+    /// [`History::system`] on the result of `history_last(0)`.
     pub async fn history_after(&self, turn: Option<&str>) -> Result<History> {
         self.history_with(HistoryFiles::Content, turn, None).await
     }
@@ -194,7 +197,9 @@ impl Task {
         let path = task_path(self.id(), &format!("/history?files=reference{after}{last}"));
         let turns = self.0.api.turns::<Value>(&path).await?;
         let mut turns: Vec<Turn> = turns.into_iter().map(into_record).collect();
+        let wants_file_references = matches!(files, HistoryFiles::Reference);
         load_turns(task_transfers(&self.0), &mut turns, files).await?;
+        self.0.state.lock().wants_file_references |= wants_file_references;
 
         // The output of earlier attempts is omitted, so that a replay sees the same history.
         if let Some(current_turn) = turns.last_mut() {

@@ -19,6 +19,7 @@ use super::handle::{Task, task_transfers};
 use crate::client::history::attachments::load_raw_turns;
 use crate::client::transport::api::task_path;
 use crate::error::Result;
+use crate::shortened_lists::ShorteningListener;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::usage;
 
@@ -78,7 +79,10 @@ impl RawClaim {
             .into_iter()
             .map(|turn| Box::<str>::from(turn).into())
             .collect();
-        load_raw_turns(task_transfers(&self.0), &mut turns).await?;
+        let has_left_out = load_raw_turns(task_transfers(&self.0), &mut turns).await?;
+        if has_left_out {
+            self.0.on_shortened_list();
+        }
         turns
             .into_iter()
             .map(|turn| Ok(serde_json::from_str(&turn)?))

@@ -65,6 +65,10 @@ export class Attachments {
     this.#mode = files;
   }
 
+  get wantsReferences(): boolean {
+    return this.#mode === "reference";
+  }
+
   /**
    * Loads the files that are attached to the turns' messages, and modifies the turns in place. Files in the answers are
    * not loaded.

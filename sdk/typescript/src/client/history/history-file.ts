@@ -21,6 +21,8 @@ const SIGNATURES = new Map([
 /** Matches HEIC, AVIF, BMP, TIFF, SVG and HTML. People often save such files with a wrong extension, such as `.png`. */
 const OTHER_SIGNATURE = /^(....ftyp|BM|II\*\x00|MM\x00\*|<)/s;
 const OTHER_IMAGE_URL = /^[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|$)/i;
+/** The media types that a user expects a model to read. Other files are usually meant for a tool. */
+const READABLE_TYPE = /^(image\/|text\/|application\/(pdf|json)$)/;
 const CONTROL_CHARACTER = /[\x00-\x08\x0e-\x1a]/;
 /** The fields in which MCP, providers and frameworks put a file's type and its base64. */
 const TYPE_FIELDS = ["media_type", "mediaType", "mime_type", "mimeType"];
@@ -93,6 +95,10 @@ export class HistoryFile {
 
   get isImage(): boolean {
     return this.mediaType !== PDF && this.#isImageOrPdf;
+  }
+
+  get isMeantForModel(): boolean {
+    return READABLE_TYPE.test(this.mediaType);
   }
 
   get #isImageOrPdf(): boolean {

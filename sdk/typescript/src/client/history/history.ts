@@ -9,6 +9,7 @@ import {
   normalizeMessages,
   type HistoryMessage,
   olderFormatMessages,
+  SYSTEM_ROLES,
 } from "./normalization.js";
 import type { HistoryFile } from "./history-file.js";
 import { fieldsAt, isReasoning, openaiSignature, providerOptions } from "./reasoning.js";
@@ -18,6 +19,12 @@ export type { HistoryMessage };
 
 /** A conversation's messages, oldest first. */
 export class History extends Array<HistoryMessage> {
+  /** Returns the text of the system messages, separated by blank lines. It is empty if the history has none. */
+  system(): string {
+    const systemMessages = this.filter(({ role, text }) => SYSTEM_ROLES.includes(role) && text !== "");
+    return Array.from(systemMessages, ({ text }) => text).join("\n\n");
+  }
+
   /** Returns the history as `messages` for OpenAI's Chat Completions API. */
   openai(): Json[] {
     return normalizeMessages(this, (file) => file.isSupportedByOpenai()).flatMap(openai);
@@ -25,7 +32,7 @@ export class History extends Array<HistoryMessage> {
 
   /**
    * Returns the history as `messages` for Anthropic's API. The list contains no system messages, because Anthropic does
-   * not accept the `system` role in `messages`.
+   * not accept the `system` role in `messages`. Pass the result of `system()` as the `system` parameter.
    */
   anthropic(): Json[] {
     const normalizedMessages = normalizeMessages(this, (file) => file.isSupportedByAnthropic());

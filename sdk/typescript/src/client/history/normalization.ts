@@ -7,6 +7,7 @@
 // One stored message may contain several model replies, tool calls and results, so it may be split into several
 // messages. Output from a child task or a nested agent is left out.
 
+import { referencedId } from "../files/file-values.js";
 import { CUT_FILE_NOTE, HistoryFile, withoutFiles } from "./history-file.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
 import { asText, type Fields, isFields, type Part } from "../values.js";
@@ -27,7 +28,7 @@ export interface HistoryMessage {
 const NO_MESSAGE = "[No message]";
 export const NO_ANSWER = "[No answer]";
 const NO_RESULT = "[No result]";
-const SYSTEM_ROLES = ["system", "developer"];
+export const SYSTEM_ROLES = ["system", "developer"];
 /**
  * Matches a tool call id that both Anthropic and OpenAI accept. Anthropic restricts the characters, and OpenAI
  * restricts the length.
@@ -103,6 +104,9 @@ export const olderFormatMessages = new WeakSet<HistoryMessage>();
 
 /** For the messages that a task has loaded, the function to call if a message list omits some content. */
 export const shorteningListeners = new WeakMap<HistoryMessage, () => void>();
+
+/** The messages whose stored files the handler has chosen not to load. Their placeholders need no warning. */
+export const referenceOnlyMessages = new WeakSet<HistoryMessage>();
 
 /** One message as every provider accepts it, together with the results of its tool calls. */
 export class NormalizedMessage {
@@ -185,6 +189,7 @@ class HistoryReader {
   #isInText = false;
   #isSuspect = false;
   #usesOlderFormat = false;
+  #wantsReferences = false;
   /**
    * Maps a tool call id to the message that contains the call. Some models reuse the same ids in every reply, so the
    * newest message wins.
@@ -205,6 +210,7 @@ class HistoryReader {
   read(message: HistoryMessage, isLast: boolean): void {
     const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
     this.#usesOlderFormat = olderFormatMessages.has(message);
+    this.#wantsReferences = referenceOnlyMessages.has(message);
     this.#current = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
 
@@ -237,6 +243,7 @@ class HistoryReader {
     } else if (type === "raw" && role === "user" && (protocol === "openai" || protocol === "ag-ui")) {
       // These protocol endpoints store an attachment that has no URL as a raw part.
       this.#addParagraph(role, "[Attachment, not shown]");
+      this.isShortened = true;
     } else if (type === "raw" && role === "assistant" && protocol === "openai") {
       const delta = fieldsAt(part, "event", "delta");
       if (isReasoning(delta)) this.#messageForCall().reasoning.deltas.push(delta);
@@ -301,18 +308,22 @@ class HistoryReader {
 
   #addFile(role: string, file: HistoryFile): void {
     const isAttachment = role === "user" && this.#isSupported(file);
-    if (this.#isSuspect) {
-      const text = file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX);
-      this.isShortened ||= isAttachment || text !== file.asText(this.#usesOlderFormat);
-      this.#messageForContent(role).paragraphs.push(text);
-    } else if (isAttachment) {
-      this.#messageForContent(role).files.push(file);
-    } else {
-      const text = file.asText(this.#usesOlderFormat);
-      this.isShortened ||= text.endsWith(CUT_FILE_NOTE);
-      this.#addParagraph(role, text);
-    }
     this.#isInText = false;
+    if (isAttachment && !this.#isSuspect) {
+      this.#messageForContent(role).files.push(file);
+      return;
+    }
+
+    const fullText = file.asText(this.#usesOlderFormat);
+    const text = this.#isSuspect ? file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX) : fullText;
+    const isLeftOut = role === "user" && text === file.placeholder && this.#isMissed(file);
+    this.isShortened ||= isAttachment || isLeftOut || text !== fullText || text.endsWith(CUT_FILE_NOTE);
+    this.#messageForContent(role).paragraphs.push(text);
+  }
+
+  /** Whether a handler would expect the model to see this file of the user's. */
+  #isMissed(file: HistoryFile): boolean {
+    return file.isMeantForModel && !(this.#wantsReferences && referencedId(file.link));
   }
 
   #addText(role: string, text: string): void {

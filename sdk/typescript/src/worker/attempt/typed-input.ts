@@ -4,35 +4,34 @@ import { jsonSchemaOf } from "../../client/typed/schema.js";
 import { decodeInput, type TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
+import { declaredFields, misspeltFields } from "./misspelt-fields.js";
 import { INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
 
 const YEAR_MS = 365 * 86_400_000;
 
-/** Returns the names of the input's fields. The list is empty if they are unknown, or if any name is allowed. */
-export function declaredFields({ input, inputSchema }: TaskType): string[] {
+/** Returns the JSON Schema of the input. It is empty if the schema library cannot supply one. */
+export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
   try {
-    const { properties, additionalProperties } = (inputSchema ?? (input && jsonSchemaOf(input)) ?? {}) as Fields;
-    return isFields(properties) && !additionalProperties ? Object.keys(properties) : [];
+    return (inputSchema ?? (input && jsonSchemaOf(input)) ?? {}) as Fields;
   } catch {
     // Registering the handler reports this error.
-    return [];
+    return {};
   }
 }
 
-export async function typedInput(
-  attempt: Attempt,
-  type: TaskType,
-  declared: string[],
-  json: unknown,
-): Promise<unknown> {
+export async function typedInput(attempt: Attempt, type: TaskType, schema: Fields, json: unknown): Promise<unknown> {
   let sentValue: unknown;
   const input = await decodeInput(type, json, (value) => (sentValue = value));
 
+  const declared = declaredFields(schema);
   const sent = isFields(sentValue) ? Object.keys(sentValue) : declared;
   const absent = declared.filter((name) => !sent.includes(name));
   // The client's options travel beside a text input.
   const unknown = sent.filter((name) => !declared.includes(name) && name !== "options");
   if (unknown.length > 0 && absent.length > 0) attempt.warn(inputFieldIgnored(unknown, absent));
+
+  const misspelt = misspeltFields(schema, sentValue);
+  if (misspelt.size > 0) attempt.warn(inputFieldIgnored([...misspelt.keys()], [...misspelt.values()]));
 
   if (attempt.replay.records.size > 0) {
     // `Date.now()` changes only once a millisecond. A timer would make the handler's start look unpredictable.

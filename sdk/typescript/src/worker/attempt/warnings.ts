@@ -190,7 +190,7 @@ export const DIRECT_CALL_NOT_METERED: Warning = {
 
 export const HISTORY_SHORTENED: Warning = {
   code: "history_shortened",
-  message: "The message list for the model omits part of an earlier text, file or tool call.",
+  message: "The message list for the model omits all or part of a text, a file or a tool call.",
   remedy: "If the model needs that content, send it again, or let a tool read it from the history's `parts`.",
 };
 

@@ -22,7 +22,7 @@ import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
 import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
-import { declaredFields, typedInput } from "../attempt/typed-input.js";
+import { inputSchemaOf, typedInput } from "../attempt/typed-input.js";
 import { checkTypedOutput } from "../attempt/typed-output.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
@@ -150,10 +150,10 @@ async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown
 
 /** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
-  const declared = declaredFields(type);
+  const schema = inputSchemaOf(type);
   return async (task) => {
     // An undo has no input. It reads `task.undoing` instead.
-    const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, declared, task.input);
+    const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, schema, task.input);
     const output = await collectOutput(await handler(task, input), task);
     await checkTypedOutput(attemptOf(task), type, output);
     return output;

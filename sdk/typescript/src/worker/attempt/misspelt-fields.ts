@@ -1,0 +1,84 @@
+// Finds the fields inside a typed input that the client has probably misspelt.
+//
+// A nested object often comes from another system, and has many fields that the type does not need. An unknown field
+// therefore counts only if its name resembles that of an absent one.
+
+import { type Fields, isFields } from "../../client/values.js";
+
+/** Shorter names, such as `x` and `y`, resemble each other without being misspelt. */
+const NAME_CHARS_MIN = 4;
+
+/** Returns the names of an object's fields. The list is empty if they are unknown, or if any name is allowed. */
+export function declaredFields({ properties, additionalProperties }: Fields): string[] {
+  return isFields(properties) && !additionalProperties ? Object.keys(properties) : [];
+}
+
+/** Maps the path of each misspelt field below the top level, such as `items[].euro`, to the path that was meant. */
+export function misspeltFields(root: Fields, input: unknown): Map<string, string> {
+  const found = new Map<string, string>();
+
+  function visit(unresolved: unknown, value: unknown, path: string): void {
+    if (typeof value !== "object" || value === null) return;
+    const schema = resolved(root, unresolved);
+
+    if (Array.isArray(value)) {
+      const leading: unknown[] = Array.isArray(schema.prefixItems) ? schema.prefixItems : [];
+      for (const [index, item] of value.entries()) visit(leading[index] ?? schema.items, item, `${path}[]`);
+      return;
+    }
+
+    const properties = isFields(schema.properties) ? schema.properties : {};
+    const absent = path === "" ? [] : declaredFields(schema).filter((name) => !Object.hasOwn(value, name));
+    for (const [name, item] of Object.entries(value)) {
+      if (Object.hasOwn(properties, name)) {
+        visit(properties[name], item, path === "" ? name : `${path}.${name}`);
+      } else if (isFields(schema.additionalProperties)) {
+        visit(schema.additionalProperties, item, `${path}[]`);
+      } else {
+        const meant = absent.find((candidate) => areSimilar(name, candidate));
+        if (meant !== undefined) found.set(`${path}.${name}`, `${path}.${meant}`);
+      }
+    }
+  }
+
+  visit(root, input, "");
+  // Every attempt must report the fields in the same order.
+  return new Map([...found].sort(([one], [other]) => (one < other ? -1 : 1)));
+}
+
+/** Follows a reference, and unwraps a nullable type. A real union gives an empty schema, as its member is unknown. */
+function resolved(root: Fields, schema: unknown): Fields {
+  if (!isFields(schema)) return {};
+
+  const members: unknown[] = Array.isArray(schema.anyOf) ? schema.anyOf : [schema];
+  const [member, ...others] = members.filter(isFields).filter(({ type }) => type !== "null");
+  if (!member || others.length > 0) return {};
+  if (typeof member.$ref !== "string") return member;
+
+  let target: unknown = root;
+  for (const key of member.$ref.split("/").slice(1)) target = isFields(target) ? target[key] : undefined;
+  return isFields(target) ? target : {};
+}
+
+/** Whether two names differ only in case, in separators, and in one letter or one swap of neighbouring letters. */
+function areSimilar(name: string, otherName: string): boolean {
+  const one = [...name.toLowerCase().replace(/[_-]/g, "")];
+  const other = [...otherName.toLowerCase().replace(/[_-]/g, "")];
+  const isShort = Math.max(one.length, other.length) < NAME_CHARS_MIN;
+
+  while (one.length > 0 && one.at(-1) === other.at(-1)) {
+    one.pop();
+    other.pop();
+  }
+  while (one.length > 0 && one[0] === other[0]) {
+    one.shift();
+    other.shift();
+  }
+
+  const rest = [...one, ...other].join("");
+  if (rest === "") return true;
+  // Names such as `line1` and `line2` belong to different fields.
+  if (isShort || /[0-9]/.test(rest)) return false;
+  const isSwap = one.length === 2 && other.length === 2 && one[0] === other[1] && one[1] === other[0];
+  return isSwap || Math.max(one.length, other.length) === 1;
+}
