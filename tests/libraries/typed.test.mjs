@@ -172,6 +172,14 @@ test("typed calls in Rust", async (t) => {
   assert.deepEqual(await (await project.client.submit("refunds")).result(), [1, 2, 3]);
   const { code, details } = await failureOf(await project.client.submit("refund", { number: "seven" }));
   assert.deepEqual([code, details.field], ["invalid_input", "number"]);
+
+  const basket = await project.client.submit("basket", { lines: [{ colour: "red" }, { euro: 5 }], line: 1 });
+  await basket.result();
+  assert.deepEqual(
+    (await basket.get()).warnings.map(({ message }) => message),
+    ["The input has the unknown fields 'lines[].euro', and lacks the optional fields 'lines[].euros'."],
+  );
+
   const key = project.env.MUSTER_CLIENT_KEY;
   assert.match(
     (await project.server.request("GET", "/a2a/refund/.well-known/agent-card.json", { key })).text,

@@ -14,6 +14,17 @@ struct Receipt {
     paid: u32,
 }
 
+#[derive(Serialize, Deserialize)]
+struct Basket {
+    lines: Option<Vec<Line>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Line {
+    euros: Option<u32>,
+}
+
+const BASKET: TaskType<Basket, ()> = TaskType::new("basket");
 const REFUND: TaskType<Order, Receipt> = TaskType::new("refund");
 
 pub fn add_handlers(worker: Worker) -> Worker {
@@ -23,6 +34,7 @@ pub fn add_handlers(worker: Worker) -> Worker {
         .typed_task(REFUND, options, async |_, order| {
             Ok(Receipt { paid: order.number })
         })
+        .typed_task(BASKET, HandlerOptions::slots(1), async |_, _| Ok(()))
         .task("refunds", 1, async |task| {
             let client = Client::from_env()?;
             let of_child = REFUND.call(&task, &Order { number: 1 }).await?;
