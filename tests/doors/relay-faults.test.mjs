@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Client } from "../../sdk/typescript/dist/index.js";
 import { Chat, textOf } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
@@ -108,6 +109,22 @@ test("the task has a warning for dropped request fields, a truncated answer and 
   }
 });
 
+test("the work id that the server receives stays the same in every retry", async () => {
+  const server = await recording(world.open, (response) => response.writeHead(400).end("{}"));
+  const { fleet } = await behind("openai", server);
+  const ids = [(await fleet.give({ input: "pay" })).id];
+  while (ids.length < 3) {
+    await fleet.reaches({ id: ids.at(-1) }, "failed");
+    ids.push((await fleet.ok(fleet.client, `POST /${ids.at(-1)}/retry`)).id);
+  }
+  await fleet.reaches({ id: ids.at(-1) }, "failed");
+
+  assert.deepEqual(
+    server.requests.map(({ headers }) => [headers["muster-task"], headers["muster-work-id"]]),
+    ids.map((id) => [id, ids[0]]),
+  );
+});
+
 test("a task with a budget has a warning if an agent server reports no usage, in its response or to Muster", async () => {
   const completed = { result: { statusUpdate: { taskId: "t", status: { state: "TASK_STATE_COMPLETED" } } } };
   const server = await recording(world.open, async (response, { body, headers }) => {
@@ -138,6 +155,18 @@ test("the turn after a failed one has a warning if the relay shortens the histor
   const site = await behind("openai", server);
   const chat = site.doors.chat();
   for (const text of ["long".repeat(10_000), "again"]) await chat.sendMessage({ text });
+  assert.match(String(await warningsOf(site)), /^history_shortened: /);
+});
+
+test("a task has a warning if an attachment is too large for the relay to load", async () => {
+  const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
+  const server = await recording(world.open, (response) =>
+    response.end(sse(delta({ content: "a" }), delta({}, "stop"), usage, "[DONE]")),
+  );
+  const site = await behind("openai", server);
+  const client = new Client({ url: world.server.url, key: site.fleet.client.key });
+  const file = await client.upload(Buffer.alloc(20 * 1024 * 1024 + 1), { name: "contract.pdf" });
+  await (await client.submit(site.fleet.capability, "Read it.", { files: [file] })).result();
   assert.match(String(await warningsOf(site)), /^history_shortened: /);
 });
 
