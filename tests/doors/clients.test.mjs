@@ -6,6 +6,7 @@ import { describe, test } from "node:test";
 import { act, answers } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
+import { commit, record } from "../harness/step-records.mjs";
 import { DAY_MS } from "../harness/time.mjs";
 import { PYTHON } from "../libraries/lib/project.mjs";
 import { testDoors } from "./lib/cases.mjs";
@@ -101,6 +102,78 @@ describe("clients", () => {
     const { message } = (await chat.completions.create(doors.completion("tool"))).choices[0];
     await chat.completions.create({ model, messages: [user("tool"), message, user("no")] });
     assert.equal(await statusOfPrevious(), "cancelled");
+  });
+
+  test("a changed history that starts a task again causes a warning, if the task had run a step", async () => {
+    const fleet = await world.fleet();
+    const doors = await doorsOf(fleet);
+    const worker = await fleet.worker({ records: {} });
+    const { chat, responses } = doors.openai();
+    const model = doors.target;
+    const user = (content) => ({ role: "user", content });
+
+    // Each client returns a function that sends the tool's result after a history of our choice.
+    async function completionsClient() {
+      const { message } = (await chat.completions.create({ model, messages: [user("pay")] })).choices[0];
+      const result = { role: "tool", tool_call_id: message.tool_calls[0].id, content: "ok" };
+      return (text) => chat.completions.create({ model, messages: [user(text), message, result] });
+    }
+    async function responsesClient() {
+      const { output } = await responses.create({ model, input: [user("pay")] });
+      const result = { type: "function_call_output", call_id: output.at(-1).call_id, output: "ok" };
+      return (text) => responses.create({ model, input: [user(text), ...output, result] });
+    }
+
+    for (const client of [completionsClient, responsesClient]) {
+      for (const [hasStep, text, expected] of [
+        [true, "a summary", ["task_restarted"]],
+        [true, "pay", []],
+        [false, "a summary", []],
+      ]) {
+        const calling = client();
+        const first = await worker.next();
+        if (hasStep) await commit(worker, first, [record(1, "charge")]);
+        const part = { type: "tool_call", id: "c", name: "pay", arguments: "{}", done: true };
+        await act(worker, "stream_chunk", first, { part });
+        await act(worker, "release", first, { questions: [{ id: "run", kind: "tool", call: "c" }] });
+
+        const answering = (await calling)(text);
+        const second = await worker.next();
+        await act(worker, "complete", second, { output: "done" });
+        await answering;
+        const { warnings = [] } = await fleet.show(second.task);
+        const codes = warnings.map(({ code }) => code);
+        assert.deepEqual(codes, expected, `${client.name}, ${hasStep}, ${text}`);
+      }
+    }
+  });
+
+  test("an AG-UI client is told if its answer came after a different one, or after the task's end", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    async function ignoredAfter(closeQuestion, payload, followUp) {
+      const agent = doors.agent();
+      await say(agent, "approve");
+      await closeQuestion(worker.claims.at(-1).task);
+
+      const ignored = [];
+      const onCustomEvent = ({ event }) => void (event.name === "answer_ignored" && ignored.push(event.value));
+      agent.subscribe({ onCustomEvent });
+      if (followUp) agent.addMessage({ id: uuid(), role: "user", content: followUp });
+      await resume(agent, payload);
+      return ignored;
+    }
+    async function approveElsewhere(task) {
+      await doors.fetch(`/api/v1/tasks/${task.id}/answers`, answers("ok", true));
+      await fleet.reaches(task, "completed");
+    }
+    const cancel = (task) => fleet.ok(fleet.client, `POST /${task.id}/cancel`, {});
+
+    const ignored = [{ interruptIds: ["ok"] }];
+    assert.deepEqual(await ignoredAfter(() => {}, false), []);
+    assert.deepEqual(await ignoredAfter(approveElsewhere, true), []);
+    assert.deepEqual(await ignoredAfter(approveElsewhere, false), ignored);
+    assert.deepEqual(await ignoredAfter(approveElsewhere, false, "and then"), ignored);
+    assert.deepEqual(await ignoredAfter(cancel, true), ignored);
   });
 
   test("MCP reads a task's output to name the call of an approval without a prompt", async () => {

@@ -57,6 +57,18 @@ describe("stored warnings", () => {
     assert.equal((await fleet.ok(fleet.client, `POST /${task.id}/retry`)).warnings, undefined);
   });
 
+  test("a task that is full of lesser warnings still takes a serious one", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const task = await fleet.give();
+    const claim = await worker.next();
+    await warn(worker, claim, ...Array.from({ length: 16 }, (_, number) => warning(`lesser_${number}`)));
+    await warn(worker, claim, warning("lesser"), warning("step_not_replayed"), warning("step_not_replayed", "Again."));
+
+    const { warnings } = await fleet.show(task);
+    assert.deepEqual([warnings.length, warnings.at(-1).code], [17, "step_not_replayed"]);
+  });
+
   test("the command and the console show a warning as text", async () => {
     const [fleet, { server }] = [await world.fleet(), world];
     const worker = await fleet.worker();

@@ -35,6 +35,7 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Conversations;
@@ -219,7 +220,32 @@ impl Conversations {
         }
 
         let _quota_guard = self.admit_end_user(sender, &task).await?;
+        self.warn_if_restarted(&mut task, request);
         self.submitter.submit(task.into()).await
+    }
+
+    /// Warns a new task that starts the work of an earlier task again.
+    fn warn_if_restarted(&self, task: &mut Task, request: &TurnRequest) {
+        let (Some(earlier_id), Some(record)) = (request.restarted_task, &mut task.queue) else {
+            return;
+        };
+
+        let warning = TaskWarning::from_server(
+            "task_restarted",
+            format!(
+                "The request answered the task {earlier_id}, but that task had ended, or the request \
+                 changed its model or its earlier messages. This task starts from the beginning, so \
+                 the steps of that task may run again."
+            ),
+            "Send the answers with the same model and the same earlier messages, or use the Responses \
+             endpoint with `previous_response_id`.",
+            task.created_at,
+        );
+
+        let label = [("code", warning.metric_label())];
+        let counters = &self.context.metrics.task_warnings;
+        counters.get_or_create(&label).inc();
+        record.warnings.push(warning);
     }
 
     /// Builds the task request for a turn. If the request names no capability or agent, the caller
@@ -406,6 +432,7 @@ impl Conversations {
             if is_instruction { "" } else { &input.text },
         );
 
+        self.warn_if_restarted(&mut task, &request);
         let mut job = Job::new_task(Arc::new(task));
         if request.has_ignored_messages {
             job.warn_of_ignored_messages();

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::step_records::record::StepKind;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TaskStatus, TimelineEntry};
 
@@ -79,6 +80,14 @@ impl TaskQueries {
     /// anyone.
     pub async fn get_without_input(&self, id: TaskId) -> StoreResult<Task> {
         self.context.store.task_without_input(id).await
+    }
+
+    /// Returns whether the task has recorded a step or a call. Its waits do not count.
+    pub async fn has_steps_or_calls(&self, id: TaskId) -> StoreResult<bool> {
+        let records = self.context.store.step_outlines(id).await?;
+        Ok(records
+            .iter()
+            .any(|record| matches!(record.kind, StepKind::Step | StepKind::Call)))
     }
 
     /// Returns the id of the newest retry of a failed or cancelled task, if it has one.

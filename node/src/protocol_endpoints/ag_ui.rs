@@ -41,10 +41,12 @@ pub async fn run(
     let run = RunInput::parse(&client.parse_body(&body)?)?;
     client.admit_stream()?;
 
+    let mut ignored_interrupt_ids = Vec::new();
+    let run_start = start_run(&client, &target, &run, &mut ignored_interrupt_ids);
     let Some(AgUiRunStart {
         start,
         snapshot_task,
-    }) = Box::pin(start_run(&client, &target, &run)).await?
+    }) = Box::pin(run_start).await?
     else {
         client
             .app
@@ -66,6 +68,7 @@ pub async fn run(
     );
     // With `?replay=true`, the newest message is sent again together with its tool calls.
     encoder.replays_calls = params.replay == Some(true);
+    encoder.ignored_interrupt_ids = ignored_interrupt_ids;
     if let Some(task) = snapshot_task {
         load_history(&client, task, &mut encoder).await?;
     }
@@ -81,11 +84,12 @@ struct AgUiRunStart {
 }
 
 /// Finds, answers or creates the run's task. Returns `None` if the conversation has no turn and the
-/// run does not create one.
+/// run does not create one. Adds the interrupts that the run answers too late to `ignored_ids`.
 async fn start_run(
     client: &EndpointClient,
     target: &TaskTarget,
     run: &RunInput,
+    ignored_ids: &mut Vec<String>,
 ) -> Result<Option<AgUiRunStart>, Refusal> {
     let conversations = &client.app.core.conversations;
     let conversation_id = client.conversation_id(&run.thread_id, "threadId")?;
@@ -124,7 +128,8 @@ async fn start_run(
     // answers are skipped here, and the follow-up interrupts the current turn.
     if run.has_answers()
         && !(has_follow_up && run.cancels_all_interrupts())
-        && let Some(answered) = answer_current_turn(client, conversation_id, run).await?
+        && let Some(answered) =
+            answer_current_turn(client, conversation_id, run, ignored_ids).await?
     {
         if has_follow_up && let Some(mut new_message) = new_message {
             new_message.request.if_busy = Some(TurnBusyPolicy::Queue);
@@ -173,6 +178,7 @@ async fn answer_current_turn(
     client: &EndpointClient,
     conversation: ConversationId,
     run: &RunInput,
+    ignored_ids: &mut Vec<String>,
 ) -> Result<Option<AgUiRunStart>, Refusal> {
     let Some(id) = client
         .app
@@ -193,11 +199,13 @@ async fn answer_current_turn(
         })
         .await?;
 
+    let parts = start.output.parts();
+    ignored_ids.extend(run.ignored_interrupt_ids(parts, &start.answered_question_ids));
     if start.answered_question_ids.is_empty() {
         return Ok(None);
     }
 
-    let needs_snapshot = !is_up_to_date(run, id, start.output.parts());
+    let needs_snapshot = !is_up_to_date(run, id, parts);
     Ok(Some(AgUiRunStart {
         start,
         snapshot_task: needs_snapshot.then_some(task),

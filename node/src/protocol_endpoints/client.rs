@@ -24,10 +24,10 @@ use muster_protocol::protocol_endpoints::follower::TaskOutput;
 use muster_protocol::protocol_endpoints::history::NewUserMessage;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::questions::{
     AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use serde::Deserialize;
 
 use crate::app::App;
@@ -395,6 +395,22 @@ impl EndpointClient {
             Err(refusal) if !is_too_late(&refusal) => Err(refusal),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether a new task that takes the place of this one could repeat its effects. A task
+    /// without steps or children, such as a relayed model's, loses nothing when it starts again. The
+    /// id comes from the client's history, so the task may not exist.
+    pub async fn has_work_to_repeat(&self, id: TaskId) -> Result<bool, Refusal> {
+        let task = match self.get_task(id).await {
+            Err(refusal) if refusal.code == ErrorCode::NotFound => return Ok(false),
+            task => task?,
+        };
+        // A client that edits the history of a completed task asks for new work on purpose.
+        if task.status == TaskStatus::Completed {
+            return Ok(false);
+        }
+
+        Ok(self.app.core.tasks.queries.has_steps_or_calls(id).await?)
     }
 
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {

@@ -177,7 +177,12 @@ async fn find_or_create_task(
         }
     }
 
-    let turn = request.to_turn_request(is_trusted)?;
+    let mut turn = request.to_turn_request(is_trusted)?;
+    if let Some(task) = request.continued_task_id()
+        && Box::pin(client.has_work_to_repeat(task)).await?
+    {
+        turn.restarted_task = Some(task);
+    }
     if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
     }

@@ -451,7 +451,13 @@ async fn handle_full_history(
         }
     }
 
-    let turn = request.first_turn(client.is_trusted())?;
+    let mut turn = request.first_turn(client.is_trusted())?;
+    if let Some(task) = request.answered_task_id()
+        && Box::pin(client.has_work_to_repeat(task)).await?
+    {
+        turn.restarted_task = Some(task);
+    }
+
     if let Some(task) = abandoned_task {
         client.cancel_if_open(&task).await?;
     } else if let Some(task) = request.interrupted_task_id() {

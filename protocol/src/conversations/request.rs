@@ -89,6 +89,11 @@ macro_rules! turn_request {
             #[serde(skip)]
             #[schema(ignore)]
             pub has_ignored_messages: bool,
+            /// The task whose steps this turn may repeat, because a protocol endpoint's client has
+            /// answered that task but could not continue it.
+            #[serde(skip)]
+            #[schema(ignore)]
+            pub restarted_task: Option<TaskId>,
             /// This field is parsed only so that it can be rejected with a helpful error.
             #[schema(ignore)]
             input: Option<Json>,

@@ -103,6 +103,8 @@ pub struct RunEncoder {
     /// those events include the message's tool calls. The client must opt in, because some clients
     /// run a call every time that they receive it.
     pub replays_calls: bool,
+    /// The interrupts that the request answered too late. The client is told when the run starts.
+    pub ignored_interrupt_ids: Vec<String>,
     /// Set while a crashed worker's output still has to be removed from the client. The removal
     /// begins when a new worker takes over, and can finish only when that worker starts its first
     /// message.
@@ -155,6 +157,7 @@ impl RunEncoder {
                 .filter_map(|message| message.string("id"))
                 .collect(),
             replays_calls: false,
+            ignored_interrupt_ids: Vec::new(),
             retraction: None,
             writer: EventWriter::new(&task_id.to_string(), run.earlier_call_ids().collect()),
             spans: SpanTracker::default(),
@@ -412,6 +415,12 @@ impl Encoder for RunEncoder {
 
     fn begin(&mut self, parts: &[StreamPart], is_output_complete: bool, events: &mut Vec<Object>) {
         events.push(self.ids.clone().with("type", "RUN_STARTED"));
+        // An error would end the run, and the client would not see what has happened instead.
+        if !self.ignored_interrupt_ids.is_empty() {
+            let value = object! { "interruptIds": self.ignored_interrupt_ids };
+            events.push(object! { "type": "CUSTOM", "name": "answer_ignored", "value": value });
+        }
+
         if !self.needs_snapshot {
             events.extend(self.mark_as_sent(parts).open_starts);
         } else if is_output_complete && open_questions(parts).is_empty() {

@@ -19,10 +19,10 @@ use crate::protocol_endpoints::history::{
 };
 use crate::protocol_endpoints::object::{Object, as_text, object};
 use crate::protocol_endpoints::questions::{
-    error_answer, own_call_id, sounds_like_yes, value_answer,
+    error_answer, own_call_id, questions_in, sounds_like_yes, value_answer,
 };
 use crate::streams::part::{PartKind, StreamPart};
-use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion};
+use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion, fingerprint};
 
 pub struct RunInput {
     pub thread_id: String,
@@ -198,6 +198,66 @@ impl RunInput {
             extra: AG_UI.wrap(entry.clone()),
             ..parsed_answer
         })
+    }
+
+    /// Returns the ids of the interrupts whose answers in `resume` had no effect. `parts` is the
+    /// current turn's output, and `accepted_ids` are the questions that this run has just answered.
+    #[must_use]
+    pub fn ignored_interrupt_ids(
+        &self,
+        parts: &[StreamPart],
+        accepted_ids: &[String],
+    ) -> Vec<String> {
+        let mut ignored_ids = Vec::new();
+        for entry in &self.resume {
+            let id = entry.text("interruptId").into_owned();
+            if accepted_ids.contains(&id) {
+                continue;
+            }
+
+            let stored_answer = parts.iter().rfind(|part| {
+                part.kind == PartKind::Answer && part.string("question").as_ref() == Some(&id)
+            });
+            let is_ignored = match stored_answer {
+                Some(stored_answer) => !self.repeats_answer(entry, stored_answer, parts),
+                // Cancelling a question that has closed without an answer loses nothing.
+                None => entry.text("status") != "cancelled",
+            };
+            if is_ignored {
+                ignored_ids.push(id);
+            }
+        }
+
+        ignored_ids
+    }
+
+    /// Returns whether an entry of `resume` says the same as the answer that the task has received.
+    fn repeats_answer(
+        &self,
+        entry: &Object,
+        stored_answer: &StreamPart,
+        parts: &[StreamPart],
+    ) -> bool {
+        // The stored value may have been converted to the question's schema, so a resent entry is
+        // recognised by its stored copy.
+        let entry_copy = AG_UI.wrap(entry.clone());
+        if entry_copy.as_ref().map(fingerprint) == stored_answer.get("extra").map(fingerprint) {
+            return true;
+        }
+
+        let question = parts
+            .iter()
+            .flat_map(questions_in)
+            .find(|question| entry.text("interruptId") == question.id);
+        let Some(answer) = question.and_then(|question| self.answer_for(&question)) else {
+            return false;
+        };
+        let first_answer = TaskAnswer {
+            value: stored_answer.get("value").cloned(),
+            error: stored_answer.get("error").cloned(),
+            ..TaskAnswer::default()
+        };
+        answer.fingerprint() == first_answer.fingerprint()
     }
 
     #[must_use]
