@@ -181,6 +181,28 @@ describe("cleanups", () => {
     await act(pool, "complete", claim);
   });
 
+  test("an erasure names the unfinished cleanups of its own tasks", async () => {
+    const { fleet, worker, cleaner, claimed, defer, cleanUp } = await setUp();
+    const erase = (path) => fleet.node.ok("DELETE", `/api/v1/${path}`, credentialOf(fleet.client));
+
+    const ended = await claimed();
+    await defer(ended, "fails");
+    await defer(ended, "completes");
+    await act(worker, "complete", ended);
+    await cleanUp();
+    const failed = await cleaner.next();
+    await act(cleaner, "fail", failed, { error: "busy", retry: false });
+    assert.deepEqual((await erase(`tasks/${ended.task.id}`)).remaining_cleanups, [failed.task.id]);
+
+    // This cleanup is submitted only when the erasure cancels the turn.
+    await new Chat(fleet).send("secret", { external_client: "visitor" });
+    const parked = await worker.next();
+    await defer(parked, "waits");
+    await act(worker, "release", parked, { questions: [{ id: "q", kind: "input" }] });
+    const { remaining_cleanups } = await erase("external-clients/visitor");
+    assert.deepEqual(remaining_cleanups, [(await cleanUp()).id]);
+  });
+
   test("erasing the agent that deferred a cleanup drops it with a warning", async () => {
     const { fleet, agent, claimed, defer, list } = await setUp();
     const claim = await claimed({ provider_agent_id: agent.id });

@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
@@ -44,12 +45,25 @@ const RUNNING_MAX: usize = 8;
 
 /// How much an erasure has deleted. Files that were deleted together with their tasks may be
 /// missing from the count.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct ErasedCounts {
     pub tasks: usize,
     pub files: usize,
     /// Schedules are counted only when an end user is erased.
     pub schedules: usize,
+    /// Remainders are listed only when an end user is erased.
+    pub remainders: ErasureRemainders,
+}
+
+/// What may still have a copy of the erased data. Each list has a limited length.
+#[derive(Clone, Debug, Default)]
+pub struct ErasureRemainders {
+    /// The tasks that retries link to the erased task.
+    pub copies: Vec<TaskId>,
+    /// The cleanups of the erased tasks that have not completed.
+    pub cleanups: Vec<TaskId>,
+    /// The other owners' agents that have created children of the erased tasks.
+    pub sellers: Vec<AgentId>,
 }
 
 type RunningErasure = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
@@ -189,6 +203,7 @@ impl Erasure {
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;
+        let mut remainders = ErasureRemainders::default();
         match subject {
             ErasureSubject::EndUser(client, name) => {
                 let owner = ConversationOwner {
@@ -202,11 +217,15 @@ impl Erasure {
                 };
                 schedules = delete_schedules().await?;
 
+                // The sellers' children are found through the tasks, so read them first.
+                let selection = TaskSelection::OfEndUser(*client, name.clone());
+                let store = &self.core.store;
+                remainders.sellers = store.sellers_with_children(selection.clone()).await?;
+
                 // Repeat until nothing is left, because a schedule can start a task, and an open
                 // task can create a schedule.
                 loop {
-                    self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased)
-                        .await?;
+                    self.erase_tasks(selection.clone(), &mut erased).await?;
                     if delete_schedules().await? == 0 {
                         break;
                     }
@@ -217,6 +236,7 @@ impl Erasure {
                     .files
                     .erase(FileSelection::OfEndUser(owner), vec![*client])
                     .await?;
+                remainders.cleanups = self.unfinished_cleanups(*client, &erased).await?;
             }
             ErasureSubject::User(_) | ErasureSubject::Agent(_) => {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?
@@ -229,6 +249,7 @@ impl Erasure {
             tasks: erased.tasks,
             files: erased.files,
             schedules,
+            remainders,
         })
     }
 }

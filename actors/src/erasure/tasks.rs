@@ -8,19 +8,19 @@
 //! * A `Pacer` pauses between the transactions of background work, so that requests are not
 //!   delayed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::tasks::refunds::check_none_disputed;
 use smol_str::SmolStr;
 
-use super::Erasure;
-use crate::ports::store::erasure::{TaskErasureStep, TaskSelection};
+use super::{Erasure, ErasureRemainders};
+use crate::ports::store::erasure::{LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection};
 use crate::ports::store::if_found;
 use crate::runtime::pacing::Pacer;
 
@@ -35,6 +35,8 @@ pub(super) struct ErasureProgress {
     pub files: usize,
     /// The capabilities that the deleted tasks named.
     pub capabilities: BTreeSet<SmolStr>,
+    /// The deleted tasks. They are not collected for an account, which may have millions of tasks.
+    pub task_ids: HashSet<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -61,14 +63,14 @@ pub(super) fn ignore_if_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result
 }
 
 impl Erasure {
-    /// Erases one task with its descendants. Returns the tasks that still have a copy of its data,
-    /// because retries link them to it. They are not erased, because a client may delete a failed
-    /// task and still need the result of its retry.
+    /// Erases one task with its descendants, and returns what may still have a copy of its data.
+    /// Its retries are not erased, because a client may delete a failed task and still need the
+    /// result of its retry.
     ///
     /// # Errors
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
     /// open, or if the payment for the task or a descendant is disputed.
-    pub async fn erase_task(&self, task: &Task) -> Result<Vec<TaskId>, Refusal> {
+    pub async fn erase_task(&self, task: &Task) -> Result<ErasureRemainders, Refusal> {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
@@ -77,6 +79,9 @@ impl Erasure {
 
         // The links are deleted with the task, so read them first.
         let linked_tasks = self.core.store.tasks_linked_by_retries(task.id).await?;
+        let selection = TaskSelection::One(task.id);
+        let store = &self.core.store;
+        let sellers = store.sellers_with_children(selection.clone()).await?;
 
         if let Some(conversation) = task.conversation_if_turn() {
             let open_turns = self
@@ -91,13 +96,37 @@ impl Erasure {
         // the task. The erasure finds them through an index. Older releases stored responses
         // without indexing them, so index those responses first.
         self.core.store.index_responses().await?;
-        self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
-            .await?;
+        let mut erased = ErasureProgress::default();
+        self.erase_tasks(selection, &mut erased).await?;
         // Delete the files that were attached only to the erased tasks.
         self.core.files.delete_released(vec![task.client]).await?;
         self.core.journals.clear().await?;
 
-        Box::pin(self.tasks_with_content(linked_tasks)).await
+        Ok(ErasureRemainders {
+            copies: Box::pin(self.tasks_with_content(linked_tasks)).await?,
+            cleanups: self.unfinished_cleanups(task.client, &erased).await?,
+            sellers,
+        })
+    }
+
+    /// Returns some cleanups of the erased tasks that keep their input, because they have not
+    /// completed. The cleanups of another owner than `client`'s are private, and are left out.
+    pub(super) async fn unfinished_cleanups(
+        &self,
+        client: AgentId,
+        erased: &ErasureProgress,
+    ) -> Result<Vec<TaskId>, Refusal> {
+        let mut ids = Vec::new();
+        for task in self.core.store.unfinished_orphaned_cleanups(client).await? {
+            if let Some(cleanup) = task.cleanup()
+                && erased.task_ids.contains(&cleanup.task_id)
+            {
+                ids.push(task.id);
+            }
+        }
+
+        ids.truncate(LISTED_RECORDS_MAX);
+        Ok(ids)
     }
 
     /// Leaves out the tasks that were deleted, or whose content was erased with their conversation.
@@ -130,6 +159,10 @@ impl Erasure {
                 TaskErasureStep::Deleted(deleted) => {
                     self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
+                    if !matches!(selection, TaskSelection::OfClients(_)) {
+                        erased.task_ids.extend(deleted.iter().map(|task| task.id));
+                    }
+
                     let remaining_capacity = CAPABILITIES_MAX - erased.capabilities.len();
                     erased.capabilities.extend(
                         deleted

@@ -110,6 +110,12 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn tasks_linked_by_retries(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Returns some of the tasks with an open dispute that erasing this selection would delete.
     async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of the other owners' agents whose child tasks would outlive the erasure of this
+    /// selection.
+    async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>>;
+    /// Returns the newest cleanups that still have their content although their task was erased,
+    /// without their inputs. Only the cleanups of this agent's owner are returned.
+    async fn unfinished_orphaned_cleanups(&self, agent: AgentId) -> StoreResult<Vec<Task>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
     /// Erases the content of some completed cleanups whose own task was erased. Returns their ids.

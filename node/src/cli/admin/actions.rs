@@ -219,6 +219,7 @@ pub(crate) async fn delete_with_data(
     }
 
     print(&serde_json::to_string_pretty(&response)?);
+    output::warn_of_erasure_remainders(&response);
     if response["removed"] == false {
         output::print_to_stderr(
             "There is a lot of data to delete. The server continues the deletion in the background.",

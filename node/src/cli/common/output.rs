@@ -54,6 +54,32 @@ pub fn print_to_stderr(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_for_terminal(text));
 }
 
+/// Writes a warning that ends with a response's list of ids, unless the list is absent.
+pub fn warn_of_ids(warning: &str, ids: &Value) {
+    let Some(ids) = ids.as_array() else {
+        return;
+    };
+
+    let ids: Vec<&str> = ids.iter().filter_map(Value::as_str).collect();
+    print_to_stderr(&format!("{warning}: {}", ids.join(", ")));
+}
+
+/// Names what may still have a copy of the data, according to an erasure's response.
+pub fn warn_of_erasure_remainders(response: &Value) {
+    warn_of_ids(
+        "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too",
+        &response["remaining_copies"],
+    );
+    warn_of_ids(
+        "These cleanups keep their input until they complete. If one has failed, retry it or delete it",
+        &response["remaining_cleanups"],
+    );
+    warn_of_ids(
+        "These agents of other owners keep child tasks that may contain the data. Ask their owners to erase them",
+        &response["remaining_with_sellers"],
+    );
+}
+
 /// Writes to standard output and flushes it. Returns false if the write fails, which usually means
 /// that the pipe was closed.
 pub fn write_to_stdout(text: &str) -> bool {

@@ -79,19 +79,6 @@ pub(crate) fn parse_task_id(text: &str) -> Result<TaskId, &'static str> {
         .map_err(|_| "must be an id from `muster tasks`")
 }
 
-fn warn_of_remaining_copies(removed: &Value) {
-    let Some(copies) = removed["remaining_copies"].as_array() else {
-        return;
-    };
-
-    let ids: Vec<&str> = copies.iter().filter_map(Value::as_str).collect();
-    let warning = format!(
-        "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too: {}",
-        ids.join(", ")
-    );
-    output::print_to_stderr(&warning);
-}
-
 async fn answer(target: SingleTaskArguments, question: &str, text: String) -> Result<(), RunError> {
     let value = input::parse_json(&text).unwrap_or(Value::String(text));
     let body = json!({ "answers": [{ "question": question, "value": value }] });
@@ -131,7 +118,7 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
                 .client()?
                 .send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None)
                 .await?;
-            warn_of_remaining_copies(&removed);
+            output::warn_of_erasure_remainders(&removed);
             print(&if json {
                 output::json_array(vec![removed])
             } else {

@@ -4,6 +4,7 @@
 //! is the agent that submitted it. An end user, which the API calls an `external_client`, is a
 //! person on whose behalf that agent submits tasks.
 
+use muster_actors::erasure::ErasureRemainders;
 use muster_actors::ports::store::erasure::ErasureSubject;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -32,6 +33,16 @@ pub struct ErasedResponse {
     /// 404 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,
+    /// The cleanups of the deleted tasks that have not completed. Each keeps its input until it completes or you delete
+    /// it. Lists at most 20 tasks, and is absent if there are none. Present only when you delete an end user.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_cleanups: Vec<TaskId>,
+    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 20 agents, and is absent if
+    /// there are none. Present only when you delete an end user.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_with_sellers: Vec<AgentId>,
 }
 
 /// Confirms the deletion of a task.
@@ -45,20 +56,34 @@ pub struct RemovedTaskResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_copies: Vec<TaskId>,
+    /// The cleanups of the deleted tasks that have not completed. Each keeps its input until it completes or you delete
+    /// it. Lists at most 20 tasks, and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_cleanups: Vec<TaskId>,
+    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 20 agents, and is absent if
+    /// there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_with_sellers: Vec<AgentId>,
 }
 
 async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
     let is_end_user = matches!(subject, ErasureSubject::EndUser(..));
     // There are no counts yet if the erasure continues in the background.
     let counts = app.erasure.erase(subject).await?;
-    let tasks_deleted = counts.map(|counts| counts.tasks);
-    let may_have_data =
-        counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
+    let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
+    let may_have_data = counts
+        .as_ref()
+        .is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
     let found = is_end_user.then_some(may_have_data);
+    let remainders = counts.map(|counts| counts.remainders).unwrap_or_default();
     let erased = ErasedResponse {
         removed: tasks_deleted.is_some(),
         tasks_deleted,
         found,
+        remaining_cleanups: remainders.cleanups,
+        remaining_with_sellers: remainders.sellers,
     };
 
     if erased.removed {
@@ -76,10 +101,16 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
     responses((status = 200, body = Envelope<RemovedTaskResponse>), ErrorResponses))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = require_role(&app, &caller, id, TaskRole::Client).await?;
-    let remaining_copies = app.erasure.erase_task(&task).await?;
+    let ErasureRemainders {
+        copies,
+        cleanups,
+        sellers,
+    } = app.erasure.erase_task(&task).await?;
     ApiResponse::ok(&RemovedTaskResponse {
         removed: true,
-        remaining_copies,
+        remaining_copies: copies,
+        remaining_cleanups: cleanups,
+        remaining_with_sellers: sellers,
     })
 }
 

@@ -4,7 +4,7 @@
 //! A cleanup needs its input until it has completed. Erasing a task therefore only lists its
 //! cleanups in the table `orphaned_cleanups`, and a periodic job erases them later.
 
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::generic_error;
 use muster_protocol::tasks::record::Task;
@@ -13,20 +13,43 @@ use super::tasks;
 use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
-use crate::tables::tasks::{chunk_deletion, retries};
+use crate::tables::tasks::{boundary, chunk_deletion, retries};
 
 /// The maximum number of cleanups that one transaction erases.
 const CLEANUPS_MAX: usize = 32;
+/// The maximum number of unfinished cleanups that are read to find those of one erasure.
+const UNFINISHED_CLEANUPS_MAX: usize = 1_000;
+
+/// Returns the SQL condition that a row of `orphaned_cleanups`, or one of its retries, has completed.
+fn has_completed() -> String {
+    format!(
+        "EXISTS ({} SELECT 1 FROM later WHERE (SELECT r.status FROM tasks r WHERE r.id = later.id) = 'completed')",
+        retries::later_query("orphaned_cleanups.task")
+    )
+}
 
 /// Returns some cleanups of erased tasks that are no longer needed, because the cleanup or one of its
 /// retries has completed.
 pub async fn finished_cleanups(sql: &Sql<'_>) -> Result<Vec<TaskId>, SqlFailure> {
     let query = format!(
-        "SELECT task FROM orphaned_cleanups WHERE EXISTS ({} SELECT 1 FROM later
-            WHERE (SELECT r.status FROM tasks r WHERE r.id = later.id) = 'completed') LIMIT {CLEANUPS_MAX}",
-        retries::later_query("orphaned_cleanups.task")
+        "SELECT task FROM orphaned_cleanups WHERE {} LIMIT {CLEANUPS_MAX}",
+        has_completed()
     );
     sql.many(&query, &[], |row| row.take()).await
+}
+
+/// Returns the newest cleanups of erased tasks that are still needed, and that belong to the owner
+/// of `agent`.
+pub async fn unfinished_cleanups(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Task>, SqlFailure> {
+    let query = format!(
+        "SELECT {columns} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM orphaned_cleanups WHERE NOT {has_completed}))
+            AND {side} = (SELECT coalesce(a.owner, a.id) FROM agents a WHERE a.id = ?1)
+        ORDER BY id DESC LIMIT {UNFINISHED_CLEANUPS_MAX}",
+        columns = *WITHOUT_INPUT,
+        has_completed = has_completed(),
+        side = boundary::side("tasks"),
+    );
+    sql.many(&query, &values![agent], read_task).await
 }
 
 /// Erases these cleanups, and lists their retries for erasure, because a retry has the same input.

@@ -7,7 +7,7 @@ use muster_actors::ports::store::erasure::{
 use muster_protocol::base::ids::{LedgerEntryId, TaskId};
 use muster_protocol::tasks::refunds::open_dispute_tag_id;
 
-use super::tasks::OF_END_USER;
+use super::tasks::selection_condition;
 use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
@@ -65,14 +65,7 @@ pub async fn find_disputed_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
 ) -> Result<Vec<TaskId>, SqlFailure> {
-    let (condition, mut values) = match selection {
-        TaskSelection::One(id) => ("id = ?1", Vec::from(values![*id])),
-        TaskSelection::OfClients(clients) => {
-            ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
-        }
-        TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
-    };
-
+    let (condition, mut values) = selection_condition(selection);
     values.extend(values![open_dispute_tag_id()]);
     let disputed = is_disputed("tree", &format!("?{}", values.len()));
 

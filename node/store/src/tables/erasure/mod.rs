@@ -107,6 +107,21 @@ impl ErasureStore for SqlStore {
             .await
     }
 
+    async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>> {
+        self.read(transaction!(|sql| tasks::find_sellers_with_children(
+            sql, &selection
+        )
+        .await))
+            .await
+    }
+
+    async fn unfinished_orphaned_cleanups(&self, agent: AgentId) -> StoreResult<Vec<Task>> {
+        self.read(transaction!(
+            |sql| content::unfinished_cleanups(sql, agent).await
+        ))
+        .await
+    }
+
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>> {
         self.write(transaction!(
             |sql| tasks::erase_next_tasks(sql, &selection).await

@@ -6,7 +6,7 @@ use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
     AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
 };
-use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{WebhookEventKind, without_content};
@@ -114,6 +114,38 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Sq
         |row| row.take(),
     )
     .await
+}
+
+/// Returns the SQL condition for the selected rows of `tasks`, and its parameters.
+pub fn selection_condition(selection: &TaskSelection) -> (&'static str, Vec<Value<'_>>) {
+    match selection {
+        TaskSelection::One(id) => ("id = ?1", Vec::from(values![*id])),
+        TaskSelection::OfClients(clients) => {
+            ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
+        }
+        TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
+    }
+}
+
+/// Returns some of the other owners' agents that have created children of the selected tasks, or of
+/// the descendants that would be erased with them.
+pub async fn find_sellers_with_children(
+    sql: &Sql<'_>,
+    selection: &TaskSelection,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let (condition, values) = selection_condition(selection);
+    let root_side = boundary::side("tasks");
+    let child_side = boundary::side("c");
+
+    // The search stops at a seller's child, because the seller's own suppliers are private.
+    let query = format!(
+        "WITH RECURSIVE tree (id, client, side, buyers_side) AS (
+            SELECT id, client, {root_side}, {root_side} FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, c.client, {child_side}, tree.buyers_side FROM tree JOIN tasks c ON c.parent = tree.id
+                WHERE tree.side = tree.buyers_side)
+        SELECT DISTINCT client FROM tree WHERE side <> buyers_side ORDER BY client LIMIT {LISTED_RECORDS_MAX}"
+    );
+    sql.many(&query, &values, |row| row.take()).await
 }
 
 struct SelectedTask {
