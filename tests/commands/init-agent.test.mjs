@@ -248,6 +248,31 @@ test("add_agents accepts only free agents of the app's owner, and can be repeate
   await assertAppHasAgents("open", [free]);
 });
 
+test("an update of an app names the settings and the agents that it has removed", async () => {
+  const owner = await server.user();
+  const [kept, dropped] = [await server.agent({ owner }), await server.agent({ owner })];
+  const required = { agent_id: kept.id, targets: ["chat"] };
+  const end_users = { ...required, turns_per_minute: 5, task: { deadline_ms: 60_000, budget: { tokens: 9 } } };
+  const body = { name: "shrinking", agents: [kept.id, dropped.id], end_users };
+  const { id } = await server.ok("POST", "/api/v1/apps", { token: owner.token, body });
+  async function removedBy(body) {
+    const updated = await server.ok("PATCH", `/api/v1/apps/${id}`, { token: owner.token, body });
+    return [updated.removed_settings?.toSorted(), updated.unbound_agents];
+  }
+
+  assert.deepEqual(await removedBy({ end_users: { ...end_users, targets: ["*"] } }), [undefined, undefined]);
+  assert.deepEqual(await removedBy({ end_users: { ...required, task: { deadline_ms: 90_000 } } }), [
+    ["end_users.task.budget", "end_users.turns_per_minute"],
+    undefined,
+  ]);
+
+  const bind = () => muster(["app", "bind", id, kept.id, "--url", server.url, "--token", owner.token]);
+  const { stdout, stderr } = await bind();
+  assert.deepEqual(JSON.parse(stdout).unbound_agents, [dropped.id]);
+  assert.match(stderr, new RegExp(`no longer bound to the app: ${dropped.id}`));
+  assert.equal((await bind()).stderr, "");
+});
+
 test("a user token sets up only that user's agents", async (t) => {
   const home = await DevFolder.open(t);
   const user = await server.user();

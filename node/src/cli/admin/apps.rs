@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::lists;
 use crate::cli::common::output;
 use crate::cli::{
-    RunError, ServerArguments, encode_path_segment, non_empty_items, parse_restriction,
+    RunError, ServerArguments, encode_path_segment, non_empty_items, parse_restriction, print,
     print_all_pages, request_and_print,
 };
 use crate::config;
@@ -235,7 +235,15 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
         AppCommand::Bind { app, agent, server } => {
             let body = json!({ "agents": non_empty_items(&agent) });
             let path = app_path(&server, &app).await?;
-            request_and_print(&server, Method::PATCH, &path, Some(body)).await
+            let client = server.client()?;
+            let updated_app = client.send(Method::PATCH, &path, Some(&body)).await?;
+
+            print(&serde_json::to_string_pretty(&updated_app)?);
+            output::warn_of_ids(
+                "The new list replaces the old one, so these agents are no longer bound to the app",
+                &updated_app["unbound_agents"],
+            );
+            Ok(())
         }
         AppCommand::Namespace {
             app,

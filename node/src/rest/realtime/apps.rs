@@ -19,6 +19,7 @@ use muster_protocol::realtime::app::{
 };
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::auth::Caller;
@@ -122,6 +123,42 @@ impl AppView {
     }
 }
 
+/// An app that was just updated. The request replaces `agents` and `end_users` as a whole, so the
+/// response names what they have lost.
+#[derive(Serialize, ToSchema)]
+pub struct UpdatedApp {
+    #[serde(flatten)]
+    app: AppView,
+    /// The agents that this request has unbound. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    unbound_agents: Vec<AgentId>,
+    /// The earlier settings that the request's `end_users` object omits, such as `end_users.task.budget`. Absent if there
+    /// are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    removed_settings: Vec<String>,
+}
+
+/// Returns the paths of the fields that `before` has and `after` lacks, at any depth.
+fn removed_fields(path: &str, before: &Value, after: &Value) -> Vec<String> {
+    let (Value::Object(fields_before), Value::Object(fields_after)) = (before, after) else {
+        return Vec::new();
+    };
+
+    let mut removed_paths = Vec::new();
+    for (name, value_before) in fields_before {
+        let field_path = format!("{path}.{name}");
+        match fields_after.get(name) {
+            Some(value_after) => {
+                removed_paths.extend(removed_fields(&field_path, value_before, value_after));
+            }
+            None => removed_paths.push(field_path),
+        }
+    }
+    removed_paths
+}
+
 /// Deduplicates and validates the agents that are to be added to an app. Each agent must belong to
 /// the app's owner. Adding an agent lets the app's tokens read that agent's data, so a user must
 /// not be able to add someone else's agent.
@@ -197,7 +234,7 @@ pub(crate) async fn update_app(
     app: &State,
     caller: &Caller,
     id: AppId,
-    change: impl Fn(&mut RealtimeApp, &mut Vec<AgentId>) -> Result<(), Refusal>,
+    mut change: impl FnMut(&mut RealtimeApp, &mut Vec<AgentId>) -> Result<(), Refusal>,
 ) -> Result<RealtimeApp, ApiRejection> {
     loop {
         // The agents are read after the app, so the app's revision also detects a change to them.
@@ -337,7 +374,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> ApiResult {
 /// Updates an app's name, limits, agents or end users. Open connections keep their limits.
 #[utoipa::path(patch, path = "/api/v1/apps/{id}", request_body = AppRequest,
     params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<AppView>), ErrorResponses))]
+    responses((status = 200, body = Envelope<UpdatedApp>), ErrorResponses))]
 pub async fn update(
     app: State,
     caller: Caller,
@@ -357,7 +394,12 @@ pub async fn update(
         end_users::check_settings(&app, owner, settings).await?;
     }
 
+    let mut unbound_agents: Vec<AgentId> = Vec::new();
+    let mut earlier_settings: Option<EndUserSettings> = None;
     let changed = update_app(&app, &caller, id, |changed, agents| {
+        let earlier_agents = agents.clone();
+        earlier_settings.clone_from(&changed.end_users);
+
         changed.name = request.name.clone().unwrap_or_else(|| changed.name.clone());
         changed.limits = request.limits.apply_to(changed.limits);
 
@@ -370,9 +412,25 @@ pub async fn update(
             changed.is_bound = true;
         }
 
+        unbound_agents = earlier_agents;
+        unbound_agents.retain(|agent| !agents.contains(agent));
         end_users::apply_settings(&app, changed, request.end_users.as_ref(), agents)
-    });
-    ApiResponse::ok(&AppView::load(&app, &changed.await?).await?)
+    })
+    .await?;
+
+    let settings_before: Option<Value> = Json::from_value(&earlier_settings).parse().ok();
+    let settings_after: Option<Value> = Json::from_value(&changed.end_users).parse().ok();
+    let removed_settings = removed_fields(
+        "end_users",
+        &settings_before.unwrap_or_default(),
+        &settings_after.unwrap_or_default(),
+    );
+
+    ApiResponse::ok(&UpdatedApp {
+        app: AppView::load(&app, &changed).await?,
+        unbound_agents,
+        removed_settings,
+    })
 }
 
 /// Removes an app and its keys, and closes their connections.
