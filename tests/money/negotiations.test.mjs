@@ -755,7 +755,9 @@ onNegotiationsNode("negotiations", [], (world) => {
     const signature = provider.signer.sign(
       `muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`,
     );
-    await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, { public_key: later.publicKey, signature });
+    const change = { public_key: later.publicKey, signature };
+    const replaced = await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, change);
+    assert.deepEqual(replaced.negotiations_with_old_key, [id]);
     const renewed = { ...provider, signer: later };
     assertRefused(
       await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, renewed, 1, "100")),

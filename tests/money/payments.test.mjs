@@ -521,10 +521,17 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
       pair.a.id,
       Buffer.from(fresh.publicKey, "base64").toString("hex"),
     ].join("\n");
-    await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, {
+    const replaced = await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, {
       key: pair.a.key,
       body: { public_key: fresh.publicKey, signature: pair.a.signer.sign(change) },
     });
+    assert.deepEqual(replaced.channels_with_old_key, [pair.id]);
+    const unchanged = await world.server.ok("PUT", `/api/v1/agents/${pair.b.id}/public_key`, {
+      key: pair.b.key,
+      body: { public_key: pair.b.signer.publicKey },
+    });
+    assert.equal(unchanged.channels_with_old_key, undefined);
+
     const { propose, text } = await pair.transfer(pair.a, "1");
     assert.equal(
       (await one.ask("propose_transfer", { ...propose, signature: fresh.sign(statements.propose(text)) })).refused

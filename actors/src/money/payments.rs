@@ -520,6 +520,16 @@ impl Payments {
         self.context.store.payment_channels(agent, page).await
     }
 
+    pub async fn list_of_agent_by_status(
+        &self,
+        agent: AgentId,
+        status: ChannelStatus,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
+        let store = &self.context.store;
+        store.agents_payment_channels_in(agent, status, page).await
+    }
+
     pub async fn list_by_status(
         &self,
         status: ChannelStatus,

@@ -13,6 +13,7 @@
 pub mod analytics;
 pub mod blocks;
 pub mod discovery;
+mod former_keys;
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::storage::RECORD_BYTES;
@@ -27,7 +28,7 @@ use muster_protocol::agents::input_schemas::{SchemaChanges, validate_changes};
 use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::base::ids::{AgentId, CredentialId, NegotiationId, PaymentChannelId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
@@ -673,6 +674,23 @@ pub struct NewPublicKey {
     signature: Option<String>,
 }
 
+/// An agent whose signing key was just set.
+#[derive(Serialize, ToSchema)]
+pub struct AgentWithNewKey {
+    #[serde(flatten)]
+    agent: AgentView,
+    /// The unfinished payment channels in which a former key can still sign for the agent. If that key was stolen,
+    /// dispute or close them. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    channels_with_old_key: Vec<PaymentChannelId>,
+    /// The open negotiations in which a former key can still sign for the agent. If that key was stolen, reject them.
+    /// Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    negotiations_with_old_key: Vec<NegotiationId>,
+}
+
 /// Sets an agent's signing key.
 ///
 /// You must sign the new key with the old key. Someone who steals the agent's API key therefore
@@ -683,7 +701,7 @@ pub struct NewPublicKey {
 #[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
+    responses((status = 200, body = Envelope<AgentWithNewKey>), ErrorResponses))]
 pub async fn set_public_key(
     app: State,
     origin: RequestOrigin,
@@ -739,9 +757,12 @@ pub async fn set_public_key(
             Ok(Agent { public_key: Some(key), ..agent })
         })
         .await?;
-    ApiResponse::ok(&AgentView::new(
-        &agent,
-        app.core.is_online_for_messages(id),
-        true,
-    ))
+
+    let channels_with_old_key = former_keys::find_channels(&app, id, key).await?;
+    let negotiations_with_old_key = former_keys::find_negotiations(&app, id, key).await?;
+    ApiResponse::ok(&AgentWithNewKey {
+        agent: AgentView::new(&agent, app.core.is_online_for_messages(id), true),
+        channels_with_old_key,
+        negotiations_with_old_key,
+    })
 }
