@@ -173,6 +173,16 @@ onAnalyticsNode(
   },
 );
 
+onAnalyticsNode("too many alerts", [...PROMPT, "alerts.conditions_max=1", "alerts.stalled_open_min=1"], (world) => {
+  test("the node logs that it does not raise some alerts", async () => {
+    const { server } = world;
+    const client = await server.agent();
+    for (const agent of [await server.agent(), await server.agent()]) await server.task(client, agent);
+    await world.advance(11 * 60_000);
+    await until("it is logged", () => /"level":"WARN".*some alerts are not raised/.test(server.logs));
+  });
+});
+
 onAnalyticsNode("figures that are dropped", [...PROMPT, "limits.analytics_entries_max=1"], (world) => {
   test("a node that drops figures raises a global alert, and tasks go on", async () => {
     const { server } = world;

@@ -130,6 +130,8 @@ struct AlertState {
     stranded_search_due_ms: u64,
     /// The earliest time of the next search for failing schedules.
     schedule_search_due_ms: u64,
+    /// The earliest time of the next log line about an alert that exceeds `conditions_max`.
+    overflow_log_due_ms: u64,
 }
 
 /// The maximum number of agents whose analytics are read in one round.
@@ -140,6 +142,8 @@ const STORE_ALERT_DURATION_MS: u64 = 60_000;
 /// schedules reads every schedule. The pause after a search is at least this many times as long as
 /// the search.
 const SEARCH_PAUSE_FACTOR: u64 = 20;
+/// The pause between log lines about alerts that exceed `conditions_max`.
+const OVERFLOW_LOG_PAUSE_MS: u64 = 600_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// A webhook is behind once its events have waited for this long.
@@ -817,7 +821,19 @@ impl Alerts {
             condition.clone(),
             current_severity,
             self.settings.conditions_max,
-        )?;
+        );
+
+        let is_dropped =
+            current_severity.is_some() && state.active.reported_severity(&condition).is_none();
+        let now_ms = self.context.environment.monotonic_ms();
+        if is_dropped && now_ms >= state.overflow_log_due_ms {
+            state.overflow_log_due_ms = now_ms + OVERFLOW_LOG_PAUSE_MS;
+            tracing::warn!(
+                kind = kind.as_str(),
+                "some alerts are not raised, because alerts.conditions_max alerts are already active"
+            );
+        }
+        let change = change?;
 
         let at = self.context.environment.now();
         let id = MessageId::new(at, self.context.environment.id_entropy());

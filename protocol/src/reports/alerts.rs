@@ -57,7 +57,7 @@ pub struct AlertSettings {
     /// The node raises an alert if a handler sends a message that follows at least this many
     /// messages, each of which a handler sent in reply to the one before.
     pub message_chain_depth: u32,
-    /// The maximum number of active alerts. Further alerts are not reported.
+    /// The maximum number of active alerts. Further alerts are not raised, and the node logs a warning instead.
     pub conditions_max: usize,
     /// How many agents the node examines each time that it checks the alert conditions. If there
     /// are more agents, the next check continues where the previous check stopped.
