@@ -187,6 +187,50 @@ test("a replay does not repeat the handler's own edit of a large variable or a b
   assert.deepEqual(codesOf(world), Array(4).fill(["run_state_changed"]));
 });
 
+test("a replay restores a subclass of Map without calling its `get`", async () => {
+  class DefaultMap extends Map {
+    #misses = [];
+
+    get(key) {
+      if (!this.has(key)) {
+        this.#misses.push(String(key));
+        this.set(key, []);
+      }
+      return super.get(key);
+    }
+
+    get misses() {
+      return this.#misses;
+    }
+  }
+  async function turn(world, _, task) {
+    const groups = new DefaultMap([["drinks", []]]);
+    await runTool(world, () => [groups.get("drinks").push("tea"), groups.get("food").push("bun")]);
+    await task.approve("Pay?");
+    return [Array.from(groups, ([key, items]) => `${String(key)}: ${items}`), groups.misses];
+  }
+  const world = await oneTurn({ script: calling("add"), turn });
+  assert.deepEqual(world.results, [[["drinks: tea", "food: bun"], ["food"]]]);
+  assert.deepEqual(codesOf(world), [[]]);
+});
+
+test("data that a tool only reads does not keep a replay from restoring the small array beside it", async () => {
+  // No single object is large here, so only knowing that it outlives the attempt helps.
+  const shelves = Array.from({ length: 100 }, () => Array(500).fill(0));
+  async function turn(world, text, task) {
+    const session = { catalog: text === "shared" ? shelves : Array(50_000).fill(0), cart: [] };
+    await runTool(world, async () => {
+      for (let count = 0; count < 50; count += 1) await null;
+      return session.cart.push("tea");
+    });
+    await task.approve("Pay?");
+    return session.cart;
+  }
+  const world = await comparison.onMuster({ turns: ["shared", "own"], script: calling("add"), turn });
+  assert.deepEqual(world.results, [["tea"], ["tea"]]);
+  assert.deepEqual(codesOf(world), [[], []]);
+});
+
 test("a tool may use or create a Muster client, in a variable or in its context", async () => {
   const options = { url: comparison.server.url, key: comparison.server.env.MUSTER_CLIENT_KEY };
   async function turn(world, _, task) {

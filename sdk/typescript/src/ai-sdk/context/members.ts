@@ -126,9 +126,11 @@ export class Inspector {
     return privateFields ? members.set(PRIVATE_FIELDS, privateFields) : members;
   }
 
-  /** Like `members`, but does not copy a map. A replay may read a large one for each of many changes. */
+  /** Like `members`, but does not copy a plain map. A replay may read a large one for each of many changes. */
   currentMembers(value: unknown): Members | undefined {
-    return this.tracks(value) && value instanceof Map ? (value as Members) : this.members(value);
+    // A subclass may have private fields, or a `get` that inserts the missing key.
+    const isPlainMap = isData(value) && value instanceof Map;
+    return isPlainMap && this.tracks(value) ? (value as Members) : this.members(value);
   }
 
   childOf(owner: unknown, key: unknown): unknown {
@@ -143,14 +145,18 @@ export class Inspector {
   }
 }
 
-/** Returns the nearest values that the origins lead to. The search follows at most `limit` references. */
-export function reachFrom(origins: unknown[], limit: number): { values: Set<unknown>; isComplete: boolean } {
+/** Returns the nearest values that the origins lead to. It follows at most `limit` references, and none out of `ends`. */
+export function reachFrom(
+  origins: unknown[],
+  limit: number,
+  ends?: ReadonlySet<unknown>,
+): { values: Set<unknown>; isComplete: boolean } {
   const values = new Set(origins);
   let remaining = limit;
   let isComplete = true;
   for (const value of values) {
     if (!isObject(value) || isResource(value) || ArrayBuffer.isView(value)) continue;
-    if (types.isModuleNamespaceObject(value)) continue;
+    if (types.isModuleNamespaceObject(value) || ends?.has(value)) continue;
     const size = sizeOf(value);
     if (size > remaining) {
       isComplete = false;

@@ -117,7 +117,9 @@ export class Tracker {
     this.#look(active);
     const smallRoots = Object.keys(call.roots).filter((name) => !call.largeRoots.includes(name));
     // A large root may contain a small one, which then keeps limits of its own.
-    for (const name of [...smallRoots, ...call.largeRoots]) this.#snapshot.addRoot(call.roots[name]);
+    for (const name of [...smallRoots, ...call.largeRoots]) {
+      this.#snapshot.addRoot(call.roots[name], name.startsWith(VARIABLE) ? call.shared : new Set());
+    }
     this.#running.add(call);
   }
 

@@ -88,7 +88,7 @@ export class HandlerVariables {
     const roots = rootsFor(candidates, shared);
     return {
       roots,
-      largeRoots: Object.keys(roots).filter((name) => !reachFrom([roots[name]], VALUES_MAX).isComplete),
+      largeRoots: Object.keys(roots).filter((name) => !reachFrom([roots[name]], VALUES_MAX, shared).isComplete),
       shared,
       readAssigned: () => readAssigned(variables),
       areUnseen: lacksInspector() && typeof code === "function" && !this.#isShared(code),
