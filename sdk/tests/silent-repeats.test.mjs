@@ -6,6 +6,7 @@ import { once } from "node:events";
 import { mock, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { withType } from "../typescript/dist/worker/runtime/consumer.js";
+import { z } from "../typescript/node_modules/zod/index.js";
 import { park, TaskModel } from "./task-model.mjs";
 
 mock.method(console, "warn", () => {});
@@ -51,6 +52,28 @@ test("a nested field is reported only if it resembles an absent one", async () =
   await model.run(typed);
   assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
   assert.match(model.warnings[0].message, /fields 'items\[].eruos', 'items\[].euro', 'items\[].unit_price', and lacks/);
+});
+
+test("a field that the schema renames is not reported", async () => {
+  async function warningsFor(unitPrice, sent) {
+    const camelize = ({ unit_price, ...rest }) => ({ unitPrice: unit_price, ...rest });
+    const input = z.object({ items: z.array(z.preprocess(camelize, z.object({ unitPrice }))) });
+    const model = new TaskModel({ input: { items: [sent] } });
+    await model.run(withType(() => {}, { capability: "job", input }));
+    return model.warningCodes;
+  }
+
+  for (const unitPrice of [z.number(), z.number().optional(), z.number().default(0)]) {
+    assert.deepEqual(await warningsFor(unitPrice, { unit_price: 1 }), []);
+  }
+  for (const unitPrice of [z.number().optional(), z.number().default(0)]) {
+    assert.deepEqual(await warningsFor(unitPrice, { unitPrise: 1 }), ["input_field_ignored"]);
+  }
+
+  const input = z.preprocess(({ unit_price }) => ({ unitPrice: unit_price }), z.object({ unitPrice: z.number() }));
+  const topLevel = new TaskModel({ input: { unit_price: 1 } });
+  await topLevel.run(withType(() => {}, { capability: "job", input }));
+  assert.deepEqual(topLevel.warningCodes, []);
 });
 
 test("a schema that adds a function, or that accepts an input only once, is not reported", async () => {

@@ -3,6 +3,7 @@
 // A nested object often comes from another system, and has many fields that the type does not need. An unknown field
 // therefore counts only if its name resembles that of an absent one.
 
+import { isDeepStrictEqual } from "node:util";
 import { type Fields, isFields } from "../../client/values.js";
 
 /** Shorter names, such as `x` and `y`, resemble each other without being misspelt. */
@@ -13,37 +14,55 @@ export function declaredFields({ properties, additionalProperties }: Fields): st
   return isFields(properties) && !additionalProperties ? Object.keys(properties) : [];
 }
 
+/** A valid input can lack a required field only if the schema supplies it, for example by renaming another one. */
+export const isRequired = ({ required }: Fields, name: string): boolean =>
+  Array.isArray(required) && required.includes(name);
+
 /** Maps the path of each misspelt field below the top level, such as `items[].euro`, to the path that was meant. */
-export function misspeltFields(root: Fields, input: unknown): Map<string, string> {
+export function misspeltFields(root: Fields, input: unknown, decodedInput: unknown): Map<string, string> {
   const found = new Map<string, string>();
 
-  function visit(unresolved: unknown, value: unknown, path: string): void {
+  function visit(unresolved: unknown, value: unknown, decoded: unknown, path: string): void {
     if (typeof value !== "object" || value === null) return;
     const schema = resolved(root, unresolved);
 
     if (Array.isArray(value)) {
       const leading: unknown[] = Array.isArray(schema.prefixItems) ? schema.prefixItems : [];
-      for (const [index, item] of value.entries()) visit(leading[index] ?? schema.items, item, `${path}[]`);
+      for (const [index, item] of value.entries()) {
+        visit(leading[index] ?? schema.items, item, memberOf(decoded, index), `${path}[]`);
+      }
       return;
     }
 
     const properties = isFields(schema.properties) ? schema.properties : {};
-    const absent = path === "" ? [] : declaredFields(schema).filter((name) => !Object.hasOwn(value, name));
+    const declared = path === "" ? [] : declaredFields(schema);
+    const absent = declared.filter((name) => !Object.hasOwn(value, name) && !isRequired(schema, name));
     for (const [name, item] of Object.entries(value)) {
       if (Object.hasOwn(properties, name)) {
-        visit(properties[name], item, path === "" ? name : `${path}.${name}`);
+        visit(properties[name], item, memberOf(decoded, name), path === "" ? name : `${path}.${name}`);
       } else if (isFields(schema.additionalProperties)) {
-        visit(schema.additionalProperties, item, `${path}[]`);
+        visit(schema.additionalProperties, item, memberOf(decoded, name), `${path}[]`);
       } else {
         const meant = absent.find((candidate) => areSimilar(name, candidate));
-        if (meant !== undefined) found.set(`${path}.${name}`, `${path}.${meant}`);
+        if (meant === undefined || wasRenamed(properties[meant], item, memberOf(decoded, meant))) continue;
+        found.set(`${path}.${name}`, `${path}.${meant}`);
       }
     }
   }
 
-  visit(root, input, "");
+  /** Whether the schema has filled an absent field from the sent value, as `z.preprocess` can. */
+  function wasRenamed(field: unknown, sent: unknown, decoded: unknown): boolean {
+    const hasDefault = [field, resolved(root, field)].some((schema) => memberOf(schema, "default") !== undefined);
+    return hasDefault ? isDeepStrictEqual(sent, decoded) : decoded !== undefined;
+  }
+
+  visit(root, input, decodedInput, "");
   // Every attempt must report the fields in the same order.
   return new Map([...found].sort(([one], [other]) => (one < other ? -1 : 1)));
+}
+
+function memberOf(owner: unknown, key: string | number): unknown {
+  return typeof owner === "object" && owner !== null ? Object.getOwnPropertyDescriptor(owner, key)?.value : undefined;
 }
 
 /** Follows a reference, and unwraps a nullable type. A real union gives an empty schema, as its member is unknown. */

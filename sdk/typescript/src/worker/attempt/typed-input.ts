@@ -4,7 +4,7 @@ import { jsonSchemaOf } from "../../client/typed/schema.js";
 import { decodeInput, type TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { declaredFields, misspeltFields } from "./misspelt-fields.js";
+import { declaredFields, isRequired, misspeltFields } from "./misspelt-fields.js";
 import { INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
 
 const YEAR_MS = 365 * 86_400_000;
@@ -28,9 +28,10 @@ export async function typedInput(attempt: Attempt, type: TaskType, schema: Field
   const absent = declared.filter((name) => !sent.includes(name));
   // The client's options travel beside a text input.
   const unknown = sent.filter((name) => !declared.includes(name) && name !== "options");
-  if (unknown.length > 0 && absent.length > 0) attempt.warn(inputFieldIgnored(unknown, absent));
+  const absentOptional = absent.filter((name) => !isRequired(schema, name));
+  if (unknown.length > 0 && absentOptional.length > 0) attempt.warn(inputFieldIgnored(unknown, absentOptional));
 
-  const misspelt = misspeltFields(schema, sentValue);
+  const misspelt = misspeltFields(schema, sentValue, input);
   if (misspelt.size > 0) attempt.warn(inputFieldIgnored([...misspelt.keys()], [...misspelt.values()]));
 
   if (attempt.replay.records.size > 0) {
