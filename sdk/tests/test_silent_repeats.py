@@ -11,6 +11,8 @@ from test_error_handling import HandlerTest
 
 from muster_agents import Step, TaskType, TimedOut
 from muster_agents._attempt import going_on
+from muster_agents._typed.codecs import codec_of
+from muster_agents._typed.misspelt_fields import misspelt_fields
 from muster_agents._typed.task_type import input_warnings
 from muster_agents._worker.handler import with_type
 
@@ -87,6 +89,14 @@ class SilentRepeats(HandlerTest):
         self.assertEqual(messages({"number": 7, "colour": "red", "euros2": 1}), [])
         (message,) = messages({"number": 7, "euro": 5}, {"number": 8, "eruos": 5})
         self.assertIn("fields 'orders[].eruos', 'orders[].euro', and lacks", message)
+
+    async def test_only_ten_nested_fields_are_checked(self):
+        order = {"number": 7} | {"euros" + "_" * count: 5 for count in range(1, 200)}
+        basket = codec_of(Basket, "the input")
+        codec = mock.Mock(wraps=basket, schema=basket.schema)
+
+        self.assertEqual(len(misspelt_fields(codec, {"orders": [order]})), 10)
+        self.assertEqual(codec.read.call_count, 10)
 
     async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
         async def order(task):

@@ -13,6 +13,8 @@ from .shapes import FieldPath, ShapeMismatch
 
 # Shorter names, such as `x` and `y`, resemble each other without being misspelt.
 _NAME_CHARS_MIN = 4
+# Each check copies and validates the whole input, and the client decides how many candidates there are.
+_CANDIDATES_MAX = 10
 _MARKER = "muster-field-marker"
 
 
@@ -58,7 +60,7 @@ def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:
 
     # Every attempt must report the fields in the same order.
     found = {}
-    for path, (meant, keys) in sorted(candidates.items()):
+    for path, (meant, keys) in sorted(candidates.items())[:_CANDIDATES_MAX]:
         if _is_ignored(codec, sent, keys):
             found[path] = meant
     return found
