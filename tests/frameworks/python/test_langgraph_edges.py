@@ -8,7 +8,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from context_cases import CHECKS, check_credential_in_data, check_parallel_changes
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.func import entrypoint
@@ -183,6 +183,20 @@ def test_the_turn_after_an_unfinished_one_reports_the_state_that_it_lacks(bench,
 
     assert codes(bench.turn()) == expected
     assert codes(bench.turn()) == []
+
+
+def test_the_turn_after_a_blocked_one_reports_no_lost_state(bench):
+    class CountedAgent(AgentState):
+        count: int
+
+    @after_agent(state_schema=CountedAgent)
+    def count(_state, _runtime):
+        return {"count": 1}
+
+    middleware = [PIIMiddleware("email", strategy="block"), count]
+    bench.use_graph(create_agent(saying("Hi."), middleware=middleware))
+    bench.failure("I am a@example.com")
+    assert codes(bench.turn("two")) == []
 
 
 def test_a_node_that_asks_after_a_model_call_is_reported(bench):

@@ -193,7 +193,8 @@ class Memory:
         for turn in reversed(self._turns[:-1]):
             if turn["id"] == self.upto:
                 return False
-            if turn["status"] in ("cancelled", "failed"):
+            # The graph does not receive the message of a blocked turn.
+            if turn["status"] in ("cancelled", "failed") and not self._was_blocked(turn):
                 return True
         return False
 
