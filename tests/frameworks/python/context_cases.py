@@ -251,6 +251,26 @@ def check_data_that_is_too_large_to_track(comparison, call_tools):
     assert "`variable rows`" in messages_of(outcome) and "`variable cart.video`" in messages_of(outcome)
 
 
+def check_small_changes_beside_large_data(comparison, call_tools):
+    async def handler(world, task):
+        cart = []
+        state = {"rows": [0] * 20_000, "cart": []}
+
+        async def add(_):
+            for _ in range(10):
+                await asyncio.sleep(0)
+            cart.append("tea")
+            state["cart"].append("jam")
+
+        await call_tools(world, task, {"rows": [0] * 100_000}, [add])
+        await task.approve("Pay?")
+        return [task.attempt, cart, state["cart"]]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"], ["jam"]]
+    assert "run_state_changed" not in codes_of(outcome)
+
+
 def check_variable_that_refers_to_shared_data(comparison, call_tools):
     catalog = [0] * 1_000_000
 
@@ -384,6 +404,7 @@ CHECKS = [
     check_edits_of_the_handler_beside_a_tool,
     check_cache_of_a_library,
     check_data_that_is_too_large_to_track,
+    check_small_changes_beside_large_data,
     check_variable_that_refers_to_shared_data,
     check_changes_that_are_only_detected,
     check_large_buffer,

@@ -119,9 +119,10 @@ def test_a_thread_that_runs_again_may_append_an_item_that_the_restored_list_lack
     assert [warning.code for warning in slow.found_warnings] == ["run_state_changed"]
 
 
-def test_an_edit_of_a_variable_is_not_restored_once_the_tracker_has_stopped_looking_at_each_pause():
+@pytest.mark.parametrize("is_delegating", [False, True])
+def test_an_edit_of_a_variable_is_not_restored_once_the_tracker_has_stopped_looking(is_delegating):
     def call_using(rows):
-        return Call("call", "a tool", {"variable rows": Root(rows, "warn")}, is_unobserved=False)
+        return Call("call", "a tool", {"variable rows": Root(rows, "warn")}, is_unobserved=is_delegating)
 
     rows, tracker = [0] * 9_000, Tracker()
     tracker.begin(call := call_using(rows))
@@ -135,6 +136,53 @@ def test_an_edit_of_a_variable_is_not_restored_once_the_tracker_has_stopped_look
         "run_state_changed"
     ]
     assert len(rows) == 9_000
+
+
+def replayed_state(rows, change):
+    """Returns the variable `state` and the warnings after a replay of a call that has paused often."""
+
+    def call_using(state):
+        return Call("call", "a tool", {"variable state": Root(state, "warn")}, is_unobserved=False)
+
+    state, tracker = {"rows": rows(), "order": {"cart": ["jam"]}}, Tracker()
+    tracker.begin(call := call_using(state))
+    for _ in range(200):
+        tracker.look_if_parallel(call)
+    change(state)
+    tracker.look_if_parallel(call)
+    recorded = tracker.end(call, 0, has_failed=False)
+
+    state = {"rows": rows(), "order": {"cart": ["jam"]}}
+    return state, [warning.message for warning in Tracker().restore(call_using(state), recorded)]
+
+
+@pytest.mark.parametrize(
+    ("count", "columns", "is_tracked"), [(500, 40, True), (5_000, 4, True), (30_000, 4, False)]
+)
+def test_a_small_part_of_a_large_variable_is_restored(count, columns, is_tracked):
+    state, messages = replayed_state(
+        lambda: [dict.fromkeys(range(columns)) for _ in range(count)],
+        lambda state: state["order"]["cart"].append("tea"),
+    )
+    assert state["order"]["cart"] == ["jam", "tea"]
+    assert ["`variable state.rows`" in message for message in messages] == ([] if is_tracked else [True])
+
+
+def test_many_lost_changes_to_a_large_variable_give_one_warning_and_spare_its_small_part():
+    def change(state):
+        state["order"]["cart"].append("tea")
+        for row in state["rows"]:
+            row["is_seen"] = True
+
+    state, messages = replayed_state(lambda: [{"id": number} for number in range(6_000)], change)
+    assert (state["order"]["cart"], len(messages)) == (["jam", "tea"], 1)
+
+
+def test_a_new_copy_of_the_large_part_of_a_variable_is_not_stored():
+    _, (message,) = replayed_state(
+        lambda: list(range(90_000)), lambda state: state.update(rows=state["rows"][::-1])
+    )
+    assert "too large to store" in message
 
 
 async def call_tools(world, task, context, tools):

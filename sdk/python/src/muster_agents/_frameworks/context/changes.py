@@ -31,9 +31,6 @@ class Root(NamedTuple):
     on_mismatch: Literal["overwrite", "fail", "warn"]
     # The `id()` of each object that must not be recorded, even if this root leads to it.
     excluded: Container[int] = ()
-    # Whether the root has so many values that it is compared only when a call begins or ends. The author of
-    # its changes is then unknown.
-    is_large: bool = False
 
 
 Roots = Mapping[str, Root]

@@ -5,6 +5,7 @@ several agents may share a context. This module does no I/O.
 """
 
 import itertools
+import json
 import types
 from collections.abc import Container, Iterable
 from contextlib import suppress
@@ -21,15 +22,15 @@ from .opaque import STATE, is_buffer, may_be_cache
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
-# How many values the looks between parallel calls may compare in total. After that, the tracker cannot tell the
-# edits of those calls apart.
-_COMPARISONS_MAX = 1_000_000
-# The most changes that one call lists for a large variable, and the most oversized objects that it names.
+# The most lost changes that one call lists for a large variable, and the most oversized objects that it names.
 _LISTED_MAX = 20
+# The most that one call stores for a large variable. Replacing a table with a sorted copy changes all its values.
+_LARGE_CHANGES_BYTES_MAX = 256 * 1024
 
 _NO_SUCH_OBJECT = "the replay has no such object"
 _UNSTORABLE = "the new value cannot be stored"
 _OVERSIZED = "it is too large to be tracked"
+_TOO_LARGE = "the change is too large to store"
 _CREDENTIAL = "the change may involve a credential, which Muster does not store"
 _UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time"
 
@@ -71,10 +72,9 @@ class Tracker:
         self._codec = Codec(self._inspector)
         self._sequence = itertools.count()
         self._running: list[Call] = []
-        # These three start afresh whenever no call is running.
+        # These two start afresh whenever no call is running.
         self._snapshot = Snapshot(self._inspector.members)
         self._slots: dict[_Address, Slot] = {}
-        self._comparisons = 0
         # For each value that this attempt has changed or restored, its owner and the rank of its state.
         self._ranks: dict[_Address, tuple[Any, list[int]]] = {}
         # For each restored value, the calls whose edits it may already include.
@@ -101,18 +101,20 @@ class Tracker:
         for name, root in call.roots.items():
             if not name.startswith(VARIABLE):
                 self._snapshot.add([root.value])
-        variables = [root for name, root in call.roots.items() if name.startswith(VARIABLE)]
-        for root in sorted(variables, key=lambda variable: variable.is_large):
-            self._snapshot.add_variable(root.value, root.excluded, is_costly=root.is_large)
+        large_variables = []
+        for name, root in call.roots.items():
+            if name.startswith(VARIABLE) and not self._snapshot.add_small_variable(root.value, root.excluded):
+                large_variables.append(root)
+        for root in large_variables:
+            self._snapshot.add_large_variable(root.value, root.excluded)
         self._running.append(call)
 
     def look_if_parallel(self, active: Call | None) -> None:
         """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
         # The handler's other code runs in parallel too, and may edit its variables.
         has_variables = any(name.startswith(VARIABLE) for call in self._running for name in call.roots)
-        if (has_variables or len(self._innermost_calls()) > 1) and self._comparisons <= _COMPARISONS_MAX:
+        if has_variables or len(self._innermost_calls()) > 1:
             self.look(active, is_quick=True)
-            self._comparisons += self._snapshot.size
 
     def look(self, active: Call | None = None, is_quick: bool = False) -> None:
         """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
@@ -121,15 +123,13 @@ class Tracker:
 
         innermost = self._innermost_calls()
         authors = [call for call in innermost if call is active or call.is_unobserved]
-        is_author_unknown = not authors
-        if not authors or self._comparisons > _COMPARISONS_MAX:
-            authors = innermost
         for edit in edits:
-            edit_authors = innermost if edit.is_late else authors
+            # The handler may have made a late edit while the calls were paused, and would repeat it in a replay.
+            is_author_unknown = edit.is_late or not authors
+            edit_authors = innermost if is_author_unknown else authors
             slot = self._slot_for(edit, edit_authors)
             slot.add(edit, {author.key for author in edit_authors})
-            # The handler may have made a late edit while the calls were paused, and would repeat it in a replay.
-            slot.has_unknown_author |= is_author_unknown or edit.is_late
+            slot.has_unknown_author |= is_author_unknown
             slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
@@ -146,7 +146,6 @@ class Tracker:
             if not self._running:
                 self._snapshot = Snapshot(self._inspector.members)
                 self._slots = {}
-                self._comparisons = 0
 
     def _innermost_calls(self) -> list[Call]:
         parents = {call.parent for call in self._running}
@@ -200,10 +199,20 @@ class Tracker:
 
         changes: list[Change] = []
         for name, root_changes in changes_by_root.items():
-            if call.roots[name].is_large and len(root_changes) > _LISTED_MAX:
-                changes.append(self._loss_at(Route((name,), None, is_data=False), _UNCERTAIN_AUTHOR))
+            if name.startswith(VARIABLE) and id(call.roots[name].value) in self._snapshot.large_variables:
+                changes += self._limit_changes(name, root_changes)
             else:
                 changes += root_changes
+        return changes
+
+    def _limit_changes(self, name: str, changes: list[Change]) -> list[Change]:
+        """Keeps the record small if a call has changed much of a large variable."""
+        variable = Route((name,), None, is_data=False)
+        stored = [change for change in changes if "loss" not in change]
+        if len(json.dumps(stored)) > _LARGE_CHANGES_BYTES_MAX:
+            return [self._loss_at(variable, _TOO_LARGE)]
+        if len(changes) - len(stored) > _LISTED_MAX:
+            return [*stored, self._loss_at(variable, _UNCERTAIN_AUTHOR)]
         return changes
 
     def _oversized_objects(self, call: Call) -> list[Change]:

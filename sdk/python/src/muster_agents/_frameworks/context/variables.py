@@ -22,8 +22,6 @@ from .changes import VARIABLE, Root, Roots
 from .members import Inspector, length_of
 from .opaque import is_opaque_class
 
-# A variable with more values than this is too large to compare whenever a call pauses.
-_VALUES_MAX = 10_000
 # The most references that a search for a tool's functions, or for shared objects, follows.
 _REFERENCES_MAX = 10_000
 _COLLECTIONS = (dict, list, set, tuple, deque)
@@ -77,8 +75,7 @@ class HandlerVariables:
                     root_name = VARIABLE + name
                     while root_name in roots:
                         root_name += "'"
-                    is_large = not _Reach([value], self._contents_of_data, _VALUES_MAX).is_complete
-                    roots[root_name] = Root(value, "warn", self._shared.keys(), is_large)
+                    roots[root_name] = Root(value, "warn", self._shared.keys())
         return roots
 
     @functools.cached_property
@@ -102,13 +99,6 @@ class HandlerVariables:
 
     def _contents_of_shared(self, value: Any) -> list[Any]:
         return gc.get_referents(value) if self._is_trackable(value) else []
-
-    def _contents_of_data(self, value: Any) -> list[Any]:
-        """Leaves out what a look does not compare one by one: shared objects and the insides of a library."""
-        cls = type(value)
-        if cls is CellType or issubclass(cls, _COLLECTIONS) or self._inspector.is_application_class(cls):
-            return [child for child in gc.get_referents(value) if id(child) not in self._shared]
-        return []
 
 
 def _module_of(frame: FrameType) -> str:
@@ -138,13 +128,11 @@ class _Reach:
 
     def __init__(self, origins: Iterable[Any], contents_of: Callable[[Any], list[Any]], limit: int) -> None:
         self.by_id = {id(origin): origin for origin in origins}
-        self.is_complete = True
 
         pending = list(self.by_id.values())
         for value in pending:
             # Checking the length first avoids a copy of a huge collection.
             if length_of(value) > limit or len(children := contents_of(value)) > limit:
-                self.is_complete = False
                 continue
             limit -= len(children)
             for child in children:
