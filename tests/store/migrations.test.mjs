@@ -14,8 +14,9 @@ const PLAIN_COLUMN = new RegExp(
   "i",
 );
 
-/** Notes in `meta` that the store is in use, which reads at most one row. */
-const MARKS_USED_STORE = /^INSERT INTO meta \(key, value\) SELECT '', x?'' WHERE EXISTS \(SELECT 1 FROM agents\)$/;
+/** Notes in `meta` that the store is in use, which reads at most two rows. */
+const MARKS_USED_STORE =
+  /^INSERT INTO meta \(key, value\) SELECT '', x?'' WHERE EXISTS \(SELECT 1 FROM agents LIMIT 1 OFFSET 1\)$/;
 
 /** Splits SQL into statements on one line each, without comments and the contents of strings and function bodies. */
 function statementsOf(sql) {
