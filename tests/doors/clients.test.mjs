@@ -176,6 +176,36 @@ describe("clients", () => {
     assert.deepEqual(await ignoredAfter(cancel, true), ignored);
   });
 
+  test("AG-UI lists an unused answer once, and recognises an answer that the previous turn accepted", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    const threadId = uuid();
+    const agent = doors.agent(threadId);
+    const entry = (interruptId, payload) => ({ interruptId, status: "resolved", payload });
+    async function ignoredOf(entries) {
+      const { text } = await doors.fetch(`/ag-ui/${doors.target}`, { threadId, runId: uuid(), resume: entries });
+      assert.match(text, /RUN_FINISHED/);
+      const line = text.split("\n").find((line) => line.includes("answer_ignored"));
+      return line ? JSON.parse(line.slice("data:".length)).value.interruptIds : [];
+    }
+
+    await say(agent, "approve");
+    await resume(agent, true);
+    assert.deepEqual(await ignoredOf(Array(5_000).fill(entry("ok", false))), ["ok"]);
+    const unknownIds = Array.from({ length: 5_000 }, (_, number) => `q${number}`);
+    assert.deepEqual(await ignoredOf(unknownIds.map((id) => entry(id, true))), unknownIds);
+
+    await say(agent, "and then");
+    assert.deepEqual(await ignoredOf([entry("ok", true)]), []);
+    assert.deepEqual(await ignoredOf([entry("ok", false)]), ["ok"]);
+
+    // The previous turn's answer does not count for a newer question with the same id.
+    await say(agent, "approve");
+    await resume(agent, true);
+    await say(agent, "approve");
+    await fleet.ok(fleet.client, `POST /${worker.claims.at(-1).task.id}/cancel`, {});
+    assert.deepEqual(await ignoredOf([entry("ok", true)]), ["ok"]);
+  });
+
   test("MCP reads a task's output to name the call of an approval without a prompt", async () => {
     const { doors } = await setUp();
     const chat = doors.chat();

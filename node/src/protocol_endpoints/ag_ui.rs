@@ -199,17 +199,42 @@ async fn answer_current_turn(
         })
         .await?;
 
-    let parts = start.output.parts();
-    ignored_ids.extend(run.ignored_interrupt_ids(parts, &start.answered_question_ids));
+    ignored_ids.extend(Box::pin(find_ignored_ids(client, run, &task, &start)).await);
     if start.answered_question_ids.is_empty() {
         return Ok(None);
     }
 
-    let needs_snapshot = !is_up_to_date(run, id, parts);
+    let needs_snapshot = !is_up_to_date(run, id, start.output.parts());
     Ok(Some(AgUiRunStart {
         start,
         snapshot_task: needs_snapshot.then_some(task),
     }))
+}
+
+/// Returns the interrupts whose answers had no effect on the current turn, which is `task`.
+async fn find_ignored_ids(
+    client: &EndpointClient,
+    run: &RunInput,
+    task: &Task,
+    start: &ResponseStart,
+) -> Vec<String> {
+    let parts = start.output.parts();
+    let ignored_ids = run.ignored_interrupt_ids(&[parts], &start.answered_question_ids);
+    if ignored_ids.is_empty() {
+        return ignored_ids;
+    }
+
+    // The client may be resending answers that the previous turn has accepted. If that turn cannot be
+    // read, the run must still go on, because it may have answered other questions.
+    let Some(previous_id) = task.queue.as_ref().and_then(|record| record.links.previous) else {
+        return ignored_ids;
+    };
+    let Ok(previous) = join_turn(client, previous_id).await else {
+        return ignored_ids;
+    };
+
+    let turn_outputs = [previous.start.output.parts(), parts];
+    run.ignored_interrupt_ids(&turn_outputs, &start.answered_question_ids)
 }
 
 async fn join_turn(client: &EndpointClient, id: TaskId) -> Result<AgUiRunStart, Refusal> {

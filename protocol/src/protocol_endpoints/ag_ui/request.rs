@@ -10,6 +10,8 @@
 //! * A `raw` part stores a protocol's event unchanged.
 //! * An *interrupt* is AG-UI's name for a question, and the entries of `resume` answer interrupts.
 
+use std::collections::{HashMap, HashSet};
+
 use super::{AG_UI, REQUEST_FIELDS, content, langgraph};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
@@ -30,6 +32,34 @@ pub struct RunInput {
     pub options: Object,
     messages: Vec<Object>,
     resume: Vec<Object>,
+}
+
+/// A question in a turn's output, with the answer that the task has received.
+struct AskedQuestion<'a> {
+    question: TaskQuestion,
+    stored_answer: Option<&'a StreamPart>,
+}
+
+/// Returns the questions in a turn's output, by their ids.
+fn asked_questions(parts: &[StreamPart]) -> HashMap<String, AskedQuestion<'_>> {
+    let mut stored_answers = HashMap::new();
+    for part in parts {
+        if part.kind == PartKind::Answer
+            && let Some(id) = part.string("question")
+        {
+            stored_answers.insert(id, part);
+        }
+    }
+
+    let mut asked = HashMap::new();
+    for question in parts.iter().flat_map(questions_in) {
+        let stored_answer = stored_answers.get(&question.id).copied();
+        asked.entry(question.id.clone()).or_insert(AskedQuestion {
+            question,
+            stored_answer,
+        });
+    }
+    asked
 }
 
 /// Returns whether an entry of `resume` seems meant to grant an approval, but has the wrong form.
@@ -165,17 +195,26 @@ impl RunInput {
     /// Returns the run's answer to a question, if it has one.
     #[must_use]
     pub fn answer_for(&self, question: &TaskQuestion) -> Option<TaskAnswer> {
+        let entry = self
+            .resume
+            .iter()
+            .find(|entry| entry.text("interruptId") == question.id);
+        self.answer_with_entry(question, entry)
+    }
+
+    /// Like [`Self::answer_for`], for a caller that already has the question's entry of `resume`.
+    fn answer_with_entry(
+        &self,
+        question: &TaskQuestion,
+        entry: Option<&Object>,
+    ) -> Option<TaskAnswer> {
         if langgraph::interrupt_event(question).is_some()
             && let Some(value) = langgraph::resume_value(&self.options)
         {
             return Some(value_answer(question, &value));
         }
 
-        let Some(entry) = self
-            .resume
-            .iter()
-            .find(|entry| entry.text("interruptId") == question.id)
-        else {
+        let Some(entry) = entry else {
             return self.tool_answer_for(question);
         };
 
@@ -200,28 +239,40 @@ impl RunInput {
         })
     }
 
-    /// Returns the ids of the interrupts whose answers in `resume` had no effect. `parts` is the
-    /// current turn's output, and `accepted_ids` are the questions that this run has just answered.
+    /// Returns the ids of the interrupts whose answers in `resume` had no effect. `turn_outputs` has
+    /// the parts of the turns to search, oldest first. `accepted_ids` are the questions that this run
+    /// has just answered.
     #[must_use]
     pub fn ignored_interrupt_ids(
         &self,
-        parts: &[StreamPart],
+        turn_outputs: &[&[StreamPart]],
         accepted_ids: &[String],
     ) -> Vec<String> {
+        if self.resume.is_empty() {
+            return Vec::new();
+        }
+
+        // If several turns have used the same id, the newest question counts.
+        let mut questions = HashMap::new();
+        for parts in turn_outputs {
+            questions.extend(asked_questions(parts));
+        }
+
+        let mut seen_ids: HashSet<String> = accepted_ids.iter().cloned().collect();
         let mut ignored_ids = Vec::new();
         for entry in &self.resume {
             let id = entry.text("interruptId").into_owned();
-            if accepted_ids.contains(&id) {
+            if !seen_ids.insert(id.clone()) {
                 continue;
             }
 
-            let stored_answer = parts.iter().rfind(|part| {
-                part.kind == PartKind::Answer && part.string("question").as_ref() == Some(&id)
-            });
-            let is_ignored = match stored_answer {
-                Some(stored_answer) => !self.repeats_answer(entry, stored_answer, parts),
+            let is_ignored = match questions.get(&id) {
+                Some(AskedQuestion {
+                    question,
+                    stored_answer: Some(stored_answer),
+                }) => !self.repeats_answer(entry, question, stored_answer),
                 // Cancelling a question that has closed without an answer loses nothing.
-                None => entry.text("status") != "cancelled",
+                _ => entry.text("status") != "cancelled",
             };
             if is_ignored {
                 ignored_ids.push(id);
@@ -235,8 +286,8 @@ impl RunInput {
     fn repeats_answer(
         &self,
         entry: &Object,
+        question: &TaskQuestion,
         stored_answer: &StreamPart,
-        parts: &[StreamPart],
     ) -> bool {
         // The stored value may have been converted to the question's schema, so a resent entry is
         // recognised by its stored copy.
@@ -245,11 +296,7 @@ impl RunInput {
             return true;
         }
 
-        let question = parts
-            .iter()
-            .flat_map(questions_in)
-            .find(|question| entry.text("interruptId") == question.id);
-        let Some(answer) = question.and_then(|question| self.answer_for(&question)) else {
+        let Some(answer) = self.answer_with_entry(question, Some(entry)) else {
             return false;
         };
         let first_answer = TaskAnswer {
