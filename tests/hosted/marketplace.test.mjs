@@ -115,6 +115,23 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.deepEqual([rejected.error.details.warning, runsOf(rejected, [own.hosting])], ["price_unpaid", 0]);
   });
 
+  test("a strict agent does not repeat the steps of a reassigned task, unless the task is retried", async (t) => {
+    const own = await World.ofTest(t);
+    await own.host("strict-provider.mjs");
+    const client = await customerOf(own);
+    const former = await own.server.agent({ owner: own.owner, capabilities: ["pay"] });
+    const asFormer = (path, body) => own.server.ok("POST", `/api/v1/tasks${path}`, { key: former.key, body });
+
+    const task = await client.ask("POST", "/tasks", { capability: "pay", input: {} });
+    const [{ attempt }] = await asFormer("/claim", {});
+    await asFormer(`/${task.id}/release`, { attempt, checkpoint: { paid: true } });
+    await client.ask("POST", `/tasks/${task.id}/reassign`, { provider_agent_id: own.agent.id });
+
+    const { error } = await client.outcome(task, "failed");
+    assert.deepEqual([error.details.warning, runsOf(task, [own.hosting])], ["handler_restarted", 0]);
+    await client.outcome(await client.ask("POST", `/tasks/${task.id}/retry`, {}), "completed");
+  });
+
   test("a hiring is a notice and a task", async () => {
     await becomes(customer.seesOnline, true);
     const { hiring, task } = await customer.ask("POST", `/agents/${world.agent.id}/hire`, { input: {} });

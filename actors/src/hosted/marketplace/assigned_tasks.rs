@@ -21,6 +21,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::hosted::relay::InstanceFailure;
 use muster_protocol::tasks::lifecycle::suspects::suspect_limit_after_loss;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_protocol::tasks::triggered::pending_restart_warning;
 use tokio::sync::Notify;
 
 use super::stand_in::{ATTEMPTS_MAX, StandIn, failed_outcome, rejected_outcome};
@@ -243,6 +244,15 @@ impl AssignedTaskRunner {
                 Ok(true) => return self.finish(task_id, task.unpaid_outcome()).await,
                 // The next scan retries the task.
                 Err(error) => return READ_FAILURES.record_failure(&error),
+            }
+
+            // A strict agent must not repeat the work of a former provider. The queue makes the same
+            // check for the tasks that pass through it.
+            if let Some(warning) = pending_restart_warning(&task)
+                && stand_in.work_filter().is_strict()
+            {
+                let outcome = TaskOutcome::failed(warning.strict_stop_error());
+                return self.finish(task_id, outcome).await;
             }
 
             let until_cancelled = async {
