@@ -748,6 +748,25 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.equal(shown.public_keys[provider.id], signer.publicKey);
   });
 
+  test("replacing a key says so if it cannot list all negotiations that use the old key", async () => {
+    const [client, provider] = await world.pair();
+    const later = new Signer();
+    const signature = provider.signer.sign(
+      `muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`,
+    );
+    const change = { public_key: later.publicKey, signature };
+    async function replaceKey() {
+      const replaced = await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, change);
+      return [replaced.negotiations_with_old_key.length, replaced.old_key_lists_incomplete];
+    }
+
+    const ids = [];
+    for (let count = 0; count < 101; count += 1) ids.push((await world.open(client, provider, "80")).id);
+    assert.deepEqual(await replaceKey(), [100, true]);
+    await world.ok("POST", `/negotiations/${ids[0]}/reject`, provider, {});
+    assert.deepEqual(await replaceKey(), [100, undefined]);
+  });
+
   test("a key that an agent gets later does not count in a negotiation that has begun", async () => {
     const [client, provider] = await world.pair();
     const { id } = await world.open(client, provider, "80");

@@ -119,6 +119,12 @@ impl KeyChanges {
                 "The old signing key is still valid in these negotiations. If it was stolen, reject them",
                 &updated_agent["negotiations_with_old_key"],
             );
+            if updated_agent["old_key_lists_incomplete"] == true {
+                output::print_to_stderr(
+                    "The server could not list everything that uses the old signing key. If it was stolen, \
+                     check all of the agent's payment channels and negotiations.",
+                );
+            }
         }
         Ok(())
     }

@@ -689,6 +689,11 @@ pub struct AgentWithNewKey {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     negotiations_with_old_key: Vec<NegotiationId>,
+    /// True if the two lists may be incomplete, because there was too much to list or the search failed. Each list has at
+    /// most 100 entries. The new key is set in any case. Absent if the lists are complete.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    old_key_lists_incomplete: bool,
 }
 
 /// Sets an agent's signing key.
@@ -758,11 +763,12 @@ pub async fn set_public_key(
         })
         .await?;
 
-    let channels_with_old_key = former_keys::find_channels(&app, id, key).await?;
-    let negotiations_with_old_key = former_keys::find_negotiations(&app, id, key).await?;
+    let channels = former_keys::find_channels(&app, id, key).await;
+    let negotiations = former_keys::find_negotiations(&app, id, key).await;
     ApiResponse::ok(&AgentWithNewKey {
         agent: AgentView::new(&agent, app.core.is_online_for_messages(id), true),
-        channels_with_old_key,
-        negotiations_with_old_key,
+        channels_with_old_key: channels.ids,
+        negotiations_with_old_key: negotiations.ids,
+        old_key_lists_incomplete: !channels.is_complete || !negotiations.is_complete,
     })
 }
