@@ -51,8 +51,18 @@ pub struct ErasedCounts {
     pub files: usize,
     /// Schedules are counted only when an end user is erased.
     pub schedules: usize,
-    /// Remainders are listed only when an end user is erased.
-    pub remainders: ErasureRemainders,
+    /// Some cleanups of the erased tasks that have not completed. They are listed only when an end
+    /// user is erased.
+    pub remaining_cleanups: Vec<TaskId>,
+}
+
+/// What is known about an erasure when its request returns.
+pub struct ErasureReport {
+    /// This is `None` if the erasure takes too long, in which case it continues in the background.
+    pub counts: Option<ErasedCounts>,
+    /// Some agents of other owners that have created children of the tasks. They are listed only when
+    /// an end user is erased.
+    pub sellers: Vec<AgentId>,
 }
 
 /// What may still have a copy of the erased data. Each list has a limited length.
@@ -128,17 +138,20 @@ impl Erasure {
         })
     }
 
-    /// Erases an end user, an agent or a user. Returns `None` if the erasure takes too long, in
-    /// which case it continues in the background.
+    /// Erases an end user, an agent or a user.
     pub async fn erase(
         self: &Arc<Self>,
         subject: ErasureSubject,
-    ) -> Result<Option<ErasedCounts>, Refusal> {
+    ) -> Result<ErasureReport, Refusal> {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
+
+        let mut sellers = Vec::new();
         if let ErasureSubject::EndUser(client, name) = &subject {
-            self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))
-                .await?;
+            let selection = TaskSelection::OfEndUser(*client, name.clone());
+            self.require_no_disputes(selection.clone()).await?;
+            // The sellers' children are found through the tasks, so read them first.
+            sellers = self.core.store.sellers_with_children(selection).await?;
         }
 
         let begun = self
@@ -156,10 +169,11 @@ impl Erasure {
         self.core
             .agent_notifications
             .credentials_revoked(&revoked, "account deleted");
-        tokio::time::timeout(WAIT_MAX, self.start(subject))
+        let counts = tokio::time::timeout(WAIT_MAX, self.start(subject))
             .await
             .ok()
-            .transpose()
+            .transpose()?;
+        Ok(ErasureReport { counts, sellers })
     }
 
     /// Finishes the erasures that were interrupted by an error or by the loss of a node.
@@ -203,7 +217,7 @@ impl Erasure {
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;
-        let mut remainders = ErasureRemainders::default();
+        let mut remaining_cleanups = Vec::new();
         match subject {
             ErasureSubject::EndUser(client, name) => {
                 let owner = ConversationOwner {
@@ -217,13 +231,9 @@ impl Erasure {
                 };
                 schedules = delete_schedules().await?;
 
-                // The sellers' children are found through the tasks, so read them first.
-                let selection = TaskSelection::OfEndUser(*client, name.clone());
-                let store = &self.core.store;
-                remainders.sellers = store.sellers_with_children(selection.clone()).await?;
-
                 // Repeat until nothing is left, because a schedule can start a task, and an open
                 // task can create a schedule.
+                let selection = TaskSelection::OfEndUser(*client, name.clone());
                 loop {
                     self.erase_tasks(selection.clone(), &mut erased).await?;
                     if delete_schedules().await? == 0 {
@@ -236,7 +246,7 @@ impl Erasure {
                     .files
                     .erase(FileSelection::OfEndUser(owner), vec![*client])
                     .await?;
-                remainders.cleanups = self.unfinished_cleanups(*client, &erased).await?;
+                remaining_cleanups = self.unfinished_cleanups(*client, &erased).await?;
             }
             ErasureSubject::User(_) | ErasureSubject::Agent(_) => {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?
@@ -249,7 +259,7 @@ impl Erasure {
             tasks: erased.tasks,
             files: erased.files,
             schedules,
-            remainders,
+            remaining_cleanups,
         })
     }
 }

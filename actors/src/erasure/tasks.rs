@@ -35,8 +35,9 @@ pub(super) struct ErasureProgress {
     pub files: usize,
     /// The capabilities that the deleted tasks named.
     pub capabilities: BTreeSet<SmolStr>,
-    /// The deleted tasks. They are not collected for an account, which may have millions of tasks.
-    pub task_ids: HashSet<TaskId>,
+    /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
+    /// have millions of tasks.
+    pub tasks_with_cleanups: HashSet<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -116,10 +117,15 @@ impl Erasure {
         client: AgentId,
         erased: &ErasureProgress,
     ) -> Result<Vec<TaskId>, Refusal> {
+        // The search reads the cleanups of all erased tasks on the server, so avoid it if possible.
+        if erased.tasks_with_cleanups.is_empty() {
+            return Ok(Vec::new());
+        }
+
         let mut ids = Vec::new();
         for task in self.core.store.unfinished_orphaned_cleanups(client).await? {
             if let Some(cleanup) = task.cleanup()
-                && erased.task_ids.contains(&cleanup.task_id)
+                && erased.tasks_with_cleanups.contains(&cleanup.task_id)
             {
                 ids.push(task.id);
             }
@@ -160,7 +166,10 @@ impl Erasure {
                     self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
                     if !matches!(selection, TaskSelection::OfClients(_)) {
-                        erased.task_ids.extend(deleted.iter().map(|task| task.id));
+                        let with_cleanups = deleted.iter().filter(|task| task.may_have_cleanups);
+                        erased
+                            .tasks_with_cleanups
+                            .extend(with_cleanups.map(|task| task.id));
                     }
 
                     let remaining_capacity = CAPABILITIES_MAX - erased.capabilities.len();

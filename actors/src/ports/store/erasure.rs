@@ -68,6 +68,8 @@ pub struct DeletedTask {
     pub id: TaskId,
     pub owner: Option<UserId>,
     pub capability: SmolStr,
+    /// If this is `false`, the task had no cleanups.
+    pub may_have_cleanups: bool,
 }
 
 /// The result of one step in erasing tasks.

@@ -4,7 +4,7 @@
 //! is the agent that submitted it. An end user, which the API calls an `external_client`, is a
 //! person on whose behalf that agent submits tasks.
 
-use muster_actors::erasure::ErasureRemainders;
+use muster_actors::erasure::{ErasureRemainders, ErasureReport};
 use muster_actors::ports::store::erasure::ErasureSubject;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -34,7 +34,8 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,
     /// The cleanups of the deleted tasks that have not completed. Each keeps its input until it completes or you delete
-    /// it. Lists at most 20 tasks, and is absent if there are none. Present only when you delete an end user.
+    /// it. Lists at most 20 tasks, and is absent if there are none. Present only when you delete an end user, and only
+    /// if the deletion finishes during the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_cleanups: Vec<TaskId>,
@@ -71,19 +72,21 @@ pub struct RemovedTaskResponse {
 async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
     let is_end_user = matches!(subject, ErasureSubject::EndUser(..));
     // There are no counts yet if the erasure continues in the background.
-    let counts = app.erasure.erase(subject).await?;
+    let ErasureReport { counts, sellers } = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
     let may_have_data = counts
         .as_ref()
         .is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
     let found = is_end_user.then_some(may_have_data);
-    let remainders = counts.map(|counts| counts.remainders).unwrap_or_default();
+    let remaining_cleanups = counts
+        .map(|counts| counts.remaining_cleanups)
+        .unwrap_or_default();
     let erased = ErasedResponse {
         removed: tasks_deleted.is_some(),
         tasks_deleted,
         found,
-        remaining_cleanups: remainders.cleanups,
-        remaining_with_sellers: remainders.sellers,
+        remaining_cleanups,
+        remaining_with_sellers: sellers,
     };
 
     if erased.removed {

@@ -249,6 +249,7 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     record.recent_workers.push(fleet.worker.agent);
     record.retry_of = Some(task_id(1));
     record.links.stranger = Some(Stranger::Ownerless);
+    record.has_cleanups = true;
     record.is_erased = true;
     record.is_follow_up = true;
     record.is_instruction = true;

@@ -57,6 +57,8 @@ pub enum TaskMarker {
     FromStranger,
     /// The task descends from a task that another owner has submitted.
     ForeignAncestor,
+    /// The task might have cleanups.
+    HasCleanups,
     /// A worker has claimed the task at least once.
     HasWorkers,
     /// The task is a conversation turn whose message only the worker sees.
@@ -73,13 +75,14 @@ pub enum TaskMarker {
 
 impl TaskMarker {
     #[cfg(test)]
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::AsksOwner,
         Self::Cleanup,
         Self::Erased,
         Self::FollowUp,
         Self::ForeignAncestor,
         Self::FromStranger,
+        Self::HasCleanups,
         Self::HasWorkers,
         Self::Instruction,
         Self::Orphaned,
@@ -98,6 +101,7 @@ impl TaskMarker {
             Self::FollowUp => r#""is_follow_up":true"#,
             Self::FromStranger => r#""stranger":"#,
             Self::ForeignAncestor => r#""foreign_ancestor_count":"#,
+            Self::HasCleanups => r#""has_cleanups":true"#,
             Self::HasWorkers => r#""workers":"#,
             Self::Instruction => r#""is_instruction":true"#,
             Self::Orphaned => r#""is_orphaned":true"#,
@@ -118,6 +122,7 @@ impl TaskMarker {
             Self::FollowUp => record.is_follow_up,
             Self::FromStranger => record.links.stranger.is_some(),
             Self::ForeignAncestor => record.links.foreign_ancestor_count > 0,
+            Self::HasCleanups => record.has_cleanups,
             Self::HasWorkers => !record.recent_workers.is_empty(),
             Self::Instruction => record.is_instruction,
             Self::Orphaned => record.waits.is_orphaned,

@@ -17,6 +17,7 @@ use crate::damage::Damage;
 use crate::logs::{journals, pending_segments};
 use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{boundary, cleanups, reads, retries};
 use crate::tables::{files, idempotency, json_markers, messages};
@@ -465,8 +466,11 @@ pub async fn delete(
     tasks: &[TaskId],
 ) -> Result<(Vec<DeletedTask>, bool), SqlFailure> {
     lock(sql, tasks).await?;
+    // A false match only costs the erasure a search for cleanups, so the record is not parsed.
+    let may_have_cleanups = TaskMarker::HasCleanups.preselect("queue");
     let query = format!(
-        "SELECT id, client_owner, capability, has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT} FROM tasks WHERE id = ANY(?1)"
+        "SELECT id, client_owner, capability, coalesce({may_have_cleanups}, false), has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT}
+        FROM tasks WHERE id = ANY(?1)"
     );
     let read = |row: &mut Row<'_>| {
         Ok(WeighedTask {
@@ -474,6 +478,7 @@ pub async fn delete(
                 id: row.take()?,
                 owner: row.take()?,
                 capability: row.take()?,
+                may_have_cleanups: row.take()?,
             },
             has_chunks: row.take()?,
             weight: row.take()?,
