@@ -99,7 +99,7 @@ impl BulkActions {
             BulkOperation::Cancel => {
                 match self
                     .cancellation
-                    .cancel_authorized(principal.agent, task_id, CancelRequest::default())
+                    .cancel_authorized(principal.agent, &task, CancelRequest::default())
                     .await
                 {
                     // The task has already ended, either by itself or because its parent was

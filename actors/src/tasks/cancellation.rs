@@ -100,8 +100,8 @@ impl TaskCancellation {
         id: TaskId,
         reason: Option<&str>,
     ) -> Result<Task, Refusal> {
-        self.access.load_as_client(requester, id).await?;
-        Box::pin(self.warn_of_detached_descendant(id)).await;
+        let task = self.access.load_as_client(requester, id).await?;
+        Box::pin(self.warn_of_detached_descendant(&task)).await;
         self.completion
             .finish(id, TaskOutcome::cancelled(reason), requester.agent(), None)
             .await
@@ -115,24 +115,27 @@ impl TaskCancellation {
         id: TaskId,
         request: CancelRequest,
     ) -> Result<Task, Refusal> {
-        Box::pin(
-            self.access
-                .load_as_client_or_root_end_user(requester, id, runs_in_background),
-        )
+        let task = Box::pin(self.access.load_as_client_or_root_end_user(
+            requester,
+            id,
+            runs_in_background,
+        ))
         .await?;
-        self.cancel_authorized(requester.agent(), id, request).await
+        self.cancel_authorized(requester.agent(), &task, request)
+            .await
     }
 
     /// Handles a cancellation request from a caller whose access has already been checked.
     pub async fn cancel_authorized(
         &self,
         cancelled_by: Option<AgentId>,
-        id: TaskId,
+        task: &Task,
         request: CancelRequest,
     ) -> Result<Task, Refusal> {
+        let id = task.id;
         let includes_descendants = request.includes_descendants();
         if !includes_descendants {
-            Box::pin(self.warn_of_detached_descendant(id)).await;
+            Box::pin(self.warn_of_detached_descendant(task)).await;
         }
 
         let task = match self
@@ -169,8 +172,17 @@ impl TaskCancellation {
 
     /// Warns a task that is about to be cancelled if one of its descendants will keep running. Errors
     /// are ignored, because the cancellation matters more than its warning.
-    async fn warn_of_detached_descendant(&self, id: TaskId) {
-        let Ok(Some(descendant)) = self.context.store.detached_descendant(id).await else {
+    async fn warn_of_detached_descendant(&self, task: &Task) {
+        // Most tasks have no descendants, and their cancellation must not cost a query.
+        let may_have_descendants = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.links.has_children || record.retry_of.is_some());
+        if task.status.is_final() || !may_have_descendants {
+            return;
+        }
+
+        let Ok(Some(descendant)) = self.context.store.detached_descendant(task.id).await else {
             return;
         };
 
@@ -183,7 +195,7 @@ impl TaskCancellation {
             "To stop all descendants, cancel this task again with `descendants` set to true.",
             self.context.environment.now(),
         );
-        let _ = self.queues.calls.warn(id, warning).await;
+        let _ = self.queues.calls.warn(task.id, warning).await;
     }
 
     /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.

@@ -41,15 +41,11 @@ pub async fn cancel_task(
     Body(body): Body<CancelRequest>,
 ) -> ApiResult {
     let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
-    require_role(&app, &caller, id, TaskRole::Client).await?;
+    let task = require_role(&app, &caller, id, TaskRole::Client).await?;
 
     // No agent is recorded in the task's timeline, because an administrator cancelled the task.
-    let task = app
-        .core
-        .tasks
-        .cancellation
-        .cancel_authorized(None, id, body)
-        .await?;
+    let cancellation = &app.core.tasks.cancellation;
+    let task = Box::pin(cancellation.cancel_authorized(None, &task, body)).await?;
     administrator.audit("cancel task", &id);
     ApiResponse::ok(&task.client_view())
 }

@@ -350,13 +350,6 @@ async fn open_descendants(
 
 async fn detached_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskId>, SqlFailure> {
     let stored = reads::without_input(sql, root).await?;
-    let record = stored.queue.as_ref();
-    let may_have_descendants =
-        record.is_some_and(|record| record.links.has_children || record.retry_of.is_some());
-    if stored.status.is_final() || !may_have_descendants {
-        return Ok(None);
-    }
-
     let side = boundary::side("c");
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at, status, side, is_detached) AS (SELECT id, ended_at, status, {side}, false FROM tasks c WHERE id = ANY(?1)
