@@ -108,9 +108,10 @@ export const FILE_CASES = {
     ]);
     // The budget must not believe a part's size.
     await (await project.submit([], { conversation: "loaded", files: [text, { ...old, size: 1 }] })).result();
-    const script = ["content", "reference", "url"].map((mode) => ["attachments", mode]);
+    // A history with references must not silence the warning about a later history.
+    const script = ["reference", "content", "url"].map((mode) => ["attachments", mode]);
     const task = await project.submit(script, { conversation: "loaded", files: [image] });
-    const [content, reference, signed] = await task.result();
+    const [reference, content, signed] = await task.result();
     const urlsOf = ({ urls }) => urls.map(([url]) => url);
     const csv = "data:text/csv;base64,YSxi";
     assert.deepEqual(urlsOf(content), [csv, old.url, `data:image/png;base64,${png(99).toString("base64")}`]);

@@ -65,7 +65,7 @@ pub struct AttemptState {
     pub message_ids: HashSet<String>,
     /// The states that the handler saved for later turns, by name.
     pub turn_states: HashMap<String, Value>,
-    /// Whether the handler has chosen not to load the stored files of a history.
+    /// Whether the handler has chosen not to load the stored files of its latest history.
     pub wants_file_references: bool,
     /// An error that fails the task even if the handler catches it.
     pub fault: Option<Error>,

@@ -199,7 +199,7 @@ impl Task {
         let mut turns: Vec<Turn> = turns.into_iter().map(into_record).collect();
         let wants_file_references = matches!(files, HistoryFiles::Reference);
         load_turns(task_transfers(&self.0), &mut turns, files).await?;
-        self.0.state.lock().wants_file_references |= wants_file_references;
+        self.0.state.lock().wants_file_references = wants_file_references;
 
         // The output of earlier attempts is omitted, so that a replay sees the same history.
         if let Some(current_turn) = turns.last_mut() {
