@@ -318,7 +318,7 @@ onNode("the console explains", [], (world) => {
     await sees(page, "Answer: 0042");
     assert.deepEqual((await fleet.show(turn)).questions, []);
     await page.goto("/console");
-    for (const name of [/^Tasks [1-9]/, /^Tokens \(chunks\) [1-9]/, /^Time to first token [1-9]/])
+    for (const name of [/^Tasks [1-9]/, /^Output chunks [1-9]/, /^Time to first token [1-9]/])
       await page.getByRole("link", { name }).locator("rect").first().waitFor();
     await picture(page, "overview");
   });
