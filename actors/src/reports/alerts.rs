@@ -21,10 +21,11 @@
 //! * A *payment channel* holds two agents' deposits for small payments. Either agent can *dispute*
 //!   its balances.
 
+mod deliveries;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
-use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId, TaskId};
@@ -146,8 +147,6 @@ const SEARCH_PAUSE_FACTOR: u64 = 20;
 const OVERFLOW_LOG_PAUSE_MS: u64 = 600_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
-/// A webhook is behind once its events have waited for this long.
-const WEBHOOK_BEHIND_MS: i64 = 10 * MINUTE_MS;
 /// Alerts derived from the stores, which are the same on all nodes.
 const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::FailureRate,
@@ -378,73 +377,6 @@ impl Alerts {
         } else {
             self.forget(CLUSTER_WIDE_KINDS);
             Ok(())
-        }
-    }
-
-    /// Raises and clears the alerts about webhooks and durable groups. An alert about a loss lasts
-    /// for a day.
-    async fn check_deliveries(&self) -> StoreResult<()> {
-        let now = self.context.environment.now();
-        let late_before = now.plus_ms(-WEBHOOK_BEHIND_MS);
-        let lost_since = now.plus_ms(-DAY_MS);
-        let troubled = self
-            .context
-            .store
-            .troubled_accounts(late_before, lost_since, AGENTS_MAX)
-            .await?;
-
-        let app_owners = troubled
-            .with_lost_group_messages
-            .into_iter()
-            .map(CredentialOwner::User)
-            .collect();
-        for (kind, severity, accounts) in [
-            (
-                AlertKind::WebhookBehind,
-                AlertSeverity::Warning,
-                troubled.with_late_webhooks,
-            ),
-            (
-                AlertKind::WebhookEventsLost,
-                AlertSeverity::Error,
-                troubled.with_lost_events,
-            ),
-            (
-                AlertKind::GroupMessagesLost,
-                AlertSeverity::Error,
-                app_owners,
-            ),
-        ] {
-            self.replace_for_accounts(kind, severity, accounts).await;
-        }
-        Ok(())
-    }
-
-    /// Gives these accounts an alert, and clears the alerts of this kind for all other accounts.
-    async fn replace_for_accounts(
-        &self,
-        kind: AlertKind,
-        severity: AlertSeverity,
-        accounts: Vec<CredentialOwner>,
-    ) {
-        let mut severities = HashMap::new();
-        let active = self.state.lock().active.subjects(kind);
-        for subject in active {
-            severities.insert(subject, None);
-        }
-        for account in accounts {
-            let subject = match account {
-                CredentialOwner::Agent(agent) => AlertSubject::Agent(agent),
-                CredentialOwner::User(user) => AlertSubject::Owner(Some(user)),
-            };
-            severities.insert(subject, Some(severity));
-        }
-
-        for (subject, severity) in severities {
-            match subject.agent() {
-                Some(agent) => self.update_agent_alert(agent, kind, severity).await,
-                None => self.update_system_alert(&subject, kind, severity),
-            }
         }
     }
 
