@@ -100,7 +100,8 @@ describe("membership", () => {
     await world.two.stop();
 
     assert.equal(await store(world.one, parties, "after"), 2);
-    assert.equal((await world.one.view()).isolated, false);
-    assert.equal(await probe(world.one), 200);
+    // If the node already owned the stream, it stores the chunk before it knows that the other node is dead.
+    await until("the node is not isolated", async () => !(await world.one.view()).isolated, SETTLED_MS);
+    await untilProbe(world.one, 200);
   });
 });

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import os from "node:os";
@@ -426,8 +425,9 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
     const { key } = await server.agent({ owner: await server.user() });
     assert.equal((await runExample("embedded", server, key, { SSL_CERT_FILE: own.cert })).stdout, "run 1\n");
     const distrusting = runExample("chat", server, key, { SSL_CERT_FILE: other.cert });
-    await Promise.race([once(distrusting.child.stderr, "data"), distrusting]);
-    distrusting.child.kill();
-    assert.match((await distrusting).stderr, /^no connection .* invalid peer certificate/);
+    distrusting.child.stderr.on("data", (text) => {
+      if (String(text).includes("invalid peer certificate")) distrusting.child.kill();
+    });
+    assert.match((await distrusting).stderr, /^no connection .* invalid peer certificate/m);
   });
 });
