@@ -111,7 +111,8 @@ describe("the package muster-agents", { concurrency: true }, () => {
         [`Hello, ${name}`, 1, 11, { total: 11 }],
       );
       assert.deepEqual(await hosting.stop(), { code: 0, signal: null });
-      assert.match(hosting.logs, /fetch\(\) is not run/);
+      // The project's default export uses `routeAgentRequest`, so it receives the requests.
+      assert.doesNotMatch(hosting.logs, /fetch\(\) is not run/);
     }
   });
 
