@@ -513,9 +513,9 @@ impl ChildTasks {
     /// withdrew the step. A step is *withdrawn* when the handler stops waiting for the child, for
     /// example because another step's child finishes first.
     async fn withdrawn_child(&self, parent: &Task, record: u32) -> StoreResult<Option<Task>> {
-        let record = match self.context.store.step_record(parent.id, record).await {
-            Err(StoreError::NotFound) => return Ok(None),
-            found => found?,
+        let store = &self.context.store;
+        let Some(record) = if_found(store.step_record(parent.id, record).await)? else {
+            return Ok(None);
         };
         if record.status != StepStatus::Withdrawn {
             return Ok(None);
@@ -524,9 +524,8 @@ impl ChildTasks {
             return Ok(None);
         };
 
-        let child = match self.context.store.task_without_input(id).await {
-            Err(StoreError::NotFound) => return Ok(None),
-            found => found?,
+        let Some(child) = if_found(store.task_without_input(id).await)? else {
+            return Ok(None);
         };
 
         // A worker can write any id into a record, so check that the task really is a child.

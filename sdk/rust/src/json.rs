@@ -94,6 +94,23 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
+/// Replaces text in all strings and field names. Parsing the value's JSON text again could change
+/// the last digit of a number, and with it the value's digest.
+pub(crate) fn replace_text(value: &Value, from: &str, to: &str) -> Value {
+    match value {
+        Value::String(text) => text.replace(from, to).into(),
+        Value::Array(items) => items
+            .iter()
+            .map(|item| replace_text(item, from, to))
+            .collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, item)| (name.replace(from, to), replace_text(item, from, to)))
+            .collect(),
+        other => other.clone(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

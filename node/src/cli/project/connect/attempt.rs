@@ -250,16 +250,9 @@ impl RelayAttempt {
 
     fn request_headers(&self, is_streamed: bool) -> HeaderMap {
         let task = self.claim.task();
-        // The work id is the id of the first task in a chain of retries. A node of an older release
-        // names only the task that was retried last.
-        let work_id = task["earlier_task_ids"][0]
-            .as_str()
-            .or(task["retry_of"].as_str())
-            .or(task["id"].as_str());
-
         let headers = [
             ("muster-task", task["id"].as_str().map(str::to_owned)),
-            ("muster-work-id", work_id.map(str::to_owned)),
+            ("muster-work-id", Some(self.claim.work_id().to_owned())),
             ("muster-attempt", Some(self.claim.attempt().to_string())),
             (
                 "muster-end-user",

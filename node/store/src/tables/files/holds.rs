@@ -5,6 +5,7 @@
 use muster_actors::ports::store::files::{FilesToHold, HolderId};
 use muster_protocol::base::ids::FileId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::files::references::MentionedFiles;
 
 use super::{COLUMNS, attachments, read_file};
 use crate::sql::{Sql, SqlFailure, Value, values};
@@ -127,8 +128,17 @@ pub async fn replace(
         insert(sql, &holds, false, Timestamp::default()).await?;
     }
 
-    // The next periodic check of a held file deletes the file if this was its last hold.
+    release_others(sql, schedule, &request.files).await
+}
+
+/// Releases a holder's files, except `kept_files`. The next periodic check of a released file
+/// deletes the file if this was its last hold.
+pub async fn release_others(
+    sql: &Sql<'_>,
+    holder: HolderId,
+    kept_files: &MentionedFiles,
+) -> Result<(), SqlFailure> {
     let release = "DELETE FROM file_holds WHERE holder = ?1 AND file <> ALL(?2)";
-    sql.defer(release, &[schedule.into(), Value::ids(request.files.ids())])
+    sql.defer(release, &[holder.into(), Value::ids(kept_files.ids())])
         .await
 }

@@ -95,10 +95,7 @@ pub async fn review(
         files.merge(mentions);
     }
 
-    // The next periodic check of a held file deletes the file if this was its last hold.
-    let release = "DELETE FROM file_holds WHERE holder = ?1 AND file <> ALL(?2)";
-    sql.defer(release, &[holder.into(), Value::ids(files.ids())])
-        .await
+    holds::release_others(sql, holder, &files).await
 }
 
 /// Releases the files of deleted instances.

@@ -1,10 +1,10 @@
 """Checks the options of `task.call`, `task.start` and `task.map`, and finds their records in a retry."""
 
-import json
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from .._attempt.attempt import Attempt
+from .._replay.earlier_ids import with_earlier_ids
 from .._shared import warnings
 from .._shared.errors import InvalidRequest, make_fatal
 
@@ -46,15 +46,11 @@ def as_recorded(attempt: Attempt, id: Any, input: T, has_record: Callable[[Any, 
     A retry has a new task id. If the handler has put `task.id` into the input, the record has an earlier id
     in its place. Without such a record, the values are returned unchanged.
     """
-    own_id, *earlier_ids = attempt.replay.task_ids
-    if not earlier_ids:
-        return id, input
-    text = json.dumps([id and str(id), input])
-    if own_id not in text or has_record(id, input):
+    candidates = with_earlier_ids(attempt.replay.task_ids, [id and str(id), input])
+    if not candidates or has_record(id, input):
         return id, input
 
-    for earlier_id in earlier_ids:
-        recorded_id, recorded_input = json.loads(text.replace(own_id, earlier_id))
+    for recorded_id, recorded_input in candidates:
         if has_record(recorded_id, recorded_input):
             return recorded_id, recorded_input
     return id, input

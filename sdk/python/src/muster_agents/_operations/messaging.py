@@ -6,12 +6,12 @@ interchangeable if their arguments are equal.
 """
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
 from .._replay.digests import digest_of_arguments
+from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
 from .._shared import warnings
@@ -29,12 +29,8 @@ T = TypeVar("T")
 
 def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str, ...]:
     """Returns the digests that the tasks before this retry would have recorded for a request, with their own ids."""
-    own_id, *earlier_ids = attempt.replay.task_ids
-    digests = []
-    for earlier_id in earlier_ids:
-        earlier_arguments = json.loads(json.dumps(arguments).replace(own_id, earlier_id))
-        digests.append(digest_of_arguments((digest(earlier_arguments),), {}))
-    return tuple(digests)
+    candidates = with_earlier_ids(attempt.replay.task_ids, arguments)
+    return tuple(digest_of_arguments((digest(candidate),), {}) for candidate in candidates)
 
 
 async def request_once(

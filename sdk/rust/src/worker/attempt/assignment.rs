@@ -147,6 +147,11 @@ impl AssignedTask {
             &self.earlier_task_ids
         }
     }
+
+    /// Returns the id of the first task in this task's chain of retries.
+    pub fn work_id(&self) -> &str {
+        self.earlier_ids().first().unwrap_or(&self.id)
+    }
 }
 
 #[derive(Default, Deserialize)]

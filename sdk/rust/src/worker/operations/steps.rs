@@ -28,6 +28,7 @@ use super::undo::register_undo;
 use super::usage::check_budget;
 use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
+use crate::json::replace_text;
 use crate::time::milliseconds;
 use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
 use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
@@ -183,8 +184,7 @@ impl Step {
     pub(crate) fn with_effect(self, attempt: &Attempt, arguments: Value) -> Self {
         let mut earlier_digests = Vec::new();
         for earlier_id in attempt.task.earlier_ids() {
-            let text = arguments.to_string().replace(attempt.id(), earlier_id);
-            earlier_digests.extend(serde_json::from_str(&text).map(digest));
+            earlier_digests.push(digest(replace_text(&arguments, attempt.id(), earlier_id)));
         }
 
         Self {

@@ -58,8 +58,7 @@ impl Task {
     /// as a reference in a child's input, or in another system.
     #[must_use]
     pub fn work_id(&self) -> &str {
-        let first_id = self.0.task.earlier_ids().first();
-        first_id.map_or(self.id(), String::as_str)
+        self.0.task.work_id()
     }
 
     /// The input that the client submitted.

@@ -46,6 +46,12 @@ impl RawClaim {
         self.0.number
     }
 
+    /// See [`Task::work_id`].
+    #[must_use]
+    pub fn work_id(&self) -> &str {
+        self.0.task.work_id()
+    }
+
     /// Whether a budget of the task, of an ancestor or of a rule applies.
     #[must_use]
     pub fn has_budget(&self) -> bool {

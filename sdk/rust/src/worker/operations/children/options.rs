@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
+use crate::json::replace_text;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::warnings::Warning;
 
@@ -81,23 +82,6 @@ impl ChildIdentity {
             }
         }
         self
-    }
-}
-
-/// Replaces text in all strings and field names. Parsing the value's JSON text again could change
-/// the last digit of a number, and with it the value's digest.
-fn replace_text(value: &Value, from: &str, to: &str) -> Value {
-    match value {
-        Value::String(text) => text.replace(from, to).into(),
-        Value::Array(items) => items
-            .iter()
-            .map(|item| replace_text(item, from, to))
-            .collect(),
-        Value::Object(fields) => fields
-            .iter()
-            .map(|(name, item)| (name.replace(from, to), replace_text(item, from, to)))
-            .collect(),
-        other => other.clone(),
     }
 }
 
