@@ -187,6 +187,31 @@ test("a replay does not repeat the handler's own edit of a large variable or a b
   assert.deepEqual(codesOf(world), Array(4).fill(["run_state_changed"]));
 });
 
+test("a replay does not repeat the handler's own edit of a context as a tool's", async () => {
+  async function turn(world, _, task) {
+    const context = { notes: [], items: [] };
+    const started = Promise.withResolvers();
+    const edited = Promise.withResolvers();
+    async function execute(_input, options) {
+      started.resolve();
+      await edited.promise;
+      return options.context.items.push("tea");
+    }
+    const tools = { add: acting(world, "add", { execute }) };
+    const running = world.run(agentWith(world, tools, { toolsContext: { add: context } }));
+
+    await Promise.race([started.promise, running]);
+    context.notes.push("jam");
+    edited.resolve();
+    await running;
+    await task.approve("Pay?");
+    return context;
+  }
+  const world = await comparison.onMuster({ turns: ["one"], script: calling("add"), turn });
+  assert.deepEqual(world.results, [{ notes: ["jam"], items: ["tea"] }]);
+  assert.deepEqual(codesOf(world), [["run_state_changed"]]);
+});
+
 test("a replay restores a subclass of Map without calling its `get`", async () => {
   class DefaultMap extends Map {
     #misses = [];

@@ -3,9 +3,12 @@
 Each check gets `call_tools`, an `async (world, task, context, tools)` that runs the tools in parallel with a framework.
 """
 
+import argparse
 import array
 import asyncio
 import io
+import queue
+import random
 import sqlite3
 import threading
 import uuid
@@ -15,6 +18,9 @@ from comparison import Pattern
 from scripted_model import Reply, say
 
 from muster_agents import TaskFailed
+
+# The events with which a task's tool and handler wait for each other. Data of a module is not tracked.
+SIGNALS = {}
 
 
 class Item:
@@ -193,6 +199,70 @@ def check_edits_of_the_handler_beside_a_tool(comparison, call_tools):
     outcome = outcome_of(comparison, handler)
     assert outcome.result == [2, ["tea"], "ab"]
     assert "`variable rows`" in messages_of(outcome) and "`variable log`" in messages_of(outcome)
+
+
+def edit_beside_a_thread(call_tools, tool_item=None, handler_item=None, in_context=False):
+    """Returns a handler that may append to a list while a tool, which may append too, is in a thread."""
+
+    async def handler(world, task):
+        items = []
+        loop = asyncio.get_running_loop()
+        has_begun, has_edited = SIGNALS[task.id] = (asyncio.Event(), threading.Event())
+
+        def work(target):
+            if tool_item:
+                target.append(tool_item)
+            has_begun, has_edited = SIGNALS[task.id]
+            loop.call_soon_threadsafe(has_begun.set)
+            has_edited.wait(60)
+
+        async def use_variable(_):
+            await asyncio.gather(asyncio.to_thread(work, items))
+
+        async def use_context(context):
+            await asyncio.to_thread(work, context["items"])
+
+        tool = use_context if in_context else use_variable
+        agent = asyncio.create_task(call_tools(world, task, {"items": items} if in_context else {}, [tool]))
+        await (has_begun.wait() if task.attempt == 1 else agent)
+        if handler_item:
+            items.append(handler_item)
+        has_edited.set()
+        await agent
+        await task.approve("Pay?")
+        return [task.attempt, items]
+
+    return handler
+
+
+def check_edits_of_the_handler_beside_a_thread(comparison, call_tools):
+    for in_context in (False, True):
+        handler = edit_beside_a_thread(call_tools, handler_item="jam", in_context=in_context)
+        assert outcome_when_strict(comparison, handler).result == [2, ["jam"]]
+
+    handler = edit_beside_a_thread(call_tools, tool_item="tea", handler_item="jam")
+    assert outcome_when_strict(comparison, handler).code == "strict_stop"
+
+
+def check_handler_that_only_waits_beside_a_thread(comparison, call_tools):
+    outcome = outcome_of(comparison, edit_beside_a_thread(call_tools, tool_item="tea"))
+    assert outcome.result == [2, ["tea"]]
+    assert "run_state_changed" not in codes_of(outcome)
+
+
+def check_objects_of_a_library(comparison, call_tools):
+    async def handler(world, task):
+        dice = random.Random(1)
+
+        async def roll(context):
+            context["rolls"].put(dice.random() + context["unused"].size)
+
+        context = {"rolls": queue.Queue(), "unused": argparse.Namespace(size=1)}
+        await call_tools(world, task, context, [roll])
+        await task.approve("Pay?")
+
+    messages = messages_of(outcome_when_strict(comparison, handler))
+    assert "`variable dice`" in messages and "rolls`" in messages and "unused" not in messages
 
 
 def outcome_when_strict(comparison, handler):
@@ -402,6 +472,9 @@ CHECKS = [
     check_handler_variables,
     check_buffers_in_a_context,
     check_edits_of_the_handler_beside_a_tool,
+    check_edits_of_the_handler_beside_a_thread,
+    check_handler_that_only_waits_beside_a_thread,
+    check_objects_of_a_library,
     check_cache_of_a_library,
     check_data_that_is_too_large_to_track,
     check_small_changes_beside_large_data,

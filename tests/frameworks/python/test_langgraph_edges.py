@@ -11,6 +11,7 @@ from context_cases import CHECKS, check_credential_in_data, check_parallel_chang
 from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
+from langgraph.channels import UntrackedValue
 from langgraph.func import entrypoint
 from langgraph.func import task as graph_task
 from langgraph.graph import START, MessagesState, StateGraph
@@ -140,6 +141,25 @@ def test_changes_to_the_context(comparison, check):
 
 def codes(outcome):
     return [warning["code"] for warning in outcome.warnings if warning["code"] != "usage_missing"]
+
+
+class WithSession(MessagesState):
+    session: Annotated[str, UntrackedValue]
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_graph_that_resumes_without_its_untracked_values_is_reported(bench, is_retried):
+    async def handler(task):
+        def use(_):
+            if not is_retried:
+                interrupt("Who?")
+            elif task.attempt == 1:
+                raise Retry(0)
+
+        await run(task, sequence(WithSession, open=lambda _: {"session": "s"}, use=use).compile())
+
+    bench.use(handler)
+    assert codes(bench.turn(answers=["Me."])) == (["run_state_changed"] if is_retried else [])
 
 
 class Counted(MessagesState):

@@ -29,6 +29,15 @@ def child_input_changed(target: str) -> WorkerWarning:
     )
 
 
+def child_blocked() -> WorkerWarning:
+    return WorkerWarning(
+        "child_blocked",
+        "A child has been unable to start for five minutes. It may need this task's slot, but the task cannot "
+        "be parked while a step or a branch is running.",
+        "Listen for messages outside steps, and poll with `task.sleep`. Or allow more tasks to run at once.",
+    )
+
+
 def step_input_changed(name: str) -> WorkerWarning:
     return WorkerWarning(
         "step_input_changed",
@@ -76,6 +85,22 @@ def timeout_restarted(name: str) -> WorkerWarning:
         "option_ignored",
         f"The timeout of the step '{name}' does not limit the wait inside it, because the task is parked.",
         "To limit a wait, race it against a sleep.",
+    )
+
+
+def own_timeout_ignored() -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored",
+        "The handler's asyncio timeout does not limit the wait inside it, because the task is parked.",
+        "To limit a wait, pass it and a `task.sleep` to `task.race`.",
+    )
+
+
+def no_progress() -> WorkerWarning:
+    return WorkerWarning(
+        "no_progress",
+        "The handler has shown no progress for an hour, and has no timeout. It may hang.",
+        "Cancel the task if it hangs. Give the handler a `timeout`, even a long one.",
     )
 
 
@@ -234,6 +259,14 @@ def agent_timeout_restarted() -> WorkerWarning:
     )
 
 
+def timeout_delayed() -> WorkerWarning:
+    return WorkerWarning(
+        "limit_restarted",
+        "Too many votes or negotiations are open, so this one waits, and its timeout starts only after that wait.",
+        "Open fewer at once, or raise the limit that the waiting step names.",
+    )
+
+
 def message_unread() -> WorkerWarning:
     return WorkerWarning(
         "message_unread",
@@ -305,6 +338,14 @@ def graph_state_rolled_back() -> WorkerWarning:
         "An earlier turn was stopped or has failed. The graph received that turn's messages, but none of its "
         "other changes to the state.",
         "If a value must outlast a stopped turn, derive it from the messages, or save it in your own database.",
+    )
+
+
+def untracked_values_emptied(names: Sequence[str]) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"The graph resumes between two nodes, so its `UntrackedValue` fields {_listed(names)} are empty.",
+        "If a later node needs such a value, declare an ordinary field, or let that node create the value again.",
     )
 
 

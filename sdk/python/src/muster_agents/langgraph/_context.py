@@ -11,6 +11,7 @@ from langchain_core.runnables import RunnableConfig
 
 from .._attempt.attempt import Attempt
 from .._frameworks.context.changes import Root
+from .._frameworks.context.members import Inspector
 from .._frameworks.context.steps import restore
 from .._frameworks.context.tracker import Call, RecordedChanges, Tracker
 from .._frameworks.context.variables import HandlerVariables
@@ -33,6 +34,18 @@ class NodeContexts:
         self._running: dict[str, Call] = {}
         # The changes that wait for their node's writes. A node that LangGraph has retried has several.
         self._unwritten: dict[str, list[RecordedChanges]] = {}
+
+    @property
+    def inspector(self) -> Inspector:
+        return self._tracker.inspector
+
+    def before_handler_code(self) -> None:
+        with self._lock:
+            self._tracker.before_handler_code()
+
+    def after_handler_code(self) -> None:
+        with self._lock:
+            self._tracker.after_handler_code()
 
     def begin(self, id: str, name: str, parent_id: str | None) -> None:
         if not self._is_tracking:

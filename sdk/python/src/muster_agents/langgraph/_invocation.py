@@ -35,7 +35,7 @@ from .._worker.task import Task
 from ._callbacks import Callbacks, node_id_in
 from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
-from ._limits import UsedLimits
+from ._limits import COUNTERS, UsedLimits
 from ._memory import Graph, Memory
 from ._next_nodes import check_loading_subgraph, check_next_nodes
 from ._records import Row, StepResult, Stop
@@ -269,6 +269,8 @@ class Invocation:
         await self._run.memory.load(self._run.saver)
         if self._has_replayed:
             self._check_next_nodes_exist()
+            if names := _untracked_fields(self._run.graph):
+                self._run.task._attempt.warn(warnings.untracked_values_emptied(names))
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
@@ -330,6 +332,17 @@ class Invocation:
             self._running.cancel()
             await asyncio.wait([self._running])
             await self._usage.await_reports()
+
+
+def _untracked_fields(graph: Graph) -> list[str]:
+    """Returns the state's fields that no checkpoint has, except for the counters that `UsedLimits` restores."""
+    names: set[str] = set()
+    for inner in [graph, *(subgraph for _, subgraph in graph.get_subgraphs(recurse=True))]:
+        # A remote graph has no channels.
+        for name, channel in getattr(inner, "channels", {}).items():
+            if isinstance(channel, UntrackedValue) and name not in COUNTERS:
+                names.add(name)
+    return sorted(names)
 
 
 def _comparable(input: Any) -> Any:

@@ -17,13 +17,13 @@ from ._records import Row
 
 # LangChain's middleware enforces a `run_limit` by counting calls in these channels. Checkpoints do not store
 # these channels.
-_COUNTERS = ("run_model_call_count", "run_tool_call_count")
+COUNTERS = ("run_model_call_count", "run_tool_call_count")
 # A special task id. When LangGraph loads a checkpoint, it immediately applies any writes that have this id.
 _NO_TASK = "00000000-0000-0000-0000-000000000000"
 
 
 def counters_in(update: Any) -> Object:
-    return {name: update[name] for name in _COUNTERS if name in update} if isinstance(update, dict) else {}
+    return {name: update[name] for name in COUNTERS if name in update} if isinstance(update, dict) else {}
 
 
 class _RecursionLimit(int):

@@ -27,6 +27,7 @@ from agents import (
 from openai import OpenAIError
 
 from .._frameworks.approvals import approving, current_approver
+from .._frameworks.context.steps import running_agent
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
@@ -104,7 +105,11 @@ async def run(
     chosen_approver = approver or current_approver.get()
     recorder = Recorder(steps, chosen_approver, config, steering=steering)
     try:
-        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not approver):
+        with (
+            metering(task._attempt, cost),
+            approving(chosen_approver, was_ignored=not approver),
+            running_agent(task._attempt),
+        ):
             return await _run_with_memory(
                 recorder, agent, input, Memory(task, memory, agent), use_last_agent, options
             )

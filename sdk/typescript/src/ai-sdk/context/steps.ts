@@ -43,11 +43,11 @@ const observer = createHook({
     if (creator) creators.set(resource, creator);
   },
   before() {
-    executingCall()?.tracker.lookIfParallel(undefined);
+    executingCall()?.tracker.lookQuickly(undefined);
   },
   after() {
     const executing = executingCall();
-    executing?.tracker.lookIfParallel(executing.call);
+    executing?.tracker.lookQuickly(executing.call);
   },
 });
 

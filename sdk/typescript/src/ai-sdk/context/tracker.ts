@@ -123,11 +123,8 @@ export class Tracker {
     this.#running.add(call);
   }
 
-  /** Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable. */
-  lookIfParallel(active: Call | undefined): void {
-    // The handler's other code runs in parallel too, and may edit its variables.
-    const rootNames = [...this.#running].flatMap(({ roots }) => Object.keys(roots));
-    if (this.#innermostCalls().length < 2 && !rootNames.some((name) => name.startsWith(VARIABLE))) return;
+  /** Looks for edits where that is affordable. Even a single call needs this, because the handler may run beside it. */
+  lookQuickly(active: Call | undefined): void {
     this.#look(active, true);
   }
 
@@ -167,7 +164,7 @@ export class Tracker {
       const warning = contextNotRestored(call.name, change.label, reason);
       const isNeeded = change.update ? change.isData : !change.isOptional;
       if (isNeeded) throw new ReplayDiverged(`${warning.message} ${warning.remedy}`);
-      warnings.push(warning);
+      warnings.push(change.isDoubtful ? contextMaybeNotRestored(call.name, change.label) : warning);
     }
     if (untrackedRoots) warnings.push(tooLargeToTrack(untrackedRoots));
 
@@ -193,6 +190,8 @@ export class Tracker {
       const slot = this.#slotFor(edit, authors);
       slot.add(edit, keys);
       slot.hasUnknownAuthor ||= !active || edit.isLate;
+      if (!active && !edit.isLate) slot.hasOutsideEdit = true;
+      else slot.hasOtherEdit = true;
     }
   }
 
@@ -333,7 +332,7 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
     const isFlag = hasNewClient && !target.isData && typeof slot.settled === "boolean";
     if (isFlag || isClient(slot.settled)) continue;
 
-    const isUncertain = slot.hasUnknownAuthor && isVariable(route);
+    const isUncertain = slot.hasOutsideEdit || (slot.hasUnknownAuthor && isVariable(route));
     const encoded = isBesideCredential ? undefined : encodeUpdate(slot, route);
     const update = isUncertain ? undefined : encoded;
     let loss = slot.owner instanceof PrivateFields ? PRIVATE_ASSIGNMENT : UNSTORABLE;
@@ -342,7 +341,9 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
     changes.push({
       label: labelOf(target),
       isData: target.isData,
-      isOptional: !update && (isBesideCredential || isOptional(route, target)),
+      isOptional: !update && (isBesideCredential || isUncertain || isOptional(route, target)),
+      // A replay runs the handler's code again. If no other code has changed the value, it comes out right.
+      ...(slot.hasOutsideEdit && !slot.hasOtherEdit && { isDoubtful: true }),
       includes: [...slot.includedCalls],
       ...(update ? { update } : { loss, ownerPath: route.path.map(storableKey) }),
     });
@@ -394,6 +395,12 @@ const contextChangeUncertain = (step: string, label: string): Warning => ({
     "because a parallel call recorded that value.",
   remedy: "Let parallel calls change different values, or run them one at a time.",
   stops: true,
+});
+
+const contextMaybeNotRestored = (step: string, label: string): Warning => ({
+  code: "run_state_changed",
+  message: `The replay does not restore \`${label}\`, which code that is not a step changed during the step '${step}'.`,
+  remedy: "If the replay needs that change and does not run that code again, make the change in the tool itself.",
 });
 
 /** This warning does not stop a strict worker, because most tools only read data of this size. */

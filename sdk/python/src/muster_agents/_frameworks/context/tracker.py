@@ -116,7 +116,15 @@ class Tracker:
         if has_variables or len(self._innermost_calls()) > 1:
             self.look(active, is_quick=True)
 
-    def look(self, active: Call | None = None, is_quick: bool = False) -> None:
+    def before_handler_code(self) -> None:
+        self.look(is_quick=True)
+
+    def after_handler_code(self) -> None:
+        self.look(is_quick=True, is_after_handler=True)
+
+    def look(
+        self, active: Call | None = None, is_quick: bool = False, is_after_handler: bool = False
+    ) -> None:
         """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
         if not (edits := self._snapshot.take_edits(is_quick)):
             return
@@ -130,6 +138,10 @@ class Tracker:
             slot = self._slot_for(edit, edit_authors)
             slot.add(edit, {author.key for author in edit_authors})
             slot.has_unknown_author |= is_author_unknown
+            if is_after_handler and not edit.is_late:
+                slot.has_handler_edit = True
+            else:
+                slot.has_other_edit = True
             slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
@@ -253,7 +265,7 @@ class Tracker:
     def _check_stored_credential(self, call: Call, slot: Slot, route: Route) -> None:
         """Reports a credential in a context's data. It is stored, because later tools may depend on it."""
         target = route.to(slot.key, None, self._inspector)
-        if not target.is_data or slot.has_unrecorded_author:
+        if not target.is_data or slot.has_unrecorded_author or slot.has_handler_edit:
             return
         if has_certain_credential(target.path, slot.appended_items() or slot.settled, self._inspector):
             call.found_warnings.append(warnings.credential_stored(call.subject, target.label))
@@ -286,7 +298,14 @@ class Tracker:
         for slot in slots:
             target = route.to(slot.key, None, self._inspector)
             change: Change = {"label": target.label, "is_data": target.is_data}
-            if slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
+            if slot.has_handler_edit:
+                # A replay runs the handler's code again. If no other code has changed the value, it comes out right.
+                change |= {
+                    "loss": _UNCERTAIN_AUTHOR,
+                    "is_optional": True,
+                    "is_doubtful": not slot.has_other_edit,
+                }
+            elif slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
                 change |= {"loss": _UNCERTAIN_AUTHOR, "is_optional": True}
             elif is_beside_credential and not target.is_data:
                 change |= {"loss": _CREDENTIAL, "is_optional": True}

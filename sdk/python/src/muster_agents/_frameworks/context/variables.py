@@ -20,7 +20,7 @@ from typing import Any
 
 from .changes import VARIABLE, Root, Roots
 from .members import Inspector, length_of
-from .opaque import is_opaque_class
+from .opaque import is_container_class, is_opaque_class
 
 # The most references that a search for a tool's functions, or for shared objects, follows.
 _REFERENCES_MAX = 10_000
@@ -42,9 +42,9 @@ class HandlerVariables:
 
     def __init__(self, handler: "asyncio.Task[Any] | None", inspector: Inspector) -> None:
         self._inspector = inspector
-        frames = dict.fromkeys([*_calling_frames(), *reversed(_paused_frames(handler))])
+        frames = dict.fromkeys([*_calling_frames(), *reversed(paused_frames(handler))])
         # The innermost frame comes first.
-        self._frames = [frame for frame in frames if inspector.is_application_module(_module_of(frame))]
+        self._frames = [frame for frame in frames if inspector.is_application_module(module_of(frame))]
         # Holding a searched object keeps Python from reusing its id.
         self._roots_by_code: dict[int, tuple[Any, Roots]] = {}
 
@@ -98,23 +98,30 @@ class HandlerVariables:
         )
 
     def _contents_of_shared(self, value: Any) -> list[Any]:
-        return gc.get_referents(value) if self._is_trackable(value) else []
+        cls: type = type(value)
+        # The internals of a library's clients would use up the search's limit.
+        is_searched = (
+            is_container_class(cls)
+            or issubclass(cls, _COLLECTIONS)
+            or self._inspector.is_application_class(cls)
+        )
+        return gc.get_referents(value) if is_searched else []
 
 
-def _module_of(frame: FrameType) -> str:
+def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", ""))
 
 
 def _calling_frames() -> Iterator[FrameType]:
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if _module_of(frame).startswith("asyncio."):
+        if module_of(frame).startswith("asyncio."):
             return
         if frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
             yield frame
 
 
-def _paused_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
-    """Returns the frames of the handler if it waits for another asyncio task, as it does in `gather`."""
+def paused_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
+    """Returns the frames of an asyncio task that is waiting, as the handler does in `gather`."""
     frames = []
     coroutine: Any = task.get_coro() if task else None
     while frame := getattr(coroutine, "cr_frame", None):
