@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use futures_util::future::try_join;
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::steering::SteeredTurn;
 use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::queues::batch::{Batch, ConversationChanges};
@@ -189,7 +190,11 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlF
 
 /// Writes a batch's changes to conversations. Fails with `AlreadyExists` if another transaction has
 /// just created one of the new conversations.
-pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), SqlFailure> {
+pub async fn write(
+    sql: &Sql<'_>,
+    changes: &ConversationChanges,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
     let mut versions: BTreeMap<TaskId, u64> = changes
         .turns
         .iter()
@@ -227,7 +232,7 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), S
     .await?;
     // When a turn is retried, the turn that followed it now follows the retry.
     for (turn, retry) in &changes.moved_turns {
-        Box::pin(relinking::move_behind(sql, *turn, *retry)).await?;
+        Box::pin(relinking::move_behind(sql, *turn, *retry, now)).await?;
     }
     adjust_counts(sql, &changes.created, 1).await
 }

@@ -11,10 +11,16 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::TurnPosition;
 use muster_protocol::tasks::record::links::TaskLinks;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 
 use super::{UPDATE, erasure, history, lock, update_values};
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::reads;
+
+/// Defines `later` as the turn `?1` and all turns that follow it.
+const WITH_LATER_TURNS: &str = "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
+    UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)";
 
 /// Removes a turn from a conversation. The turn's successors then follow its predecessor. Removing
 /// the only turn deletes the conversation.
@@ -43,7 +49,12 @@ pub async fn remove_turn(
 
     // A turn can save state for the turns after it. Delete the states of the later turns too,
     // because they may contain this turn's content.
-    change_turn_and_successors(sql, task, "DELETE FROM turn_states").await?;
+    if let Some(loser) = delete_states_from(sql, task)
+        .await?
+        .filter(|loser| *loser != task)
+    {
+        warn_of_deleted_state(sql, loser, "deleted", now).await?;
+    }
     relink_successors(sql, task, turn.previous).await?;
     sql.execute("DELETE FROM turns WHERE task = ?1", &values![task])
         .await?;
@@ -124,16 +135,57 @@ pub(super) async fn move_behind(
     sql: &Sql<'_>,
     turn: TaskId,
     retry: TaskId,
+    now: Timestamp,
 ) -> Result<(), SqlFailure> {
     // Delete the states that this turn and later turns have saved, because they will not include
     // the retry's changes. The next new turn then starts from the state that the retry saves.
-    change_turn_and_successors(sql, turn, "DELETE FROM turn_states").await?;
+    if let Some(loser) = delete_states_from(sql, turn).await? {
+        warn_of_deleted_state(sql, loser, "retried", now).await?;
+    }
     sql.execute(
         "UPDATE turns SET previous = ?2 WHERE task = ?1",
         &values![turn, retry],
     )
     .await?;
     change_links(sql, turn, |links| links.previous = Some(retry)).await
+}
+
+/// Deletes the states of a turn and of all turns that follow it. Returns the last turn that had one.
+async fn delete_states_from(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, SqlFailure> {
+    let query = format!(
+        "{WITH_LATER_TURNS} SELECT task FROM turns WHERE task = ANY(ARRAY(SELECT id FROM later))
+            AND EXISTS (SELECT 1 FROM turn_states s WHERE s.task = turns.task) ORDER BY depth DESC LIMIT 1"
+    );
+    let last_with_state: Option<TaskId> = sql
+        .optional(&query, &values![task], |row| row.take())
+        .await?;
+
+    change_turn_and_successors(sql, task, "DELETE FROM turn_states").await?;
+    Ok(last_with_state)
+}
+
+/// `cause` says what has happened to the earlier turn.
+async fn warn_of_deleted_state(
+    sql: &Sql<'_>,
+    task: TaskId,
+    cause: &str,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let warning = TaskWarning::from_server(
+        "memory_conflict",
+        format!(
+            "An earlier turn was {cause}, so the states that were saved since that turn are gone, \
+             including this turn's."
+        ),
+        "Rebuild the state from the history, or save values that must last in your own database.",
+        now,
+    );
+    change_record(sql, task, |record| {
+        if warning.fits_beside(&record.warnings) {
+            record.warnings.push(warning);
+        }
+    })
+    .await
 }
 
 /// Runs an `UPDATE` or `DELETE` for a turn and all turns that follow it. `change` is the statement
@@ -143,11 +195,8 @@ async fn change_turn_and_successors(
     task: TaskId,
     change: &str,
 ) -> Result<(), SqlFailure> {
-    let statement = format!(
-        "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
-            UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
-        {change} WHERE task = ANY(ARRAY(SELECT id FROM later))"
-    );
+    let statement =
+        format!("{WITH_LATER_TURNS} {change} WHERE task = ANY(ARRAY(SELECT id FROM later))");
     sql.execute(&statement, &values![task]).await.map(drop)
 }
 
@@ -157,11 +206,19 @@ async fn change_links(
     task: TaskId,
     change: impl FnOnce(&mut TaskLinks),
 ) -> Result<(), SqlFailure> {
+    change_record(sql, task, |record| change(&mut record.links)).await
+}
+
+async fn change_record(
+    sql: &Sql<'_>,
+    task: TaskId,
+    change: impl FnOnce(&mut QueueRecord),
+) -> Result<(), SqlFailure> {
     let Some(mut record) = reads::without_input(sql, task).await?.queue else {
         return Ok(());
     };
 
-    change(&mut record.links);
+    change(&mut record);
     let update =
         "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(

@@ -40,7 +40,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, events, holds, steps, waits};
+use crate::tables::tasks::{cleanups, descendants, events, holds, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.
@@ -138,12 +138,18 @@ pub async fn apply(
         waits::save(sql, job, batch.now).await?;
     }
 
-    conversations::batch::write(sql, &result.conversations).await?;
+    conversations::batch::write(sql, &result.conversations, batch.now).await?;
     prepare_reclaimed_tasks(sql, &mut jobs).await?;
     // A cleanup is work that a handler has registered to run after its task ends. Queue the
     // cleanups of the tasks that have just ended.
     let cleanups = Box::pin(cleanups::save_and_submit(sql, &mut jobs, batch.now)).await?;
     jobs.extend(cleanups);
+    if jobs.iter().any(Job::may_have_abandoned_descendants) {
+        Box::pin(descendants::warn_of_remaining_work(
+            sql, &mut jobs, batch.now,
+        ))
+        .await?;
+    }
 
     let queue = QueueWriteContext {
         positions: positions::assign(sql, &jobs, &batch.min_positions, batch.now).await?,
