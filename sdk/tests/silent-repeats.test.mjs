@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import { mock, test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { withType } from "../typescript/dist/worker/runtime/consumer.js";
 import { z } from "../typescript/node_modules/zod/index.js";
 import { park, TaskModel } from "./task-model.mjs";
@@ -52,6 +52,19 @@ test("a nested field is reported only if it resembles an absent one", async () =
   await model.run(typed);
   assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
   assert.match(model.warnings[0].message, /fields 'items\[].eruos', 'items\[].euro', 'items\[].unit_price', and lacks/);
+});
+
+test("a field is checked against the member of a union that its tag selects", async () => {
+  const card = z.object({ kind: z.literal("card"), euros: z.number().default(40) });
+  const voucher = z.object({ kind: z.literal("voucher"), euro: z.number().default(0) });
+  async function warningsFor(kind) {
+    const input = z.object({ payment: z.discriminatedUnion("kind", [card, voucher]) });
+    const model = new TaskModel({ input: { payment: { kind, euro: 5 } } });
+    await model.run(withType(() => {}, { capability: "job", input }));
+    return model.warningCodes;
+  }
+
+  assert.deepEqual([await warningsFor("voucher"), await warningsFor("card")], [[], ["input_field_ignored"]]);
 });
 
 test("a field that the schema renames is not reported", async () => {
@@ -115,6 +128,35 @@ test("a message that differs only in the id of a retry is not reported", async (
   assert.deepEqual(model.warningCodes, ["step_input_changed"]);
 });
 
+test("a retry reports a step's new arguments unless only the task's id differs", async () => {
+  const model = new TaskModel();
+  const order = (euros) => (task) => task.step("pay", String, { text: `order ${task.id}`, euros });
+  await model.run(order(5));
+  model.retry();
+  model.retry();
+  await model.run(order(5));
+  assert.deepEqual(model.warningCodes, []);
+
+  model.retry();
+  await model.run(order(6));
+  assert.deepEqual(model.warningCodes, ["step_input_changed"]);
+});
+
+test("a child that stays blocked by a running step is reported", { timeout: 60_000 }, async () => {
+  const model = new TaskModel();
+  model.routes.children = () => [{ child: { id: "child", capability: "count", status: "pending" } }];
+  model.routes.queued = () => {
+    model.attempt.replay.now = () => Date.now() + 301_000;
+    return { for_rule: ["child"], for_worker: [] };
+  };
+  async function poll() {
+    while (model.warnings.length === 0) await sleep(50);
+  }
+
+  const { action } = await model.run((task) => Promise.all([task.call("count", 1), task.step("poll", poll)]));
+  assert.deepEqual([action, model.warningCodes], ["release", ["child_blocked"]]);
+});
+
 test("a cleanup whose input changes is reported", async () => {
   const model = new TaskModel();
   model.routes.cleanups = () => ({ id: "cleanup" });
@@ -150,6 +192,24 @@ test("a step that has awaited other work stays on the worker while it acquires",
     }),
   );
   assert.deepEqual([action, waits], ["complete", []]);
+});
+
+test("so does a step that has awaited other work after an inner step", async () => {
+  async function endingOf(hasOtherWork) {
+    const model = new TaskModel();
+    const waits = [9_000, 0];
+    model.routes.usage = () => ({ wait_ms: waits.shift(), is_spent: false });
+    const { action } = await model.run((task) =>
+      task.step("send", async () => {
+        await task.step("draft", () => {});
+        if (hasOtherWork) await nextTurn();
+        await task.acquire({ requests: 1 });
+      }),
+    );
+    return action;
+  }
+
+  assert.deepEqual([await endingOf(false), await endingOf(true)], ["release", "complete"]);
 });
 
 test("a branch that loses while it awaits a wait from outside the race is reported", async () => {

@@ -2,15 +2,19 @@
 
 import asyncio
 import dataclasses
+import functools
 import logging
+import sys
 import threading
 import uuid
+from typing import Literal
 from unittest import mock
 
-from test_error_handling import HandlerTest
+from test_error_handling import HandlerTest, StoredTask
 
 from muster_agents import Step, TaskType, TimedOut
-from muster_agents._attempt import going_on
+from muster_agents._attempt import children, going_on
+from muster_agents._operations import meters
 from muster_agents._typed.codecs import codec_of
 from muster_agents._typed.misspelt_fields import misspelt_fields
 from muster_agents._typed.task_type import input_warnings
@@ -27,6 +31,23 @@ class Order:
 @dataclasses.dataclass
 class Basket:
     orders: list[Order] | None
+
+
+@dataclasses.dataclass
+class Card:
+    kind: Literal["card"]
+    euros: int = 40
+
+
+@dataclasses.dataclass
+class Voucher:
+    kind: Literal["voucher"]
+    euro: int = 0
+
+
+@dataclasses.dataclass
+class Checkout:
+    payment: Card | Voucher
 
 
 class SilentRepeats(HandlerTest):
@@ -90,6 +111,14 @@ class SilentRepeats(HandlerTest):
         (message,) = messages({"number": 7, "euro": 5}, {"number": 8, "eruos": 5})
         self.assertIn("fields 'orders[].eruos', 'orders[].euro', and lacks", message)
 
+    async def test_a_field_is_checked_against_the_member_of_a_union_that_its_tag_selects(self):
+        codec = codec_of(Checkout, "the input")
+        self.assertEqual(misspelt_fields(codec, {"payment": {"kind": "voucher", "euro": 5}}), {})
+        self.assertEqual(
+            misspelt_fields(codec, {"payment": {"kind": "card", "euro": 5}}),
+            {"payment.euro": "payment.euros"},
+        )
+
     async def test_only_ten_nested_fields_are_checked(self):
         order = {"number": 7} | {"euros" + "_" * count: 5 for count in range(1, 200)}
         basket = codec_of(Basket, "the input")
@@ -125,6 +154,81 @@ class SilentRepeats(HandlerTest):
         euros = 6
         retry = retry.retried("fourth")
         self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", ["step_input_changed"]))
+
+    async def test_a_retry_reports_a_step_s_new_arguments_unless_only_the_task_s_id_differs(self):
+        async def order(task):
+            await task.step("pay", self.effect, {"text": f"order {task.id}", "euros": euros})
+
+        euros = 5
+        await self.task.attempt(order)
+        retry = self.task.retried("second").retried("third")
+        self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", []))
+
+        euros = 6
+        retry = retry.retried("fourth")
+        self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", ["step_input_changed"]))
+
+    async def test_a_timeout_that_parking_defeats_is_reported(self):
+        async def with_wait_for(task, seconds):
+            await asyncio.wait_for(task.sleep(3600), seconds)
+
+        async def with_block(task, seconds):
+            async with asyncio.timeout(seconds):
+                await task.sleep(3600)
+
+        async def beside_a_connection(task, seconds):
+            pinging = asyncio.create_task(asyncio.wait_for(asyncio.Event().wait(), seconds))
+            self.addCleanup(pinging.cancel)
+            await task.sleep(3600)
+
+        async def warnings_of(handler, seconds):
+            stored = StoredTask()
+            ending = await stored.attempt(functools.partial(handler, seconds=seconds), is_strict=True)
+            self.assertEqual(ending, "release")
+            return stored.warnings
+
+        for handler in [with_wait_for, with_block] if sys.version_info >= (3, 11) else [with_wait_for]:
+            self.assertEqual(await warnings_of(handler, 60), ["option_ignored"])
+            self.assertEqual(await warnings_of(handler, 7200), [])
+        self.assertEqual(await warnings_of(beside_a_connection, 60), [])
+
+    async def test_a_step_that_awaits_other_work_after_an_inner_step_is_not_parked_while_it_acquires(self):
+        async def send(task, seconds):
+            await self.step(task, "draft")
+            if seconds:
+                await asyncio.sleep(seconds)
+            await task.acquire(requests=1)
+
+        async def ending_after(seconds):
+            async def order(task):
+                await task.step("send", send, task, seconds)
+
+            stored = StoredTask()
+            stored.request = mock.AsyncMock(
+                side_effect=[{"wait_ms": ms, "is_spent": False} for ms in (9000, 0)]
+            )
+            with mock.patch.object(meters, "_SHORT_WAIT_MS", 10):
+                return await stored.attempt(order)
+
+        self.assertEqual([await ending_after(0), await ending_after(0.01)], ["release", "complete"])
+
+    async def test_a_child_that_stays_blocked_by_a_running_step_is_reported(self):
+        async def request(_method, path, _body=None):
+            if path.endswith("/queued"):
+                return {"for_rule": ["child"], "for_worker": []}
+            return [{"child": {"id": "child", "capability": "count", "status": "pending"}}]
+
+        async def poll():
+            while not self.task.warnings:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+        async def order(task):
+            await asyncio.gather(task.call("count", 1), task.step("poll", poll))
+
+        self.task.request = request
+        with mock.patch.multiple(children, _WATCH_SECONDS=0.2, _BLOCKED_MS_MAX=50):
+            ending = await asyncio.wait_for(self.task.attempt(order), 30)
+        self.assertEqual((ending, self.task.warnings), ("release", ["child_blocked"]))
 
     async def test_a_cleanup_whose_input_changes_is_reported(self):
         async def order(task):

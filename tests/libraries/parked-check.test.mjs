@@ -153,6 +153,9 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       const otherVersion = await check(endings.otherVersion);
       assert.equal(otherVersion.code, 0, otherVersion.err);
       assert.match(otherVersion.out, /not served\n {2}The new code does not serve version 1 of 'script'/);
+      assert.doesNotMatch(otherVersion.err, /other users/);
+      const asClient = await check(endings.otherVersion, [], { MUSTER_KEY: project.env.MUSTER_CLIENT_KEY });
+      assert.match(asClient.err, /tasks that other users submitted are not checked/);
       const refused = await check(endings.otherVersion, [], { MUSTER_KEY: "wrong" });
       assert.equal(refused.code, 2);
       assert.match(refused.err, /rejected this key/);

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { doing, PLAN, resultOf, trying } from "./market.mjs";
+import { warningsOf } from "./project.mjs";
 
 const DRAW = { task: "draw", price: "4", disputes: true };
 
@@ -67,6 +68,7 @@ export const REFUND_CASES = {
     const [first, second, rejected] = await resultOf(apology);
     assert.deepEqual([first, second], ["1", "1"]);
     assert.match(rejected.error, /at most 2/);
+    assert.deepEqual(await warningsOf(apology), ["step_input_changed"]);
     await complaint.notify("refunded");
     assert.deepEqual(await resultOf(complaint), [null, "open", null, "withdrawn"]);
     assert.deepEqual([...(await buyer.money()), ...(await seller.money())], ["14", "0", "26", "0"]);

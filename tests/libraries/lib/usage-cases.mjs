@@ -88,6 +88,18 @@ export const USAGE_CASES = {
     assert.deepEqual(project.notes(task), ["sent"]);
   },
 
+  async "a step that has awaited other work after an inner step waits for a rate on its worker"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
+    const acquire = ["acquire", { requests: 1 }];
+    const task = await project.submit([
+      ["step", "first", [acquire]],
+      ["step", "second", [["step", "inner", []], ["note", "sent"], ["pause", 20], acquire]],
+    ]);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["sent"]);
+  },
+
   async "a step whose earlier work is in an inner step does not time out while it waits for a rate"(projects) {
     const project = await projects.withWorker({ slots: 1 });
     await project.client.rule("rate", { use: { requests: 1 }, every_ms: 5_000 });

@@ -23,6 +23,7 @@ from ._check.attempt import ReadOnlyApi
 from ._check.check import Check
 from ._shared.errors import MusterError
 from ._shared.values import Object
+from ._worker.handler import Registration
 from ._worker.worker import CHECKING_VARIABLE, Worker
 
 _EXIT_DIVERGES = 1
@@ -130,6 +131,18 @@ def _as_text(tasks: Sequence[Object], counts: dict[str, int]) -> str:
     return "\n".join([*lines, f"{len(tasks)} parked: {summary}"])
 
 
+async def _warn_of_other_agent(api: ReadOnlyApi, registrations: Sequence[Registration]) -> None:
+    """A worker adds its capabilities to its agent, so an agent without them has not run this program."""
+    handlers = [registration for registration in registrations if not registration.is_trigger]
+    agent = await api.request("GET", "/api/v1/agents/me")
+    if handlers and not any(handler.serves(name) for handler in handlers for name in agent["capabilities"]):
+        print(
+            f"muster-agents: the agent '{agent['name']}' has none of this worker's capabilities, so tasks that "
+            "other users submitted are not checked. Set MUSTER_KEY to the key of your workers.",
+            file=sys.stderr,
+        )
+
+
 class _Command:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
@@ -176,6 +189,8 @@ class _Command:
                 )
             connections = {(worker._url, worker._key) for worker in self._workers}
             apis = [ReadOnlyApi(url, key, "MUSTER_KEY") for url, key in connections]
+            for api in apis:
+                await _warn_of_other_agent(api, registrations)
             tasks = await Check(registrations, dict(options.added), options.timeout).run(apis)
         except BaseException as error:
             self._fail(error)

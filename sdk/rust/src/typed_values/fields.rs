@@ -183,7 +183,7 @@ impl<'a> Deserializer<'a> for FieldProbe<'a> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// The members of a union are not checked, as in the other libraries.
+    /// The variants are not checked. For most kinds of enum, serde does not reveal their fields.
     fn deserialize_enum<V: Visitor<'a>>(
         self,
         name: &'static str,

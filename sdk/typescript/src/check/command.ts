@@ -9,6 +9,8 @@ import { inspect, parseArgs } from "node:util";
 import { MusterError } from "../client/errors.js";
 import { installLoader } from "../hosted/loader.js";
 import { CHECKING, Worker } from "../worker/worker.js";
+import type { Registration } from "../worker/runtime/consumer.js";
+import { canonicalName } from "../worker/runtime/pricing.js";
 import { ReadOnlyApi } from "./attempt.js";
 import type { Verdict } from "./findings.js";
 import { Check, type CheckedTask } from "./index.js";
@@ -120,6 +122,20 @@ function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
   return `${findings.join("")}${tasks.length} parked: ${summary.join(", ")}`;
 }
 
+/** A worker adds its capabilities to its agent, so an agent without them has not run this program. */
+async function warnOfOtherAgent(api: ReadOnlyApi, registrations: Registration[]): Promise<void> {
+  const served = registrations
+    .map(({ capability }) => canonicalName(capability))
+    .filter((name) => !name.startsWith("on:"));
+  const agent = await api.request<{ name: string; capabilities: string[] }>("GET", "/api/v1/agents/me");
+  if (served.length === 0 || agent.capabilities.some((name) => served.includes(canonicalName(name)))) return;
+
+  console.error(
+    `muster-agents: the agent '${agent.name}' has none of this worker's capabilities, so tasks that other users ` +
+      "submitted are not checked. Set MUSTER_KEY to the key of your workers.",
+  );
+}
+
 async function reportOn(args: string[]): Promise<{ text: string; code: number }> {
   const { values: options, positionals, rest } = readArguments(args);
   if (options.help) return { text: USAGE, code: 0 };
@@ -139,6 +155,7 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
   }
 
   const apis = workers.map((worker) => new ReadOnlyApi(worker.options, "MUSTER_KEY"));
+  for (const api of apis) await warnOfOtherAgent(api, registrations);
   const tasks = await new Check(registrations, added, timeoutMs).run(apis);
   const counts = Object.fromEntries(
     Object.keys(VERDICTS).map((verdict) => [verdict, tasks.filter((task) => task.verdict === verdict).length]),

@@ -74,6 +74,8 @@ _MATCH_WAIT_SECONDS = 1
 _MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
+# A handler that has had nothing to send for this long may hang.
+_NO_PROGRESS_SECONDS = 3_600
 # The server checks the budgets (spending limits) when a worker claims a task. So a step that begins within
 # this time after the claim skips its own check, unless an operation of the task has already ended.
 _CLAIM_BUDGET_CHECK_SECONDS = 0.02
@@ -154,6 +156,8 @@ class Attempt:
         # Wakes the supervisor, writers and message listeners. Operations are woken individually, by `wake`.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
+        # Unlike `sent_at`, this ignores the requests that only renew the claim.
+        self._progress_at = self.sent_at
         self.stop = StopState(self.loop)
         self.stop_reports = StopReports(self)
         # Whether the server has ended the claim.
@@ -406,6 +410,14 @@ class Attempt:
             await self._wakers[scope]
             self.raise_if_ended(scope)
 
+    def waiting_tasks(self) -> set[object]:
+        """Returns the asyncio tasks that run the handler or a step, or that are waiting in an operation."""
+        tasks = {self.stop.handler, *(context.owner for context in self.running_steps)}
+        for waker in self._wakers.values():
+            for callback, _ in getattr(waker, "_callbacks", None) or ():
+                tasks.add(getattr(callback, "__self__", None))
+        return tasks
+
     def wake(self, *scopes: Scope) -> None:
         for scope in scopes:
             if (waker := self._wakers.pop(scope, None)) and not waker.done():
@@ -523,10 +535,19 @@ class Attempt:
             replay.save()
         self.send_outbox()
 
+    def warn_if_hung(self) -> None:
+        """Reports a handler that may hang. Renewals keep its claim alive, so the server cannot notice that."""
+        if self.has_ended or self.replay.is_waiting:
+            self._progress_at = time.monotonic()
+        elif self._progress_at + _NO_PROGRESS_SECONDS < time.monotonic():
+            self.warn(warnings.no_progress())
+
     async def send(self, action: Action, **fields: "Unpack[FrameFields]") -> None:
         if self.is_lost:
             return
         self.sent_at = time.monotonic()
+        if fields:
+            self._progress_at = self.sent_at
         note_request(self.seen, fields)
         with self.end_if_claim_lost():
             await self.transport.send(action, {**self.claim, **fields})

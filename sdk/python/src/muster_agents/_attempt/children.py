@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
 from .._rest.targets import agent_id
+from .._shared import warnings
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal, TaskRequest
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class
@@ -38,6 +39,8 @@ _WATCH_SECONDS = 2.5
 # In a replay, the first check for blocked children comes after this shorter delay. A parent that polls in a
 # loop is replayed often. With the normal delay, it would keep occupying the worker that its children need.
 _FIRST_WATCH_SECONDS = 0.1
+# A parent that can be parked leaves its slot at once. One that stays for this long may be waiting for ever.
+_BLOCKED_MS_MAX = 300_000
 # A child may cost more than the budget allows. If its parent cannot be parked to wait for the budget, the
 # parent requests the child again at this interval.
 _BUDGET_POLL_SECONDS = 5
@@ -187,9 +190,15 @@ class ChildCreator:
         if attempt.number == 1 or not (is_polling or replay.listening):
             await asyncio.sleep(_WATCH_SECONDS)
 
+        last_unblocked_ms = replay.now()
         # An older server does not have this route.
         with suppress(NotFound):
             while True:
+                if not self.are_blocked:
+                    last_unblocked_ms = replay.now()
+                elif replay.now() > last_unblocked_ms + _BLOCKED_MS_MAX:
+                    attempt.warn(warnings.child_blocked())
+
                 if any(wait.children for wait in replay.waits):
                     await self._check_blocked_children()
                 await asyncio.sleep(_WATCH_SECONDS)

@@ -104,7 +104,7 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     scope = _current_scope(attempt)
     if scope and scope.step_try:
         scope.step_try.end_start()
-    parkable_scope = _if_parkable(scope)
+    parkable_scope = None if scope and _follows_other_work(attempt, scope) else _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
 
@@ -200,6 +200,14 @@ def _would_repeat_work(scope: Scope) -> bool:
     step_try = scope.step_try
     has_worked = bool(step_try and (step_try.has_awaited_other_work or step_try.has_slow_start))
     return has_worked or _would_pay_again(scope)
+
+
+def _follows_other_work(attempt: Attempt, scope: Scope) -> bool:
+    """Returns whether a step's function has awaited something else since its last operation ended."""
+    # A function in a thread always reaches the event loop with a delay.
+    if not scope.step_try or not scope.step_try.is_awaited or scope.step_try.running_agent_count:
+        return False
+    return scope.last_order > 0 and not attempt.fixed_start_window.is_open
 
 
 def _if_parkable(scope: Scope | None) -> Scope | None:

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from .._attempt.attempt import Attempt
 from .._rest import refunds
+from .._shared import warnings
 from .._shared.encoding import checked_str
 from .._shared.marketplace import Dispute, Refund
 from .._shared.options import Amount
@@ -32,7 +33,10 @@ async def refund(attempt: Attempt, task_id: str, raw_amount: Amount | None, key:
 
     # The amount does not identify the step. Otherwise, a replay that computes a different amount would not
     # find the record, and would refund again.
-    return await _payment_step(attempt, "refund", task_id, post, key)
+    made = await _payment_step(attempt, "refund", task_id, post, key)
+    if amount is not None and amount != made["amount"]:
+        attempt.warn(warnings.step_input_changed(f"refund {task_id}"))
+    return made
 
 
 async def accept(attempt: Attempt, task_id: str) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
 from .._attempt.stop_reports import is_timeout, may_have_awaited_request
+from .._replay.digests import digest_of_arguments
 from .._replay.race_order import Backoff
 from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
@@ -122,8 +123,8 @@ class StepRun:
     is_blocked_by_drain: bool = False
     # The step's function and arguments, through which a replay finds the class of a recorded error.
     nearby: Sequence[object] = ()
-    # Whether the application chose the step's function and arguments. An adapter's arguments may vary by design.
-    has_application_arguments: bool = False
+    # The step's function and arguments, if the application chose them. An adapter's arguments may vary by design.
+    application_call: functools.partial[Any] | None = None
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         try:
@@ -161,19 +162,26 @@ class StepRun:
 
     def _has_changed_input(self, operation: Operation, record: Record) -> bool:
         """Returns whether a step without an id got the record of other arguments, because of its position."""
-        if operation.matching != "step" or not (self.has_application_arguments or operation.is_effect):
+        if operation.matching != "step" or not (self.application_call or operation.is_effect):
             return False
         if "digest" not in record or record["digest"] in operation.earlier_digests:
-            return False
-        # A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id, which
-        # can be told from other changes only in the JSON arguments of an effect.
-        if not record.get("attempt") and not operation.is_effect:
             return False
         # The author has declared that the step under the former name did this work, whatever its arguments.
         if operation.former_name is not None and record["name"] != operation.label:
             return False
+
         recorded_hash = record["digest"].removeprefix(PARTIAL_PREFIX)
-        return recorded_hash != (operation.digest or "").removeprefix(PARTIAL_PREFIX)
+        if recorded_hash == (operation.digest or "").removeprefix(PARTIAL_PREFIX):
+            return False
+
+        # The arguments of a retry rightly differ if they contain the task's id.
+        if call := self.application_call:
+            own_id, *earlier_ids = self.attempt.replay.task_ids
+            for earlier_id in earlier_ids:
+                earlier_digest = digest_of_arguments(call.args, call.keywords, (own_id, earlier_id))
+                if recorded_hash == earlier_digest.removeprefix(PARTIAL_PREFIX):
+                    return False
+        return True
 
     async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
         await self.attempt.finish(scope, changes)

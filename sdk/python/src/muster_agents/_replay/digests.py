@@ -30,8 +30,9 @@ _CAPTURED_VARIABLES_MAX = 16
 class _ArgumentDescriber:
     """Builds the text that is hashed, and tracks whether that text covers all of the arguments."""
 
-    def __init__(self) -> None:
+    def __init__(self, replacement: tuple[str, str] | None = None) -> None:
         self.is_complete = True
+        self._replacement = replacement
         self._value_count = 0
         self._char_count = 0
 
@@ -66,6 +67,12 @@ class _ArgumentDescriber:
         return PARTIAL_PREFIX
 
     def _describe_text(self, text: str | bytes) -> str:
+        if self._replacement:
+            old, new = self._replacement
+            text = (
+                text.replace(old, new) if isinstance(text, str) else text.replace(old.encode(), new.encode())
+            )
+
         prefix = text[: max(0, _CHARS_MAX - self._char_count)]
         self._char_count += len(prefix)
         suffix = self._mark_partial() if len(prefix) < len(text) else ""
@@ -85,10 +92,13 @@ class _ArgumentDescriber:
         return f"[{','.join(descriptions)}]"
 
 
-def digest_of_arguments(args: tuple[object, ...], kwargs: Object) -> str:
+def digest_of_arguments(
+    args: tuple[object, ...], kwargs: Object, replacement: tuple[str, str] | None = None
+) -> str:
+    """With a `replacement`, the arguments are hashed as if they contained its second text in place of its first."""
     if not args and not kwargs:
         return PARTIAL_PREFIX
-    describer = _ArgumentDescriber()
+    describer = _ArgumentDescriber(replacement)
     try:
         description = describer.describe([args, kwargs])
     except RecursionError:

@@ -38,7 +38,7 @@ def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:
     def visit(unresolved: Any, value: Any, path: str, keys: FieldPath) -> None:
         if not isinstance(value, dict | list):
             return
-        schema = _resolved(codec.schema, unresolved)
+        schema = _resolved(codec.schema, unresolved, value)
 
         if isinstance(value, list):
             leading = dict(enumerate(schema.get("prefixItems", ())))
@@ -66,21 +66,41 @@ def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:
     return found
 
 
-def _resolved(root: Object, schema: Any) -> Object:
-    """Follows a reference, and unwraps a nullable type. A real union gives an empty schema."""
+def _resolved(root: Object, schema: Any, value: Object | list[Any]) -> Object:
+    """Returns the schema of a value. It is empty if the value fits several members of a union."""
     if not isinstance(schema, dict):
         return {}
 
-    members = [member for member in schema.get("anyOf", [schema]) if member.get("type") != "null"]
-    if len(members) != 1:
-        return {}
+    members = []
+    for member in schema.get("anyOf") or schema.get("oneOf") or [schema]:
+        target: Object = member
+        if reference := member.get("$ref"):
+            target = root
+            for key in reference.split("/")[1:]:
+                target = target.get(key, {})
+        if target.get("type") != "null":
+            members.append(target)
 
-    target: Object = members[0]
-    if reference := target.get("$ref"):
-        target = root
-        for key in reference.split("/")[1:]:
-            target = target.get(key, {})
-    return target
+    if len(members) > 1:
+        members = [member for member in members if _may_describe(member, value)]
+    return members[0] if len(members) == 1 else {}
+
+
+def _may_describe(member: Object, value: Object | list[Any]) -> bool:
+    """Judges a member of a union by its type, its required fields and its tags."""
+    if isinstance(value, list):
+        return bool(member.get("type", "array") == "array")
+    if member.get("type", "object") != "object" or any(
+        name not in value for name in member.get("required", ())
+    ):
+        return False
+
+    for name, field in member.get("properties", {}).items():
+        if name in value and isinstance(field, dict):
+            tags = [field["const"]] if "const" in field else field.get("enum")
+            if tags and value[name] not in tags:
+                return False
+    return True
 
 
 def _is_ignored(codec: Codec, sent: Any, keys: FieldPath) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, log
+from .._attempt.own_timeouts import warn_of_own_timeouts
 from .._attempt.step_restarts import warn_of_restarts
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
@@ -77,6 +78,7 @@ async def supervise(
             attempt.end("shutdown")
         elif waits:
             warn_of_restarts(attempt)
+            warn_of_own_timeouts(attempt, min(_timers_ms(attempt, waits), default=math.inf))
         was_stopped = attempt.has_ended
         # These values are read first, because ending the attempt ends its listeners and its waits.
         is_listening = bool(attempt.replay.listening)

@@ -575,9 +575,8 @@ class Task(TaskFields):
         Each realtime channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
 
-        If the worker crashes during this call, the next worker may publish the data again. A channel that stores its
-        history detects and drops the duplicate. Other channels deliver the data twice. So can a lost response, which
-        gives the task the warning `message_repeated`.
+        After a worker crash or a lost response, the data may be published again. A channel that stores its history
+        drops the duplicate. With any other channel, the task gets the warning `message_repeated`.
         """
         await messaging.publish(self._attempt, channel, data)
 
@@ -585,7 +584,7 @@ class Task(TaskFields):
         """Sends a direct message to a peer of the realtime channels, such as `task.peer`.
 
         Raises `NotFound` if the peer is not connected. After a worker crash or a lost response, a connected peer can
-        receive the data twice. A lost response gives the task the warning `message_repeated`.
+        receive the data twice. The task then gets the warning `message_repeated`.
         """
         await messaging.send_to_peer(self._attempt, peer, data)
 
@@ -696,6 +695,7 @@ async def run_step(
     declared = declared_result_type(step.name, function)
     # A framework adapter itself decides which of its steps run the application's code.
     is_watched = not str(getattr(call.func, "__module__", "")).startswith("muster_agents.")
+    application_call = call if is_watched else None
 
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
@@ -719,7 +719,7 @@ async def run_step(
         declared,
         is_blocked_by_drain=is_from_application,
         nearby=nearby,
-        has_application_arguments=is_watched,
+        application_call=application_call,
     )
     return await step_run.run(operation)
 

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::client::agents::refunds::{self, Dispute, Refund};
 use crate::error::Result;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
@@ -36,7 +37,13 @@ impl Task {
 
         // The amount does not identify the step. Otherwise, a replay that computes a different
         // amount would not find the record, and would refund again.
-        request_step(self, payment_step(self, "refund", task_id, key), refunding).await
+        let step = payment_step(self, "refund", task_id, key);
+        let refund = request_step(self, step, refunding).await?;
+        if amount.is_some_and(|amount| amount != refund.amount) {
+            let name = format!("refund {task_id}");
+            self.0.warn(&Warning::step_input_changed(&name))?;
+        }
+        Ok(refund)
     }
 
     /// Accepts the result of a task that this agent has bought, which pays the seller before the

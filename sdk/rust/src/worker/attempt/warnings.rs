@@ -70,6 +70,14 @@ impl Warning {
         Self::new("child_input_changed", message, remedy).stopping()
     }
 
+    pub fn child_blocked() -> Self {
+        let message = "A child has been unable to start for five minutes. It may need this task's slot, \
+             but the task cannot be parked while a step or a branch is running.";
+        let remedy = "Listen for messages outside steps, and poll with `task.sleep`. Or allow more \
+             tasks to run at once.";
+        Self::new("child_blocked", message.into(), remedy)
+    }
+
     pub fn step_input_changed(name: &str) -> Self {
         let message = format!(
             "A replay passed other arguments to '{name}' than an earlier attempt did. The earlier outcome \
@@ -197,9 +205,24 @@ impl Warning {
         Self::new("output_not_taken_back", message, remedy)
     }
 
+    pub fn timeout_delayed() -> Self {
+        let message = "Too many votes or negotiations are open, so this one waits, and its timeout starts only after that wait.";
+        let remedy = "Open fewer at once, or raise the limit that the waiting step names.";
+        Self::new("limit_restarted", message.to_owned(), remedy)
+    }
+
     pub fn option_ignored(name: &str, reason: &str) -> Self {
         let message = format!("The option `{name}` has no effect, because {reason}.");
         Self::new("option_ignored", message, "Remove it.")
+    }
+
+    pub fn no_progress() -> Self {
+        Self::new(
+            "no_progress",
+            "The handler has shown no progress for an hour, and has no timeout. It may hang."
+                .to_owned(),
+            "Cancel the task if it hangs. Give the handler a `timeout`, even a long one.",
+        )
     }
 
     /// Returns the error with which a strict attempt fails the task.

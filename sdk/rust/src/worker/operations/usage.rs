@@ -61,11 +61,23 @@ pub(crate) async fn report(attempt: &Attempt, amounts: Value) -> Result {
 
 pub(crate) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
     let key = attempt.scope()?;
-    if let Some(step_try) = &mut attempt.state.lock().replay.scope_mut(&key).step_try {
-        step_try.end_start();
+    let mut follows_other_work = false;
+    {
+        let state = &mut *attempt.state.lock();
+        let is_anchored = state.anchored_polls > 0;
+        let scope = state.replay.scope_mut(&key);
+        if let Some(step_try) = &mut scope.step_try {
+            step_try.end_start();
+            // The step has awaited something else since its last operation.
+            follows_other_work = scope.last_order > 0 && !is_anchored;
+        }
     }
 
-    let parkable = key_if_parkable(attempt, &key);
+    let parkable = if follows_other_work {
+        None
+    } else {
+        key_if_parkable(attempt, &key)
+    };
     let Some(report) = build_report(attempt, &key, &amounts, true) else {
         return Ok(());
     };

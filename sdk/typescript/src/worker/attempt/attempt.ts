@@ -35,6 +35,7 @@ import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
 import {
   listenerUnbound,
+  NO_PROGRESS,
   outputNotReplayed,
   outputNotTakenBack,
   stepNotReplayed,
@@ -55,6 +56,8 @@ const SAME_NAME_WAIT_MS = 1_000;
 const SAME_NAME_WAITS_MAX = 2;
 /** A step that has run this long is recorded before it ends, so that people can see its progress. */
 const LONG_STEP_MS = 2_000;
+/** A handler that has had nothing to send for this long may hang. */
+const NO_PROGRESS_MS = 3_600_000;
 /**
  * The server checks the task's budgets when it grants a claim. For this long after the claim, the handler's first steps
  * need no budget check of their own.
@@ -125,6 +128,8 @@ export class Attempt {
   readonly isCheck: boolean = false;
   replay: Replay;
   sentAt = performance.now();
+  /** Unlike `sentAt`, this ignores the requests that only renew the claim. */
+  #progressAt = performance.now();
   hasEnded = false;
   stopReason: StopReason | null = null;
   isHandlerRunning = false;
@@ -206,6 +211,11 @@ export class Attempt {
   /** Whether the handler or one of its operations has yet to return. */
   get isRunningCode(): boolean {
     return this.isHandlerRunning || this.replay.root.open.size > 0;
+  }
+
+  /** Whether the running code directly follows the start or the end of an operation, with no other wait between. */
+  get isStartDeterministic(): boolean {
+    return this.#isStartDeterministic;
   }
 
   /** Whether a step has to check the budget with the server before it starts. */
@@ -566,6 +576,12 @@ export class Attempt {
     this.sendOutbox();
   }
 
+  /** Reports a handler that may hang. Renewals keep its claim alive, so the server cannot notice that. */
+  warnIfHung(): void {
+    if (this.hasEnded || this.replay.isWaiting) this.#progressAt = performance.now();
+    else if (this.#progressAt + NO_PROGRESS_MS < performance.now()) this.warn(NO_PROGRESS);
+  }
+
   async send(action: Action, fields: Fields = {}): Promise<void> {
     // The server accepts warnings only while the claim lasts. It must also know of running steps before a cleanup can
     // start.
@@ -576,6 +592,7 @@ export class Attempt {
 
     if (this.#isLost) return;
     this.sentAt = performance.now();
+    if (Object.keys(fields).length > 0) this.#progressAt = this.sentAt;
     noteRequest(this.seen, fields);
     await this.interruptIfClaimLost(this.transport.send(action, { ...this.claim, ...fields }));
     if (!this.#isLost) noteAcknowledgement(this.seen, fields);

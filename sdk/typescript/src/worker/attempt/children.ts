@@ -14,6 +14,7 @@ import type { Attempt } from "./attempt.js";
 import { checkedDepth, checkedJson } from "../replay/encoding.js";
 import { throwFatalIfPermanent, NoDeal } from "../errors.js";
 import type { Child } from "./outcomes.js";
+import { CHILD_BLOCKED } from "./warnings.js";
 
 const BATCH_MAX = 100;
 /**
@@ -30,6 +31,8 @@ const ABANDONED_REASON = "its call was abandoned";
  * How often a task that occupies a slot checks whether its children can start. Most waiting tasks are parked sooner.
  */
 const WATCH_MS = 2_500;
+/** A parent that can be parked leaves its slot at once. One that stays for this long may be waiting for ever. */
+const BLOCKED_MS_MAX = 300_000;
 /**
  * A task that has been resumed makes its first check after this shorter delay. A parent that polls with short sleeps
  * may leave the worker before `WATCH_MS` has passed, and so would never make a check. Several such parents could then
@@ -193,7 +196,11 @@ export class Children {
     const wakesSoon = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
     if (replay.attempt === 1 || !(wakesSoon || replay.listening.length > 0)) await pause(WATCH_MS);
 
+    let lastUnblockedMs = replay.now();
     for (; !attempt.hasEnded; await pause(WATCH_MS)) {
+      if (!this.areBlocked) lastUnblockedMs = replay.now();
+      else if (replay.now() > lastUnblockedMs + BLOCKED_MS_MAX) attempt.warn(CHILD_BLOCKED);
+
       try {
         if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked();
       } catch (error) {

@@ -24,7 +24,7 @@ export function misspeltFields(root: Fields, input: unknown, decodedInput: unkno
 
   function visit(unresolved: unknown, value: unknown, decoded: unknown, path: string): void {
     if (typeof value !== "object" || value === null) return;
-    const schema = resolved(root, unresolved);
+    const schema = resolved(root, unresolved, value);
 
     if (Array.isArray(value)) {
       const leading: unknown[] = Array.isArray(schema.prefixItems) ? schema.prefixItems : [];
@@ -52,7 +52,7 @@ export function misspeltFields(root: Fields, input: unknown, decodedInput: unkno
 
   /** Whether the schema has filled an absent field from the sent value, as `z.preprocess` can. */
   function wasRenamed(field: unknown, sent: unknown, decoded: unknown): boolean {
-    const hasDefault = [field, resolved(root, field)].some((schema) => memberOf(schema, "default") !== undefined);
+    const hasDefault = [field, resolved(root, field, sent)].some((schema) => memberOf(schema, "default") !== undefined);
     return hasDefault ? isDeepStrictEqual(sent, decoded) : decoded !== undefined;
   }
 
@@ -65,13 +65,38 @@ function memberOf(owner: unknown, key: string | number): unknown {
   return typeof owner === "object" && owner !== null ? Object.getOwnPropertyDescriptor(owner, key)?.value : undefined;
 }
 
-/** Follows a reference, and unwraps a nullable type. A real union gives an empty schema, as its member is unknown. */
-function resolved(root: Fields, schema: unknown): Fields {
+/** Returns the schema of a value. It is empty if the value fits several members of a union. */
+function resolved(root: Fields, schema: unknown, value: unknown): Fields {
   if (!isFields(schema)) return {};
 
-  const members: unknown[] = Array.isArray(schema.anyOf) ? schema.anyOf : [schema];
-  const [member, ...others] = members.filter(isFields).filter(({ type }) => type !== "null");
-  if (!member || others.length > 0) return {};
+  const union = schema.anyOf ?? schema.oneOf;
+  const listed: unknown[] = Array.isArray(union) ? union : [schema];
+  let members = listed.filter(isFields).map((member) => dereferenced(root, member));
+  members = members.filter(({ type }) => type !== "null");
+  if (members.length > 1) members = members.filter((member) => mayDescribe(member, value));
+
+  const [member, ...others] = members;
+  return member && others.length === 0 ? member : {};
+}
+
+/** Judges a member of a union by its type, its required fields and its tags. */
+function mayDescribe(member: Fields, value: unknown): boolean {
+  const type = Array.isArray(value) ? "array" : "object";
+  if ((member.type ?? type) !== type) return false;
+  if (!isFields(value) || !isFields(member.properties)) return true;
+
+  for (const [name, field] of Object.entries(member.properties)) {
+    if (!Object.hasOwn(value, name)) {
+      if (isRequired(member, name)) return false;
+    } else if (isFields(field)) {
+      const tags = "const" in field ? [field.const] : field.enum;
+      if (Array.isArray(tags) && !tags.includes(value[name])) return false;
+    }
+  }
+  return true;
+}
+
+function dereferenced(root: Fields, member: Fields): Fields {
   if (typeof member.$ref !== "string") return member;
 
   let target: unknown = root;

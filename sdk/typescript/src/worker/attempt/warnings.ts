@@ -33,6 +33,14 @@ export const childInputChanged = (target: string): Warning => ({
   stops: true,
 });
 
+export const CHILD_BLOCKED: Warning = {
+  code: "child_blocked",
+  message:
+    "A child has been unable to start for five minutes. It may need this task's slot, but the task cannot be parked " +
+    "while a step or a branch is running.",
+  remedy: "Listen for messages outside steps, and poll with `task.sleep`. Or allow more tasks to run at once.",
+};
+
 export const stepInputChanged = (name: string): Warning => ({
   code: "step_input_changed",
   message:
@@ -200,6 +208,12 @@ export const STOP_CONDITION_RESTARTED: Warning = {
   remedy: "To limit the whole task, give it a deadline or a budget.",
 };
 
+export const TIMEOUT_DELAYED: Warning = {
+  code: "limit_restarted",
+  message: "Too many votes or negotiations are open, so this one waits, and its timeout starts only after that wait.",
+  remedy: "Open fewer at once, or raise the limit that the waiting step names.",
+};
+
 export const MESSAGE_UNREAD: Warning = {
   code: "message_unread",
   message: "A steering message arrived after the agent's last model request, so the result ignores it.",
@@ -253,6 +267,12 @@ export const memoryConflict = (name: string): Warning => ({
   message: `run() was called twice in one turn with the memory '${name}', so it lacks the messages of one call.`,
   remedy: "Pass a different `memory` name to each call to run().",
 });
+
+export const NO_PROGRESS: Warning = {
+  code: "no_progress",
+  message: "The handler has shown no progress for an hour, and has no timeout. It may hang.",
+  remedy: "Cancel the task if it hangs. Give the handler a `timeoutMs`, even a long one.",
+};
 
 export const SUMMARY_UNUSABLE: Warning = {
   code: "summary_unusable",

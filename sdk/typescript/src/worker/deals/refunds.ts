@@ -1,15 +1,28 @@
 // The steps that refund, accept or dispute another task, so that a replay does not repeat the request.
 
+import { toMicros } from "../../client/agents/amounts.js";
 import * as requests from "../../client/agents/refunds.js";
 import type { Dispute } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { stepInputChanged } from "../attempt/warnings.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 
-export function refund(attempt: Attempt, taskId: string, options: requests.RefundOptions): Promise<requests.Refund> {
+export async function refund(
+  attempt: Attempt,
+  taskId: string,
+  options: requests.RefundOptions,
+): Promise<requests.Refund> {
   // The amount does not identify the step. Otherwise, a replay that computes a different amount would not find the
   // record, and would refund again.
   const step = { name: `refund ${taskId}`, about: options.key ?? null, isEffect: true };
-  return requestStep(attempt, step, () => requests.refund(attempt.api, taskId, options, () => idempotencyKey(attempt)));
+  const post = (): Promise<requests.Refund> =>
+    requests.refund(attempt.api, taskId, options, () => idempotencyKey(attempt));
+  const made = await requestStep(attempt, step, post);
+
+  if (options.amount !== undefined && toMicros(options.amount, "a refund") !== toMicros(made.amount)) {
+    attempt.warn(stepInputChanged(step.name));
+  }
+  return made;
 }
 
 export async function accept(attempt: Attempt, taskId: string): Promise<void> {

@@ -13,7 +13,7 @@ import type { Attempt } from "../attempt/attempt.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
-import { asRecorded, withEarlierIds } from "../replay/earlier-ids.js";
+import { asRecorded, earlierIdsOf, withEarlierIds } from "../replay/earlier-ids.js";
 import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
 import { stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
@@ -136,7 +136,8 @@ export async function step(
   if (capabilityOfUndo) attempt.isStrict = true;
 
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
-  const settings = { ...options, runsUserCode: true, hasHandlerArguments, capabilityOfUndo };
+  const handlerArguments = hasHandlerArguments ? args : undefined;
+  const settings = { ...options, runsUserCode: true, handlerArguments, capabilityOfUndo };
   const operation = withEarlierName(attempt, operationOf(options, args));
   if (!schema) return runOnce(attempt, operation, run, settings);
 
@@ -207,21 +208,25 @@ interface RunOptions extends Partial<StepOptions> {
   isExemptFromBudget?: boolean;
   /** Whether the step runs the application's code, which may take any amount of time. */
   runsUserCode?: boolean;
-  /** Whether the handler chose the step's arguments. An adapter's arguments may vary by design. */
-  hasHandlerArguments?: boolean;
+  /** The step's arguments, if the handler chose them. An adapter's arguments may vary by design. */
+  handlerArguments?: unknown[] | undefined;
   capabilityOfUndo?: string | undefined;
 }
 
 /** Warns if a step without an id got the finished record of other arguments, because of its position. */
-export function warnIfInputChanged(attempt: Attempt, operation: Operation, record: StepRecord): void {
-  const { recognition, digest, earlierDigests, isEffect, formerName, label } = operation;
+export function warnIfInputChanged(attempt: Attempt, operation: Operation, record: StepRecord, args?: unknown[]): void {
+  const { recognition, digest, earlierDigests, formerName, label } = operation;
   if (recognition !== "step" || record.digest === undefined || earlierDigests?.includes(record.digest)) return;
-  // A retry copies records as attempt 0. Its arguments rightly differ if they contain the task's id, which can be told
-  // from other changes only in the JSON arguments of an effect.
-  if (!record.attempt && !isEffect) return;
   // The author has declared that the step under the former name did this work, whatever its arguments.
   if (formerName && record.name !== label) return;
-  if (record.digest !== digest) attempt.warn(stepInputChanged(record.name));
+  if (record.digest === digest) return;
+
+  // The arguments of a retry rightly differ if they contain the task's id.
+  const { task } = attempt;
+  for (const earlierId of earlierIdsOf(task)) {
+    if (args && record.digest === digestOfArguments(args, { replacement: [task.id, earlierId] })) return;
+  }
+  attempt.warn(stepInputChanged(record.name));
 }
 
 /**
@@ -236,7 +241,8 @@ export function runOnce(
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) {
-      if (options.hasHandlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record);
+      const { handlerArguments } = options;
+      if (handlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record, handlerArguments);
       return replayOutcome(attempt, scope, record);
     }
 

@@ -64,7 +64,7 @@ export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<v
   const scope = attempt.scope();
   warnOfMissingAmounts(attempt, amounts);
   endStart(scope);
-  const parkableScope = scopeIfParkable(scope);
+  const parkableScope = followsOtherWork(attempt, scope) ? undefined : scopeIfParkable(scope);
   const report = buildReport(attempt, scope, amounts, true);
   if (report) await waitForCapacity(attempt, parkableScope, report);
 }
@@ -104,6 +104,10 @@ function wouldRepeatUsage(scope: Scope): boolean {
 
 const wouldRepeatWork = (scope: Scope): boolean =>
   wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true || scope.stepTry?.hasSlowStart === true;
+
+/** Whether a step's function has awaited something else since its last operation ended. */
+const followsOtherWork = (attempt: Attempt, { stepTry, lastOrder }: Scope): boolean =>
+  stepTry?.runningAgentCount === 0 && lastOrder > 0 && !attempt.isStartDeterministic;
 
 const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatWork) ? undefined : scope);
 

@@ -68,9 +68,9 @@ function isPlainData(value: object): boolean {
 
 /**
  * Hashes a step's arguments, which may be any values. The hash starts with `PARTIAL` if some of the arguments could not
- * be hashed.
+ * be hashed. With a `replacement`, the arguments are hashed as if they contained its second text in place of its first.
  */
-export function digestOfArguments(args: unknown[]): string {
+export function digestOfArguments(args: unknown[], { replacement }: { replacement?: [string, string] } = {}): string {
   if (args.length === 0) return PARTIAL;
 
   let valueCount = 0;
@@ -83,7 +83,7 @@ export function digestOfArguments(args: unknown[]): string {
   }
 
   function text(given: string): string {
-    const fullText = withoutSignatures(given);
+    const fullText = withoutSignatures(replacement ? given.replaceAll(...replacement) : given);
     const included = fullText.slice(0, Math.max(0, CHARS_MAX - charCount));
     charCount += included.length;
     return `${fullText.length}:${included}${included.length < fullText.length ? markPartial() : ""}`;

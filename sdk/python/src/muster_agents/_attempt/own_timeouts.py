@@ -1,0 +1,41 @@
+"""Reports an `asyncio.wait_for` or `asyncio.timeout` that parking a task defeats.
+
+Such a timer exists only in the worker's memory, so it cannot wake a parked task, and a replay starts it again.
+asyncio has no public list of timers. If its private attributes are missing, this module finds nothing.
+"""
+
+import asyncio
+import math
+from collections.abc import Iterator
+
+from .._shared import warnings
+from .attempt import Attempt
+
+_WAIT_FOR_CODE = asyncio.tasks.wait_for.__code__
+# Python 3.10 does not have this class.
+_TIMEOUT_CLASS = getattr(asyncio, "Timeout", ())
+
+
+def warn_of_own_timeouts(attempt: Attempt, sleep_ms: float) -> None:
+    """Call this before the task is parked for at most `sleep_ms`. A timeout that is longer makes no difference."""
+    # A connection's background task may also have a timeout, but that one does not enclose a wait.
+    tasks = attempt.waiting_tasks()
+    timeouts = [*_seconds_of_wait_for(tasks), *_seconds_of_timeout_blocks(attempt.loop, tasks)]
+    if min(timeouts, default=math.inf) * 1000 < sleep_ms:
+        attempt.warn(warnings.own_timeout_ignored())
+
+
+def _seconds_of_wait_for(tasks: set[object]) -> Iterator[float]:
+    for task in tasks:
+        coroutine: object = task.get_coro() if isinstance(task, asyncio.Task) else None
+        while frame := getattr(coroutine, "cr_frame", None):
+            if frame.f_code is _WAIT_FOR_CODE and (seconds := frame.f_locals.get("timeout")):
+                yield seconds
+            coroutine = getattr(coroutine, "cr_await", None)
+
+
+def _seconds_of_timeout_blocks(loop: asyncio.AbstractEventLoop, tasks: set[object]) -> Iterator[float]:
+    for timer in getattr(loop, "_scheduled", ()):
+        block = getattr(getattr(timer, "_callback", None), "__self__", None)
+        if isinstance(block, _TIMEOUT_CLASS) and getattr(block, "_task", block) in tasks:
+            yield timer.when() - loop.time()
