@@ -144,6 +144,20 @@ describe("turns", () => {
     assert.equal(await query(world.server, `SELECT count(*) FROM turn_states WHERE task IN (${ids})`), "0");
   });
 
+  test("are warned if the retry of an earlier turn deletes their state", async () => {
+    const { fleet, begin, next } = await chatting();
+    const failed = await begin();
+    await fleet.ok(fleet.client, `POST /${failed.id}/messages`, { content: "And tea" });
+    await failed.end("fail", { error: "lost", retry: false });
+    const followUp = await next();
+    await followUp.keep("tea");
+    await followUp.end();
+
+    await fleet.ok(fleet.client, `POST /${failed.id}/retry`);
+    await (await next()).end();
+    assert.match((await fleet.show(followUp)).warnings[0].message, /^An earlier turn was retried/);
+  });
+
   test("are cancelled by a damaged state, until its turn is deleted", async () => {
     const { fleet, begin, turn, stateNow } = await chatting();
     const text = noise(1_000);
