@@ -86,5 +86,6 @@ pub async fn page(
     Ok(json!({
         "view": "usage", "title": "Usage", "per": params.per, "tags": params.tags,
         "totals": totals, "charts": charts, "rows": rows, "others": omitted_rows,
+        "incomplete": sums.iter().any(|sum| sum.incomplete),
     }))
 }

@@ -129,7 +129,9 @@ pub const TABLES: &[CatalogTable] = &[
     table("retry_links", &[of_task(Keep)], NotCounted),
     // Erasing a conversation clears only `step`, and keeps the amounts and tags. Otherwise, an end
     // user could lower their organisation's cost totals by erasing their conversations.
-    table("task_usage", &[of_task(Clear("step"))], PerTask(&["step"])),
+    // A row that marks deleted usage has its owner's id in the column `task`.
+    table("task_usage", &[of_task(Clear("step")), WithAccount("task, report, meter", "task = ANY(?1)")],
+        PerTask(&["step"])),
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
     table("handled_messages", &[of_task(Keep)], NotCounted),

@@ -71,6 +71,12 @@ pub(crate) async fn run(
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
     let sums: Vec<Value> =
         serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
+    if sums.iter().any(|sum| sum["incomplete"] == true) {
+        output::print_to_stderr(
+            "The totals may be too low, because tasks with usage on these days have been deleted.",
+        );
+    }
+
     if json {
         print(&output::json_array(sums));
         return Ok(());

@@ -20,6 +20,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{boundary, cleanups, reads, retries};
+use crate::tables::usage::gaps::UsageGaps;
 use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
@@ -516,7 +517,9 @@ pub async fn delete(
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
+    let usage_gaps = Box::pin(UsageGaps::of_tasks(sql, &id_list_parameter(&ids))).await?;
     delete_rows(sql, &id_list_parameter(&ids)).await?;
+    Box::pin(usage_gaps.save(sql)).await?;
 
     let deleted_all = deleted.len() == found_count;
     Ok((deleted, deleted_all))

@@ -8,6 +8,7 @@
 //! `sums` adds up the rows when totals are requested. Stored bytes are counted in `tables::storage`
 //! instead.
 
+pub mod gaps;
 mod pages;
 mod reports;
 mod sums;

@@ -14,6 +14,7 @@ use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
+use super::gaps;
 use super::pages::{UsagePage, UsageScope};
 use crate::SqlStore;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
@@ -217,10 +218,28 @@ pub async fn grouped_totals(
         }
     }
 
+    let selection = query.selection.clone();
+    let gap_ms = store
+        .read(transaction!(|sql| gaps::first_in_period(
+            sql, owner, &selection
+        )
+        .await))
+        .await?;
+    // If all usage is gone, a total without amounts says so.
+    if sums.is_empty()
+        && let Some(gap_ms) = gap_ms
+    {
+        let at = query
+            .every
+            .map_or(0, |every| gap_ms / every.ms() * every.ms());
+        sums.insert((at, None), MeterAmounts::default());
+    }
+
     let sum = |((at, value), amounts)| UsageSum {
         at: query.every.map(|_| Timestamp::from_unix_ms(at)),
         value,
         amounts,
+        incomplete: gap_ms.is_some(),
     };
     Ok(sums.into_iter().map(sum).collect())
 }

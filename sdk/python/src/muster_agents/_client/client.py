@@ -626,7 +626,8 @@ class AsyncClient(MarketplaceClient, ChannelClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        Each total has the form `{at, value, amounts}`, where `amounts` contains the usage.
+        Each total has the form `{at, value, amounts}`, where `amounts` contains the usage. If tasks with usage on the
+        requested days have been deleted, each total also has `incomplete: True`.
 
         For example, `usage(per="org", every="day")` returns one total for each organisation and day. In each
         total, `at` is the start of the day, and `value` is the organisation, such as "acme".

@@ -30,6 +30,8 @@ export interface UsageSum {
   at: string | null;
   value: string | null;
   amounts: Sums;
+  /** Present if the totals may be too low, because tasks with usage on the requested days have been deleted. */
+  incomplete?: true;
 }
 
 /** The usage of one task. */
