@@ -96,6 +96,32 @@ describe("usage", () => {
     assert.match(await page(`tasks/${acme.task.id}`), /Usage<[^]*cost 0\.3/);
   });
 
+  test("of a deleted task makes the totals of its days incomplete, for its owner and the operator", async () => {
+    const [buyer, seller] = [await working(), await working()];
+    const sell = async () => {
+      await buyer.fleet.give({ capability: seller.fleet.capability, audience: "anybody" });
+      const claim = await seller.worker.next();
+      await seller.use(claim, { cost: 1 });
+      await act(seller.worker, "complete", claim);
+      return claim.task;
+    };
+    const [first, second] = [await sell(), await sell()];
+
+    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${first.id}`);
+    const total = { at: null, value: null, incomplete: true };
+    assert.deepEqual(await sums(seller.fleet.owner, {}), [{ ...total, amounts: { cost: "1" } }]);
+    assert.equal((await sums({ token: world.server.adminToken }, {}))[0].incomplete, true);
+    assert.deepEqual(await sums(buyer.fleet.owner, {}), []);
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: seller.fleet.owner.token };
+    assert.match((await muster(["usage"], { env })).stderr, /may be too low/);
+
+    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${second.id}`);
+    assert.deepEqual(await sums(seller.fleet.owner, {}), [{ ...total, amounts: {} }]);
+    assert.deepEqual(await sums(seller.fleet.owner, { before: "2d" }), []);
+    await world.advance(120_000);
+    assert.deepEqual(await sums(seller.fleet.owner, { since: "1m" }), []);
+  });
+
   test("is added up exactly over several pages, for an owner, a tag and the operator", async () => {
     const { server } = world;
     const owners = [];
@@ -242,6 +268,18 @@ describe("usage", () => {
     assert.deepEqual([await acquire("a"), (await acquire("b")).wait_ms > 0], [SPENT, true]);
     await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers((await fleet.show(task)).questions[0].id, true));
     assert.deepEqual(await acquire("b"), SPENT);
+  });
+
+  test("is not limited by a rule for running tasks without a claim, which the task reports", async () => {
+    const { fleet, rules } = await working();
+    const provider = await fleet.agent();
+    const task = await fleet.ok(fleet.client, "POST", { provider_agent_id: provider.id, capability: fleet.capability });
+    await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
+    const codes = async () => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
+    assert.deepEqual(await codes(), []);
+
+    await rules.set("paused", { running: 0 });
+    assert.deepEqual(await codes(), ["rule_not_enforced"]);
   });
 
   test("of a tree waits until its client raises the budget, which also closes a question", async () => {

@@ -16,10 +16,11 @@ use muster_protocol::admin::unclaimable::{
 use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::rules::rulebook::bypassed_rule_warning;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::unpaid::unpaid_agreement_warning;
 use muster_protocol::tasks::record::warnings::WarningView;
+use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
@@ -70,6 +71,17 @@ impl Admin {
         if task.may_have_unpaid_agreement() {
             let agreed_at = self.core.store.price_agreed_at(task.id).await?;
             warnings.extend(agreed_at.map(unpaid_agreement_warning));
+        }
+
+        // A claim would have given the task a queue record.
+        let runs_without_claim = task.status == TaskStatus::InProgress && task.queue.is_none();
+        if runs_without_claim && let Some(owner) = task.client_owner {
+            let rules = self.core.store.rules(owner).await?;
+            warnings.extend(bypassed_rule_warning(
+                &rules,
+                task,
+                self.core.environment.now(),
+            ));
         }
         Ok(warnings)
     }

@@ -24,6 +24,7 @@ use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS_METER;
 use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::tags::Tags;
+use crate::tasks::record::warnings::{TaskWarning, WarningView};
 
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;
@@ -187,6 +188,32 @@ pub fn limits_from_rule<'a>(
         .chain(usage_bounds)
         .map(to_applied_limit)
         .collect()
+}
+
+/// Returns a warning for a task that runs without a claim, if a rule limits how many such tasks may
+/// run or start. Only a claim can enforce that.
+#[must_use]
+pub fn bypassed_rule_warning(rules: &RuleSet, task: &Task, now: Timestamp) -> Option<WarningView> {
+    let needs_claim = |limit: AppliedLimit<'_>| match limit.bound {
+        // With `u32::MAX`, the rule limits only the tasks with another value of its tag.
+        LimitBound::Running(max) => max < u32::MAX,
+        LimitBound::Starts(_) => true,
+        LimitBound::Use(_) => false,
+    };
+    let mut limits = rules
+        .iter()
+        .flat_map(|(name, rule)| limits_from_rule(name, rule, task, now));
+    if !limits.any(needs_claim) {
+        return None;
+    }
+
+    let warning = TaskWarning::from_server(
+        "rule_not_enforced",
+        "A rule limits how many tasks like this one may run or start, but the provider runs the task without a claim.",
+        "Submit the task to a capability, or let the provider claim its tasks with `work.ready`.",
+        task.updated_at,
+    );
+    Some(warning.view(|_| true))
 }
 
 /// Returns the id of the wait lane for the jobs of `lane` that have these limits.
