@@ -219,6 +219,20 @@ impl Teams {
             .map(drop)
     }
 
+    /// Stops a vote from waiting for a member, which may still cast a ballot while the vote is open.
+    pub(crate) async fn excuse_voter(
+        &self,
+        team: TeamId,
+        vote: VoteId,
+        member: AgentId,
+    ) -> Result<(), Refusal> {
+        let members = vec![member];
+        self.sessions
+            .execute(team, TeamCommand::ExcuseVoters { vote, members })
+            .await
+            .map(drop)
+    }
+
     /// Stops a team's awaited votes from waiting for the members that are banned, are being erased
     /// or have removed their vote handler. A vote closes if all other members have voted.
     pub(crate) async fn excuse_departed_voters(&self, team: &Team) -> Result<(), Refusal> {

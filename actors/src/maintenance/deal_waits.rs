@@ -1,6 +1,7 @@
 //! Wakes the tasks that wait for a deal, which is a negotiation or a team vote. A task receives an
 //! event when its deal changes. If the task ends first, the deal is ended too. So is a
-//! negotiation whose latest offer was given to a handler that then failed.
+//! negotiation whose latest offer was given to a handler that then failed. A member whose vote
+//! handler has failed counts as abstaining.
 //!
 //! A waiting task has a row in the table `deal_waits`. The transaction that changes the task or the
 //! deal marks that row as due, and a periodic job processes the due rows. Every step can safely be
@@ -12,8 +13,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{NegotiationId, TaskId};
+use muster_protocol::base::ids::{NegotiationId, TaskId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
@@ -45,6 +47,13 @@ const RETRY_MS: i64 = 2_000;
 struct HandledOffer {
     negotiation_id: NegotiationId,
     round: usize,
+}
+
+/// The part of a vote handler's input that identifies the vote.
+#[derive(Deserialize)]
+struct HandledVote {
+    team_id: TeamId,
+    vote_id: VoteId,
 }
 
 pub struct DealWaits {
@@ -123,7 +132,7 @@ impl DealWaits {
         use ErrorCode::{NotFound, SessionExpired, SessionNotOpen};
         let ended = match wait.deal {
             Deal::Vote(team, vote) => self.teams.end_vote(team, vote).await,
-            Deal::FailedOffer(task) => self.reject_unanswered_offer(task).await,
+            Deal::FailedHandler(task) => self.stop_waiting_for_handler(task).await,
             Deal::Negotiation(id) => {
                 let reject = NegotiationCommand::Reject {
                     by: wait.agent,
@@ -141,9 +150,23 @@ impl DealWaits {
         }
     }
 
-    /// Rejects the negotiation whose offer this task handled, unless another offer has followed.
-    async fn reject_unanswered_offer(&self, task: TaskId) -> Result<(), Refusal> {
-        let input = self.context.store.task(task).await?.input;
+    async fn stop_waiting_for_handler(&self, id: TaskId) -> Result<(), Refusal> {
+        let task = self.context.store.task(id).await?;
+        if task.capability != ON_VOTE {
+            return self.reject_unanswered_offer(&task.input).await;
+        }
+
+        let Ok(vote) = task.input.parse::<HandledVote>() else {
+            return Ok(());
+        };
+        // The client of a handler's task is the agent that has the handler.
+        self.teams
+            .excuse_voter(vote.team_id, vote.vote_id, task.client)
+            .await
+    }
+
+    /// Rejects the negotiation whose offer a handler was given, unless another offer has followed.
+    async fn reject_unanswered_offer(&self, input: &Json) -> Result<(), Refusal> {
         let Ok(offer) = input.parse::<HandledOffer>() else {
             return Ok(());
         };

@@ -164,5 +164,20 @@ export const DEAL_CASES = {
     await until("the step waits", async () => /team_open_votes_max/.test(JSON.stringify(await waiting.steps())));
     await last.cancel();
     assert.equal(await resultOf(waiting), null);
+    const { warnings } = await chair.get(`/tasks/${waiting.id}`);
+    assert.deepEqual(
+      warnings.map(({ code }) => code),
+      ["limit_restarted"],
+    );
+  },
+
+  async "a vote does not wait for a member whose handler has failed"(market) {
+    const [chair, voter, broken] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ on: "vote", script: [["value", "yes"]] }),
+      market.serving({ on: "vote", script: [["fatal", "no opinion"]] }),
+    ]);
+    const { id: team } = await chair.ok("POST", "/teams", { name: "desk", members: [voter.id, broken.id] });
+    assert.equal(await resultOf(await chair.submit(vote(team, "Ship?"))), "yes");
   },
 };

@@ -13,8 +13,8 @@ use super::StoreResult;
 pub enum Deal {
     Negotiation(NegotiationId),
     Vote(TeamId, VoteId),
-    /// The negotiation whose offer this task has failed to answer. The buyer is still waiting.
-    FailedOffer(TaskId),
+    /// The negotiation or vote that this task has failed to answer. Its opener is still waiting.
+    FailedHandler(TaskId),
 }
 
 impl Deal {
@@ -23,7 +23,7 @@ impl Deal {
         match self {
             Self::Negotiation(id) => *id.as_bytes(),
             Self::Vote(_, id) => *id.as_bytes(),
-            Self::FailedOffer(task) => *task.as_bytes(),
+            Self::FailedHandler(task) => *task.as_bytes(),
         }
     }
 }

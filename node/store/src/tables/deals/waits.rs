@@ -17,7 +17,7 @@ use muster_protocol::tasks::worker_check::check_worker;
 use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
-use crate::tables::tasks::jobs::after_end::FAILED_OFFER_TEAM;
+use crate::tables::tasks::jobs::after_end::FAILED_HANDLER_TEAM;
 use crate::tables::tasks::jobs::locks;
 use crate::tables::tasks::writes;
 
@@ -32,7 +32,7 @@ fn team_key(deal: Deal) -> [u8; 16] {
     match deal {
         Deal::Negotiation(_) => NO_TEAM,
         Deal::Vote(team, _) => *team.as_bytes(),
-        Deal::FailedOffer(_) => FAILED_OFFER_TEAM,
+        Deal::FailedHandler(_) => FAILED_HANDLER_TEAM,
     }
 }
 
@@ -83,7 +83,7 @@ pub async fn apply_deal_writes(sql: &Sql<'_>, writes: &DealWrites) -> Result<(),
 fn read_due_wait(row: &mut Row<'_>) -> Result<DueDealWait, SqlFailure> {
     let deal = match (row.take::<[u8; 16]>()?, row.take::<[u8; 16]>()?) {
         (id, NO_TEAM) => Deal::Negotiation(NegotiationId::from_bytes(id)),
-        (id, FAILED_OFFER_TEAM) => Deal::FailedOffer(TaskId::from_bytes(id)),
+        (id, FAILED_HANDLER_TEAM) => Deal::FailedHandler(TaskId::from_bytes(id)),
         (id, team) => Deal::Vote(TeamId::from_bytes(team), VoteId::from_bytes(id)),
     };
     Ok(DueDealWait {

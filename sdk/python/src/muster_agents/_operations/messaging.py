@@ -6,10 +6,11 @@ interchangeable if their arguments are equal.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, node_output
 from .._replay.digests import digest_of_arguments
 from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime
@@ -33,6 +34,22 @@ def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str,
     return tuple(digest_of_arguments((digest(candidate),), {}) for candidate in candidates)
 
 
+def _wait_at_limit_ms(error: MusterError) -> int | None:
+    """Returns how long to wait if the error is about a limit that frees itself, such as that on open votes."""
+    return error.details.get("retry_after_ms") if error.code == "limit_reached" else None
+
+
+@contextmanager
+def warning_of_delayed_timeout(attempt: Attempt) -> Iterator[None]:
+    """Warns if a limit makes a vote or a negotiation wait before its timeout starts."""
+    try:
+        yield
+    except MusterError as error:
+        if _wait_at_limit_ms(error):
+            attempt.warn(warnings.timeout_delayed())
+        raise
+
+
 async def request_once(
     attempt: Attempt, step: Step, work: Callable[[], Awaitable[T]], *arguments: Any, is_effect: bool = False
 ) -> T:
@@ -43,8 +60,7 @@ async def request_once(
             try:
                 return await work()
             except MusterError as error:
-                # Some limits free themselves, as the limit on open votes does.
-                if error.code == "limit_reached" and (wait_ms := error.details.get("retry_after_ms")):
+                if wait_ms := _wait_at_limit_ms(error):
                     raise RetryLater(wait_ms / 1000, str(error)) from error
                 raise
         raise asyncio.CancelledError
@@ -76,7 +92,7 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-def _warning_of_repeat(attempt: Attempt, step_name: str) -> realtime.OnDoubt:
+def _warning_of_repeat(attempt: Attempt, step_name: str) -> Callable[[], None]:
     """A step that fails is repeated anyway, so the message is sent again at once, but not silently."""
 
     def warn() -> None:
@@ -86,13 +102,19 @@ def _warning_of_repeat(attempt: Attempt, step_name: str) -> realtime.OnDoubt:
     return warn
 
 
+def _was_step_interrupted(attempt: Attempt) -> bool:
+    # Inside a LangGraph node, the request is not a step, so the scope's record says nothing about it.
+    return not node_output.get() and attempt.scope().was_interrupted
+
+
 async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
     data = checked_json("the data to publish", raw_data)
     name = f"publish to {checked_str('a channel', channel)}"
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        await realtime.publish(attempt.api, channel, data, key, _warning_of_repeat(attempt, name))
+        on_doubt = _warning_of_repeat(attempt, name)
+        await realtime.publish(attempt.api, channel, data, key, on_doubt, _was_step_interrupted(attempt))
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 
@@ -104,6 +126,8 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
     async def post() -> None:
         key = await request_key(attempt, peer, data)
         on_doubt = _warning_of_repeat(attempt, name)
+        if _was_step_interrupted(attempt):
+            on_doubt()
         await realtime.send_to_peer(attempt.api, peer, data, key, on_doubt, attempt.task["id"])
 
     await request_once(attempt, Step(name), post, data, is_effect=True)

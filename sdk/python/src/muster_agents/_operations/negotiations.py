@@ -23,7 +23,7 @@ from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, timestamp_ms, without_none
 from .._shared.warnings import option_ignored
 from .events import DEAL_PREFIX, receive
-from .messaging import request_once
+from .messaging import request_once, warning_of_delayed_timeout
 from .steps import Step, idempotency_key
 
 # When a task ends, the server rejects its open negotiations on the buyer's behalf, with this reason. A retry
@@ -139,7 +139,7 @@ async def _bargain(
         seller_id = await agent_id(attempt.api, seller)
         terms = without_none(capability=capability)
         id = await idempotency_key(attempt)
-        with _seller_errors_as_no_deal(seller):
+        with warning_of_delayed_timeout(attempt), _seller_errors_as_no_deal(seller):
             negotiation = await attempt.negotiator.open(
                 id, seller_id, bid, terms, attempt.task["id"], timeout_ms
             )

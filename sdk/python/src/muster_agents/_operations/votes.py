@@ -15,7 +15,7 @@ from .._shared.encoding import checked_str
 from .._shared.errors import Conflict, Fatal, NotFound
 from .._shared.values import Duration, milliseconds
 from .events import DEAL_PREFIX, receive
-from .messaging import request_once
+from .messaging import request_once, warning_of_delayed_timeout
 from .steps import Step, idempotency_key
 
 _DAY_SECONDS = 86_400
@@ -60,7 +60,8 @@ async def vote(
         path = f"{path_of('teams', await _team_id(attempt.api, team))}/votes"
         key = await idempotency_key(attempt)
         body = {**vote_fields, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
-        return str((await attempt.api.request("POST", path, body))["vote_id"])
+        with warning_of_delayed_timeout(attempt):
+            return str((await attempt.api.request("POST", path, body))["vote_id"])
 
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:

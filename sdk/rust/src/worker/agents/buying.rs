@@ -23,7 +23,7 @@ use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
-use crate::worker::task::request_step::request_step;
+use crate::worker::task::request_step::{request_step, warn_if_timeout_delayed};
 
 /// When a task ends, the server also ends the negotiations that the task opened, and gives this
 /// reason.
@@ -188,6 +188,7 @@ impl Negotiate {
         }
 
         let opened = self.send_offer(&id, offer).await;
+        warn_if_timeout_delayed(task, &opened)?;
         let negotiation = match opened {
             // An earlier attempt has opened the negotiation, and the seller's price has changed since.
             Err(error) if error.code() == Some("already_exists") => {

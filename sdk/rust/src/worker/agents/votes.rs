@@ -16,7 +16,7 @@ use crate::time::milliseconds;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::{Handler, Task};
-use crate::worker::task::request_step::request_step;
+use crate::worker::task::request_step::{request_step, warn_if_timeout_delayed};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -132,7 +132,9 @@ impl Vote {
             "key": self.task.idempotency_key().await?,
             "waiting_task_id": self.task.id(),
         });
-        let opened: OpenedVote = parse_response("a vote", api.post(&path, &request).await?)?;
+        let response = api.post(&path, &request).await;
+        warn_if_timeout_delayed(&self.task, &response)?;
+        let opened: OpenedVote = parse_response("a vote", response?)?;
         Ok(opened.vote_id)
     }
 }

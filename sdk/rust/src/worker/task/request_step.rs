@@ -6,13 +6,26 @@ use serde::de::DeserializeOwned;
 
 use super::handle::Task;
 use crate::error::{Error, Result};
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
+
+fn is_temporary_limit(error: &Error) -> bool {
+    error.code() == Some("limit_reached") && error.known_details().retry_after_ms > 0
+}
+
+/// Warns if this error makes a vote or a negotiation wait before its timeout starts.
+pub fn warn_if_timeout_delayed<T>(task: &Task, opened: &Result<T>) -> Result {
+    if opened.as_ref().is_err_and(is_temporary_limit) {
+        return task.0.warn(&Warning::timeout_delayed());
+    }
+    Ok(())
+}
 
 /// Makes the step wait if a limit frees itself, as the limit on open votes does. Makes any other
 /// rejection fatal.
 fn step_error(error: Error) -> Error {
-    let wait_ms = error.known_details().retry_after_ms;
-    if error.code() == Some("limit_reached") && wait_ms > 0 {
+    if is_temporary_limit(&error) {
+        let wait_ms = error.known_details().retry_after_ms;
         return error.into_retry_later(wait_ms);
     }
     error.fatal_if_rejected()

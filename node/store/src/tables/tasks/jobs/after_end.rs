@@ -2,8 +2,8 @@
 //!
 //! * A task can wait for a negotiation or a vote. That wait is a row of `deal_waits`. The row
 //!   becomes due now, so that the wait gets closed.
-//! * A task can be created to answer a price offer. If the task does not complete, it gets a due row
-//!   in `deal_waits`, so that the negotiation gets rejected.
+//! * A task can be created to answer a price offer or a vote. If it fails to, it gets a due row in
+//!   `deal_waits`, so that the negotiation gets rejected or the vote stops waiting for the member.
 //! * The task stops counting against its owner's limits on open tasks.
 //! * A task can be created to handle a message (its `trigger`). The message now gets its final
 //!   status (the `verdict`), unless it expired first. If the handler was removed, the message
@@ -11,7 +11,7 @@
 //! * A worker may still be running the task's steps. Its attempt is recorded as stopping, so that
 //!   cleanups wait for it. This also happens when a worker loses its claim on a task that goes on.
 
-use muster_protocol::agents::handlers::is_offer_handler;
+use muster_protocol::agents::handlers::{ON_VOTE, is_offer_handler};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;
 use muster_protocol::rules::open_tasks::counting_owner;
@@ -21,15 +21,23 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use crate::sql::{CombinedWrites, values};
 use crate::tables::tasks::stopping;
 
-/// The value of `deal_waits.team` for an offer whose handler has failed. No team has this id, so an
-/// older node deletes the row, and the negotiation then stays open until it expires.
-pub const FAILED_OFFER_TEAM: [u8; 16] = [0xff; 16];
+/// The value of `deal_waits.team` for a deal whose handler has failed. No team has this id, so an
+/// older node deletes the row, and the deal then stays open until it expires.
+pub const FAILED_HANDLER_TEAM: [u8; 16] = [0xff; 16];
 
-fn has_failed_to_answer_offer(task: &Task, now: Timestamp) -> bool {
-    task.trigger()
-        .is_some_and(|trigger| now < trigger.expires_at)
-        && task.status != TaskStatus::Completed
-        && is_offer_handler(&task.capability)
+fn has_failed_to_answer_deal(task: &Task, now: Timestamp) -> bool {
+    if task
+        .trigger()
+        .is_none_or(|trigger| trigger.expires_at <= now)
+    {
+        return false;
+    }
+
+    // A member that has cancelled its vote handler may still cast its ballot in another way.
+    if task.capability == ON_VOTE {
+        return task.status == TaskStatus::Failed;
+    }
+    task.status != TaskStatus::Completed && is_offer_handler(&task.capability)
 }
 
 pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
@@ -47,8 +55,8 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
         "INSERT INTO deal_waits (deal, team, task, agent, ends_at, due_at, revision) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
             ON CONFLICT DO NOTHING",
         ended()
-            .filter(|task| has_failed_to_answer_offer(task, now))
-            .map(|task| Vec::from(values![task.id, FAILED_OFFER_TEAM, task.id, task.client, now, now, 0_i64])),
+            .filter(|task| has_failed_to_answer_deal(task, now))
+            .map(|task| Vec::from(values![task.id, FAILED_HANDLER_TEAM, task.id, task.client, now, now, 0_i64])),
     );
 
     writes.add(
