@@ -138,6 +138,23 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     assert.deepEqual(await balances(market), ["99", "0", "1"]);
   });
 
+  test("a deletion that ends the right to dispute says so", async () => {
+    const market = await open();
+    await allowDisputes(market);
+    const asBuyer = (route, body) => market.ok(market.planner, route, body);
+    const task = await delivered(market, { review_ms: REVIEW_MS });
+    assert.deepEqual((await asBuyer(`DELETE /tasks/${task.id}`)).waived_disputes, [task.id]);
+    const ofUser = await delivered(market, { review_ms: REVIEW_MS, external_client: "u42" });
+    assert.deepEqual((await asBuyer("DELETE /external-clients/u42")).waived_disputes, [ofUser.id]);
+
+    const target = { provider_agent_id: market.seller.id, capability: market.sellers.capability };
+    const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
+    const turn = await market.complete(await asBuyer("POST /conversations/chat/turns", request));
+    await asBuyer("DELETE /conversations/chat");
+    const { warnings } = await asBuyer(`GET /tasks/${turn.id}`);
+    assert.equal(warnings[0].code, "dispute_waived");
+  });
+
   test("a refund or dispute that cannot be made says why", async () => {
     const market = await open();
     const paid = await delivered(market);

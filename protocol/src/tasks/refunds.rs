@@ -15,6 +15,7 @@ use serde::Deserialize;
 use super::record::Task;
 use super::record::dispute::TaskDisputeStatus;
 use super::record::payment::EscrowState;
+use super::record::warnings::TaskWarning;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::{derive_id, short_hash};
@@ -258,6 +259,19 @@ impl Task {
 
         let message = format!("must be at most {max}, which is what remains of the payment");
         Err(Refusal::field(ErrorCode::InvalidAmount, field, message).with_detail("max", &max))
+    }
+
+    /// Returns the warning to store when the task's content is erased, if that ends the client's
+    /// right to dispute. An end user can cause the erasure, so the client may not know of it.
+    #[must_use]
+    pub fn waived_dispute_warning(&self) -> Option<TaskWarning> {
+        self.disputable_until()?;
+        Some(TaskWarning::from_server(
+            "dispute_waived",
+            "The task's conversation was deleted during the review period, so the result can no longer be disputed.",
+            "If the result was bad, ask the provider for a refund.",
+            self.updated_at,
+        ))
     }
 
     fn why_not_disputable(&self) -> &'static str {

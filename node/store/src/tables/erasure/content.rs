@@ -80,13 +80,18 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
     tasks::erase_copies(sql, &ids).await?;
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
-    for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
+    for task in &mut ended {
+        let waiver = task.waived_dispute_warning();
+        let Some(record) = &mut task.queue else {
+            continue;
+        };
+
         // Unlink the task from its conversation. Otherwise the task would seem to belong to any
         // later conversation with the same name, because that conversation would get the same id.
         record.links.conversation = None;
         record.waits.answer_fingerprints.clear();
         record.schedule = None;
-        record.warnings.clear();
+        record.warnings = Vec::from_iter(waiver);
         if let Some(dispute) = &mut record.dispute {
             dispute.reason.clear();
         }
