@@ -46,6 +46,7 @@ async function beginTasks(project) {
       assert.equal(await textOf(streaming), "1 2 3 4 ", project.language);
       assert.equal((await project.get(`/tasks/${streaming.id}/steps`)).length, 4);
       await silent.result();
+      assert.equal((await project.record(silent)).warnings[0].code, "commits_lost", project.language);
       assert.equal((await project.get(`/tasks/${silent.id}/steps`)).length, 1, project.language);
 
       for (const task of [oneTry, asking]) {

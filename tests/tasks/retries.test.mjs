@@ -78,6 +78,19 @@ describe("retries", () => {
     }
   });
 
+  test("of two retries that arrive together and overlap, one is rejected or warned", async () => {
+    for (const isSameTask of [true, false, false, false]) {
+      const { fleet, worker, task, claim } = await claimed();
+      const child = await call(worker, claim, 1);
+      for (const failing of [child, claim]) await act(worker, "fail", failing, { error: "no", retry: false });
+
+      const retry = ({ id }) => fleet.ask(fleet.owner, `POST /${id}/retry`, isSameTask ? { from: 0 } : undefined);
+      const answers = await Promise.all([retry(task), retry(isSameTask ? task : child.task)]);
+      const isReported = ({ status, data }) => status === 409 || data.warnings?.[0].code === "retry_overlaps";
+      assert.ok(answers.some(isReported), JSON.stringify(answers));
+    }
+  });
+
   test("a retry is warned that it starts without the checkpoint, unless it asks for that", async () => {
     for (const [body, codes] of [
       [undefined, ["checkpoint_not_inherited"]],
@@ -88,6 +101,8 @@ describe("retries", () => {
       const task = await fleet.give();
       assert.equal((await worker.say("renew", await worker.next(), { checkpoint: { sent: 3 } })).reason, undefined);
       await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+      // The checkpoint's content expires with the stream.
+      await world.server.advanceClock(25 * 3_600_000, { purge: true });
 
       const { data: retry } = await fleet.ask(fleet.client, `POST /${task.id}/retry`, body);
       assert.deepEqual(retry.warnings?.map(({ code }) => code) ?? [], codes);

@@ -263,6 +263,17 @@ describe("step records", () => {
     }
   });
 
+  test("a failed task is warned of a descendant that keeps running", async () => {
+    const { fleet, worker, task, claim } = await claimed();
+    await worker.push("work.ready", { slots: 3 });
+    await delegate(worker, claim);
+    const child = await worker.next();
+    await delegate(worker, child);
+    await act(worker, "complete", child);
+    await act(worker, "fail", claim, { error: "no", retry: false });
+    assert.deepEqual(codesOf(await fleet.show(task)), ["descendant_not_cancelled"]);
+  });
+
   test("cancelling with descendants reaches below a completed child", async () => {
     const { fleet, worker, task, claim } = await claimed();
     await worker.push("work.ready", { slots: 3 });

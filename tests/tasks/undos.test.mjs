@@ -336,6 +336,68 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual([continued.task.retry_of, namesOf(continued)], [child.task.id, ["quote"]]);
   });
 
+  test("a parent is warned of a completed descendant's undos, unless its own undo encloses the call", async () => {
+    for (const [variant, codes] of [
+      ["child", ["undo_not_run"]],
+      ["grandchild", ["undo_not_run"]],
+      ["enclosed", []],
+      ["no undo", []],
+    ]) {
+      const saga = await newSaga();
+      const parent = await saga.claimed();
+      if (variant === "enclosed") await saga.begin(parent, 1, "order");
+      const { id } = await delegate(saga.worker, parent);
+      const call = { kind: "call", status: "waiting", order: undefined, child: id, revision: 9 };
+      if (variant === "enclosed") call.parent = 1;
+      await saga.post(parent, "renew", { records: [record(2, "child", call)] });
+
+      const descendants = [await saga.worker.next()];
+      if (variant === "grandchild") {
+        await delegate(saga.worker, descendants[0]);
+        descendants.unshift(await saga.worker.next());
+      }
+      if (variant !== "no undo") await saga.run(descendants[0], 1, "charge");
+      for (const claim of descendants) await act(saga.worker, "complete", claim);
+
+      await (variant === "grandchild" ? saga.cancel(parent.task) : saga.fail(saga.worker, parent));
+      assert.deepEqual(await saga.warnings(parent.task), codes, variant);
+    }
+  });
+
+  test("a parent's undo, and its retry from the start, wait for the undo of a child", async () => {
+    for (const hasOwnUndo of [true, false]) {
+      const saga = await newSaga();
+      const parent = await saga.claimed();
+      if (hasOwnUndo) await saga.run(parent, 1, "charge");
+      await delegate(saga.worker, parent);
+      const child = await saga.worker.next();
+      await saga.run(child, 1, "reserve");
+      await saga.fail(saga.worker, child);
+      const release = await saga.undoer.next();
+      await saga.fail(saga.worker, parent);
+
+      const retry = (await saga.retry(parent.task, { from: 0 })).data;
+      assert.ok(await saga.isHeld(retry.id));
+      if (hasOwnUndo) assert.ok(await saga.isHeld(await firstUndoOf(saga, parent.task)));
+      else assert.equal(retry.waiting_for_cleanup.task_id, release.task.id);
+
+      await act(saga.undoer, "complete", release);
+      if (hasOwnUndo) assert.equal((await saga.undo()).step, "charge");
+      assert.equal((await saga.worker.next()).task.id, retry.id);
+    }
+  });
+
+  test("a cleanup starts with a warning only if it interrupts a worker without records", async () => {
+    for (const isCancelled of [true, false]) {
+      const saga = await newSaga({ records: null });
+      const claim = await saga.claimed();
+      await saga.post(claim, "cleanups", { step: "defer", capability: UNDO });
+      await (isCancelled ? saga.cancel(claim.task) : saga.fail(saga.worker, claim));
+      await saga.undo();
+      assert.deepEqual(await saga.warnings(claim.task), isCancelled ? ["cleanup_started_early"] : []);
+    }
+  });
+
   test("after its conversation is deleted, an undo receives the key but no result", async () => {
     const saga = await newSaga();
     const chat = new Chat(saga.fleet);

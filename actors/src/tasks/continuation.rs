@@ -170,7 +170,10 @@ impl TaskContinuation {
         let store = &self.context.store;
         let mut tasks = Vec::new();
         let mut needs_undos = request.from.is_none();
-        if previous.has_cleanups() {
+        // A plain retry continues the children, which wait for their own undos. A retry from an
+        // earlier step may start new children instead, and so has to wait in their place.
+        let may_replace_children = request.from.is_some() || previous.has_cleanups();
+        if may_replace_children {
             tasks.push(previous.id);
         }
 
@@ -188,7 +191,14 @@ impl TaskContinuation {
         for id in &tasks {
             cleanups.extend(store.cleanups(*id).await?);
         }
-        let progress = progress_of(&cleanups, needs_undos);
+        let mut progress = progress_of(&cleanups, needs_undos);
+        for id in &tasks {
+            if progress == CleanupProgress::Ended
+                && let Some(undo) = store.open_undo_of_descendant(*id).await?
+            {
+                progress = CleanupProgress::Open(undo);
+            }
+        }
         if progress == CleanupProgress::Ended {
             return Ok(());
         }

@@ -255,10 +255,7 @@ impl TaskRetries {
             };
         }
 
-        if request.from.is_some() {
-            let overlap = self.checks.overlap_warning(&original, now).await?;
-            record.warnings.extend(overlap);
-        } else {
+        if request.from.is_none() {
             let restart = Box::pin(self.checks.checkpoint_warning(&original, now)).await?;
             record.warnings.extend(restart);
         }
@@ -285,7 +282,7 @@ impl TaskRetries {
             Box::pin(self.checks.check_approvals(&original, inheritance)).await?;
         }
 
-        let retry = match (original.conversation_if_turn(), parent) {
+        let mut retry = match (original.conversation_if_turn(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &original)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
@@ -295,6 +292,17 @@ impl TaskRetries {
         // the retry is being stored, the owner's usage may be recounted, which would discard any
         // bytes that were added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
+
+        // Errors are ignored here, because the retry exists and the client must learn its id.
+        if retry.id == id
+            && Box::pin(self.checks.warn_of_overlap(&original, id))
+                .await
+                .unwrap_or(false)
+            && let Ok(warned) = self.context.store.task(id).await
+        {
+            retry = warned;
+        }
+
         Ok(CreatedTask {
             existed: retry.id != id,
             task: retry,

@@ -25,9 +25,12 @@ use muster_protocol::tasks::steps::retry::{InheritedRecords, RetryRequest};
 
 use crate::context::Context;
 use crate::ports::store::{StoreResult, if_found};
+use crate::queues::Queues;
+use crate::streams::queued::WorkClaims;
 
 pub struct RetryChecks {
     pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
 }
 
 impl RetryChecks {
@@ -181,30 +184,40 @@ impl RetryChecks {
         }
     }
 
-    /// Returns a warning if an earlier retry of the task is still open. A request with `from` may
-    /// want two retries at once, but it may also be the second click on a button.
-    pub(super) async fn overlap_warning(
+    /// Warns the stored `retry` if another open retry may do the same work. Returns whether it did.
+    ///
+    /// Two requests that arrive together both pass [`Self::check_task`]. This check runs after the
+    /// retry's commit, so at least one of the two requests sees the other's retry.
+    pub(super) async fn warn_of_overlap(
         &self,
         original: &Task,
-        now: Timestamp,
-    ) -> Result<Option<TaskWarning>, Refusal> {
-        let Some(earlier_retry) = self.context.store.current_retry(original.id).await? else {
-            return Ok(None);
+        retry: TaskId,
+    ) -> Result<bool, Refusal> {
+        // A request with `from` may want two retries at once, but it may also be a double click.
+        let other_retry = self
+            .context
+            .store
+            .other_open_retry(original.id, retry)
+            .await?;
+        let message = match other_retry {
+            Some(other) => format!(
+                "The retry {other} of the same task was still open, so both may do the same work."
+            ),
+            None => match self.check_task(original).await {
+                Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
+                    "An ancestor or a descendant of the task was retried at the same time, so both \
+                     retries may do the same work."
+                        .to_owned()
+                }
+                checked => return checked.map(|()| false),
+            },
         };
-        if !self.is_open(earlier_retry).await? {
-            return Ok(None);
-        }
 
-        let message = format!(
-            "The earlier retry {earlier_retry} of the same task was still open, so both may do the same work."
-        );
         let remedy = "Unless you want both retries, cancel one of them.";
-        Ok(Some(TaskWarning::from_server(
-            "retry_overlaps",
-            message,
-            remedy,
-            now,
-        )))
+        let now = self.context.environment.now();
+        let warning = TaskWarning::from_server("retry_overlaps", message, remedy, now);
+        self.queues.calls.warn(retry, warning).await?;
+        Ok(true)
     }
 
     /// Returns a warning if the worker of `original` saved its progress in a checkpoint. A retry

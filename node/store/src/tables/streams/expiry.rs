@@ -68,12 +68,14 @@ pub async fn purge(
     // are deleted, save such output as a "fold", which is the chunks combined into complete parts.
     Box::pin(history::save_needed_folds(sql, tasks)).await?;
     // A checkpoint is the state that a worker saved in order to resume the task. These tasks have
-    // ended, so they no longer need one.
-    sql.defer(
-        "DELETE FROM worker_checkpoints WHERE task = ANY(?1)",
-        &[Value::ids(tasks.iter().copied())],
-    )
-    .await?;
+    // ended, so they no longer need one. A task that can be retried keeps an empty row, so that its
+    // retry is warned that it repeats the saved work.
+    let task_ids = [Value::ids(tasks.iter().copied())];
+    let delete = "DELETE FROM worker_checkpoints WHERE task = ANY(?1)
+        AND (SELECT t.status FROM tasks t WHERE t.id = worker_checkpoints.task) = 'completed'";
+    sql.defer(delete, &task_ids).await?;
+    let empty = "UPDATE worker_checkpoints SET state = 'null' WHERE task = ANY(?1)";
+    sql.defer(empty, &task_ids).await?;
 
     if fitting_tasks.is_empty() {
         // The stream may have had no chunk left to delete. Return at least 1 anyway, because 0

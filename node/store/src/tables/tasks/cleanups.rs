@@ -20,6 +20,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::{
     ERASED_AGENT, StoredCleanup, skip_warning, unfinished_step_warning,
 };
+use muster_protocol::tasks::cleanups::stopping::early_start_warning;
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
@@ -127,6 +128,10 @@ pub async fn save_and_submit(
             || stopping_ids.contains(&job.id)
             || job.record().is_some_and(|record| record.links.has_children);
         let cleanup_tasks = cleanups::build_cleanup_tasks(task, pending, now);
+        if !cleanup_tasks.is_empty() && job.has_interrupted_worker_without_records() {
+            warnings.push((job.id, early_start_warning(now)));
+        }
+
         let follower_ids: HashSet<TaskId> = cleanup_tasks
             .iter()
             .filter_map(|(_, cleanup)| cleanup.cleanup()?.next)

@@ -8,9 +8,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::progress_of;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::hold::Hold;
+use muster_protocol::tasks::record::hold::{CleanupProgress, Hold};
 
-use super::{cleanups, stopping};
+use super::{cleanups, descendants, stopping};
 use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// Renews or lifts the holds of those `jobs` that are held.
@@ -33,7 +33,12 @@ async fn review_one(
     match hold {
         Hold::Steps(ended_task) => {
             let work = stopping::running_work(sql, ended_task).await?;
-            job.review_steps_hold(&work, now);
+            let open_undo = descendants::open_undo(sql, ended_task, Some(job.id)).await?;
+            if open_undo.is_some() {
+                job.wait_for_undos_of_descendants(now);
+            } else {
+                job.review_steps_hold(&work, now);
+            }
         }
         Hold::CleanupsAhead(ended_task) => {
             let is_any_ahead = has_cleanup_ahead(sql, ended_task, job.id, now).await?;
@@ -41,10 +46,19 @@ async fn review_one(
         }
         Hold::Cleanups(wait) => {
             let mut awaited = Vec::new();
-            for task in wait.tasks {
-                awaited.extend(cleanups::list(sql, task).await?);
+            for task in &wait.tasks {
+                awaited.extend(cleanups::list(sql, *task).await?);
             }
-            job.review_cleanups_hold(progress_of(&awaited, wait.needs_undos), now);
+
+            let mut progress = progress_of(&awaited, wait.needs_undos);
+            for task in wait.tasks {
+                if progress == CleanupProgress::Ended
+                    && let Some(undo) = descendants::open_undo(sql, task, None).await?
+                {
+                    progress = CleanupProgress::Open(undo);
+                }
+            }
+            job.review_cleanups_hold(progress, now);
         }
     }
     Ok(())

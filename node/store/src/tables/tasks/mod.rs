@@ -13,6 +13,7 @@ pub(crate) mod chunk_deletion;
 pub(crate) mod cleanups;
 pub(crate) mod columns;
 pub(crate) mod damaged;
+pub(crate) mod descendants;
 pub(crate) mod events;
 mod file_holds;
 pub(crate) mod hirings;

@@ -52,6 +52,21 @@ pub async fn current_retry(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>
     Ok(Some(current).filter(|current| *current != task))
 }
 
+/// Returns an open retry of `task` other than `known_retry`.
+pub async fn other_open_retry(
+    sql: &Sql<'_>,
+    task: TaskId,
+    known_retry: TaskId,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let query = format!(
+        "{} SELECT id FROM later
+        WHERE id <> ?2 AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = later.id) LIMIT 1",
+        later_query("?1::uuid")
+    );
+    sql.optional(&query, &values![task, known_retry], |row| row.take())
+        .await
+}
+
 /// Returns some of the other tasks that are linked to a task by retries, oldest first. These are the
 /// earlier tasks, the later retries and the forks.
 pub async fn linked_tasks(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, SqlFailure> {

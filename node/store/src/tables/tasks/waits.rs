@@ -25,13 +25,14 @@ use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
+use muster_protocol::tasks::record::hold::AwaitedCleanup;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{boundary, channels, reads, steps, task_messages};
+use super::{boundary, channels, descendants, reads, steps, task_messages};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -348,8 +349,10 @@ async fn open_descendants(
     .await
 }
 
-async fn detached_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskId>, SqlFailure> {
-    let stored = reads::without_input(sql, root).await?;
+pub(super) async fn detached_descendant(
+    sql: &Sql<'_>,
+    root: &Task,
+) -> Result<Option<TaskId>, SqlFailure> {
     let side = boundary::side("c");
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at, status, side, is_detached) AS (SELECT id, ended_at, status, {side}, false FROM tasks c WHERE id = ANY(?1)
@@ -357,7 +360,7 @@ async fn detached_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskI
             FROM tree JOIN tasks c ON c.parent = tree.id WHERE {side} = tree.side)
         SELECT id FROM tree WHERE ended_at IS NULL AND is_detached LIMIT 1"
     );
-    let roots = [Value::ids(stored.predecessors().chain([root]))];
+    let roots = [Value::ids(root.predecessors().chain([root.id]))];
     sql.optional(&query, &roots, |row| row.take()).await
 }
 
@@ -414,8 +417,18 @@ impl WaitStore for SqlStore {
     }
 
     async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| detached_descendant(sql, task).await))
-            .await
+        self.read(transaction!(|sql| {
+            let root = reads::without_input(sql, task).await?;
+            detached_descendant(sql, &root).await
+        }))
+        .await
+    }
+
+    async fn open_undo_of_descendant(&self, task: TaskId) -> StoreResult<Option<AwaitedCleanup>> {
+        self.read(transaction!(
+            |sql| descendants::open_undo(sql, task, None).await
+        ))
+        .await
     }
 
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {

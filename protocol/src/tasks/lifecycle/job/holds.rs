@@ -40,6 +40,12 @@ impl Job {
         }
     }
 
+    /// Keeps a cleanup waiting while the ended task's descendants are undone. Those descendants may
+    /// have used whatever the cleanup releases.
+    pub fn wait_for_undos_of_descendants(&mut self, now: Timestamp) {
+        self.renew_hold(CLEANUPS_CHECK_INTERVAL_MS_MAX, now);
+    }
+
     /// Reviews the hold of a cleanup that follows a cancelled one. Once no cleanup is ahead, this one
     /// is the first, and so must wait for the steps of `ended_task`.
     pub fn review_cleanups_ahead(

@@ -45,6 +45,28 @@ impl Job {
         may_be_awaited.then_some(attempt)
     }
 
+    /// Returns whether this transaction has ended the task while a worker without step records was
+    /// running it. Such a worker never reports that it has stopped, so no cleanup waits for it.
+    #[must_use]
+    pub fn has_interrupted_worker_without_records(&self) -> bool {
+        let QueuePlacement::Stored(entry) = &self.placement else {
+            return false;
+        };
+        let Some(claim) = entry.state.active_claim() else {
+            return false;
+        };
+        if self.state.reports_stops.is_some() || self.state.has_step_records() {
+            return false;
+        }
+
+        self.effects.iter().any(|effect| match effect {
+            JobEffect::Ended(outcome, by) => {
+                *by != Some(claim.agent) || outcome.status == TaskStatus::Cancelled
+            }
+            _ => false,
+        })
+    }
+
     /// Returns the number of the lost attempt that its worker has resumed in this transaction.
     #[must_use]
     pub fn resumed_attempt(&self) -> Option<u32> {

@@ -8,8 +8,8 @@ use crate::base::time::Timestamp;
 use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::record::TaskStatus;
 use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
+use crate::tasks::record::{Side, TaskStatus};
 
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
@@ -99,6 +99,47 @@ impl Job {
                  that event had timed out or lost a race."
             ),
             "Read the event in the task's list of events, and act on it if it still matters.",
+            now,
+        );
+        self.warn(warning, now);
+    }
+
+    /// Returns whether this transaction has failed or cancelled a task that may have descendants.
+    /// Most tasks have none, and their end must not cost a query.
+    #[must_use]
+    pub fn may_have_abandoned_descendants(&self) -> bool {
+        // A retry inherits the children of the earlier task.
+        let may_have_children = self
+            .record()
+            .is_some_and(|record| record.links.has_children || record.retry_of.is_some());
+        may_have_children && self.state.status() != TaskStatus::Completed && self.has_just_ended()
+    }
+
+    /// Warns a failed or cancelled task that the undos of a completed descendant will not run.
+    /// `child` leads to that descendant, and was created by `side`.
+    pub fn warn_of_child_not_undone(&mut self, child: TaskId, side: Side, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "undo_not_run",
+            format!(
+                "The child {child}, or one of its descendants, had steps with undos and has completed. \
+                 Those steps stay in effect, although this task did not complete."
+            ),
+            "Retry this task, or reverse the child's steps by hand. To have a child's work reversed, \
+             call the child inside a step that has an undo.",
+            now,
+        );
+        self.warn(warning.private_to(side), now);
+    }
+
+    /// Warns a failed task that a descendant of one of its completed children keeps running.
+    pub fn warn_of_detached_descendant(&mut self, descendant: TaskId, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "descendant_not_cancelled",
+            format!(
+                "This task has failed, but its descendant {descendant} keeps running, because a task \
+                 between the two has completed."
+            ),
+            "To stop all descendants, cancel this task with `descendants` set to true.",
             now,
         );
         self.warn(warning, now);

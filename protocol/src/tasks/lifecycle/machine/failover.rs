@@ -17,9 +17,11 @@ use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, JobEvent, ProgressReport, WorkerAction, WorkerIdentity,
 };
 use crate::tasks::lifecycle::state::JobState;
+use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// The error type of a task that cannot continue after a failover.
+/// The error type of a task that cannot continue after a failover, and the code of the warning for
+/// a task that restarts.
 pub const COMMITS_LOST: &str = "commits_lost";
 
 const WORK_LOST: &str = "a database failover lost some of the task's progress";
@@ -209,6 +211,15 @@ fn restart(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, c
     }
 
     claims::announce_revocation(state, effects, ClaimEndReason::Released);
+    let warning = TaskWarning::from_server(
+        COMMITS_LOST,
+        format!(
+            "The task was restarted, because {cause}. Steps whose records were lost run again."
+        ),
+        "Check the task's effects for duplicates.",
+        now,
+    );
+    effects.push(JobEffect::Warned(Box::new(warning)));
     restore::take_from_worker(state, effects, now, cause);
     disown_lost_attempts(state, now);
 }
