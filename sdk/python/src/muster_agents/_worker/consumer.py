@@ -308,6 +308,8 @@ class Consumer:
             await asyncio.sleep(RENEW_SECONDS)
             for attempt in self.attempts:
                 attempt.report_progress()
+                if self.registration.timeout_ms is None:
+                    attempt.warn_if_hung()
             silent = [
                 attempt for attempt in self.attempts if attempt.sent_at + RENEW_SECONDS < time.monotonic()
             ]

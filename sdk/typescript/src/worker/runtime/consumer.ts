@@ -203,7 +203,11 @@ export class Consumer implements Transport, ChannelListener {
 
   async run(): Promise<void> {
     const renewTimer = setInterval(() => {
-      for (const attempt of this.#attempts) attempt.reportProgress();
+      for (const attempt of this.#attempts) {
+        attempt.reportProgress();
+        if (this.#registration.timeoutMs === undefined) attempt.warnIfHung();
+      }
+
       const dueForRenewal = [...this.#attempts].filter(
         ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
       );
