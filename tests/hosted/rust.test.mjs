@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
-import { mkdtemp, rm } from "node:fs/promises";
+import { copyFile, mkdtemp, rm } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
@@ -68,6 +68,16 @@ describe("the Rust library", { concurrency: 4 }, () => {
   test("the host warns if on_connect rejects a client", async () => {
     world.connect("room", "late", { query: { late: "1" } });
     await world.logged("room/late: on_connect has closed a connection");
+  });
+
+  test("the host logs Muster's warning about another program with its class", async (t) => {
+    const own = await World.ofTest(t);
+    const folder = await mkdtemp(path.join(os.tmpdir(), "muster-copy-"));
+    own.atEnd(() => rm(folder, { recursive: true }));
+    await copyFile(example("test_agents"), path.join(folder, "copy"));
+    await host(own);
+    await own.host(undefined, { command: [path.join(folder, "copy")] });
+    await own.logged("shares its instances with");
   });
 
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {

@@ -327,6 +327,26 @@ describe("a project's objects", { concurrency: true }, () => {
     await assert.rejects(world.hostProject(await release("blog", 3)), /another project hosts note/);
   });
 
+  test("a copy with the same name and a deleted class with data are reported", async (t) => {
+    const world = await World.ofTest(t);
+    const hosting = await world.hostProject(SITE);
+    await call(hosting, "agents/note/a", "add");
+    assert.doesNotMatch(hosting.logs, /shares its instances/);
+
+    await world.hostProject(await copyWith(world, {}));
+    await world.logged(`the class note was hosted from ${path.join(SITE, "worker.mjs")}`);
+
+    const config = {
+      name: "site",
+      main: "other.mjs",
+      migrations: [{ new_sqlite_classes: ["Note", "Unused"] }, { deleted_classes: ["Note", "Unused"] }],
+    };
+    const files = { "wrangler.jsonc": JSON.stringify(config), "other.mjs": "export default { fetch() {} };" };
+    await world.hostProject(await copyWith(world, files));
+    await world.logged("muster class remove note");
+    assert.doesNotMatch(world.hosting.logs, /unused/);
+  });
+
   test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {
     const world = await World.ofTest(t);
     await call(await world.hostProject(SITE, SLEEPY), "agents/note/a", "addUnawaited", 2_500);

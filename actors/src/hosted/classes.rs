@@ -16,9 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::hosted::frame::{Access, ClassDeclaration};
+use muster_protocol::hosted::frame::{Access, ClassDeclaration, Hello};
 use muster_protocol::hosted::project::{
-    KV_CLASS_SUFFIX, ProjectIdentity, is_agent_class, is_same_cloudflare_project,
+    KV_CLASS_SUFFIX, ProjectIdentity, REMEMBERED_LOCATIONS_MAX, is_agent_class,
+    is_same_cloudflare_project,
 };
 use smol_str::SmolStr;
 
@@ -208,33 +209,84 @@ impl AgentClasses {
         )))
     }
 
-    /// Records that a class now holds the data of the project that has declared it.
+    /// Records that a class now holds the data of the project that has declared it. Returns a warning
+    /// if the class is in use, and the host's `location` is new to it.
     pub(super) async fn record_project(
         &self,
         declared: &ClassDeclaration,
-        mut class: AgentClass,
-    ) -> StoreResult<()> {
-        let keys = ProjectIdentity::from_declaration(declared)
-            .with_stored_keys(&class.project_keys)
-            .keys;
-        if keys.is_empty() || keys == class.project_keys {
-            return Ok(());
+        location: Option<&SmolStr>,
+        stored: AgentClass,
+    ) -> StoreResult<Option<String>> {
+        let project = ProjectIdentity::from_declaration(declared);
+        if project.keys.is_empty() {
+            return Ok(None);
+        }
+
+        let mut class = stored.clone();
+        let is_in_use = class.instances > 0 || self.offers.count_hosts(&class.name) > 0;
+        if !is_in_use || project.differs_from(&stored.project_keys) {
+            class.locations.clear();
+        }
+        class.project_keys = project.with_stored_keys(&stored.project_keys).keys;
+
+        let mut warning = None;
+        if let Some(location) = location
+            && !class.locations.contains(location)
+        {
+            warning = class.locations.first().map(|former| {
+                format!(
+                    "the class {} was hosted from {former}, and now shares its instances with {location}. If \
+                     that is another program or a copy, stop it. Rename its class, or start a Cloudflare \
+                     project with `--prefix`",
+                    class.name
+                )
+            });
+            class.locations.insert(0, location.clone());
+            class.locations.truncate(REMEMBERED_LOCATIONS_MAX);
+        }
+        if class == stored {
+            return Ok(None);
         }
 
         // A project can also take over a class without the operator, as when it is given a name.
-        if !is_same_cloudflare_project(&keys, &class.project_keys)
-            && let Some(warning) = self.kv_warning(&class).await?
+        if !is_same_cloudflare_project(&class.project_keys, &stored.project_keys)
+            && let Some(warning) = self.kv_warning(&stored).await?
         {
             tracing::warn!(class = %class.name, "the class has moved to another project. {warning}");
         }
 
-        let store = &self.context.store;
-        store
-            .set_class_project(class.name.clone(), keys.clone())
-            .await?;
-        class.project_keys = keys;
+        self.context.store.set_class_project(class.clone()).await?;
         self.update(&declared.class, Some(class));
-        Ok(())
+        Ok(warning)
+    }
+
+    /// Returns a warning for each class that a project's migration has deleted, and that still has
+    /// data. Only the operator deletes data, because a migration can be deployed by mistake.
+    pub(super) async fn deleted_class_warnings(
+        &self,
+        hello: &Hello,
+        owners: &[ClassOwner],
+    ) -> StoreResult<Vec<String>> {
+        let project = hello
+            .classes
+            .first()
+            .map(ProjectIdentity::from_declaration)
+            .unwrap_or_default();
+
+        let mut warnings = Vec::new();
+        for name in &hello.deleted_classes {
+            if let Some(class) = self.get_stored(name.clone()).await?
+                && class.instances > 0
+                && owners.contains(&class.owner)
+                && !project.differs_from(&class.project_keys)
+            {
+                warnings.push(format!(
+                    "a migration deletes the class {name}, but its data remains until the operator runs \
+                     `muster class remove {name}`"
+                ));
+            }
+        }
+        Ok(warnings)
     }
 
     /// Returns whether another project has taken a class since a host declared it. That happens

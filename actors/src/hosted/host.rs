@@ -458,6 +458,7 @@ impl HostSession {
         self: &Arc<Self>,
         socket: &Arc<HostSocket>,
         frames_received: Option<u64>,
+        warnings: &[String],
         on_accepted: impl FnOnce(),
     ) -> bool {
         let mut state = self.state.lock();
@@ -475,6 +476,7 @@ impl HostSession {
             message_bytes_max: self.sizes.message_bytes_max,
             database_bytes_max: self.sizes.database_bytes_max,
             tunnels: self.tunnels.is_some(),
+            warnings,
         });
 
         state.sockets_attached += 1;

@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use muster_protocol::hosted::frame::{self, ClassDeclaration, FromHost, Hello};
+use muster_protocol::hosted::frame::{self, FromHost, Hello};
 use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
@@ -86,8 +86,13 @@ impl HostConnection {
     }
 
     /// Attaches this connection to a session. Returns `false` if the session cannot be resumed.
-    fn attach_to(&self, host: &Arc<HostSession>, frames_received: Option<u64>) -> bool {
-        host.attach(&self.socket, frames_received, || {
+    fn attach_to(
+        &self,
+        host: &Arc<HostSession>,
+        frames_received: Option<u64>,
+        warnings: &[String],
+    ) -> bool {
+        host.attach(&self.socket, frames_received, warnings, || {
             self.host.get_or_init(|| host.clone());
         })
     }
@@ -123,13 +128,13 @@ impl HostConnection {
         if let Some((session, frames_received)) = &hello.resume
             && let Some(host) = hosted.hosts.find(session)
             && host.identity.principal.credential == self.identity.principal.credential
-            && self.attach_to(&host, Some(*frames_received))
+            && self.attach_to(&host, Some(*frames_received), &[])
         {
             return;
         }
 
-        match self.claim_classes(&hello.classes).await {
-            Ok(()) => {}
+        let warnings = match self.claim_classes(&hello).await {
+            Ok(warnings) => warnings,
             Err(ClaimFailure::Rejected(reason)) => {
                 return self.close(CloseCode::ForeignClass, &reason);
             }
@@ -140,6 +145,9 @@ impl HostConnection {
                     "the store is unavailable. Reconnect later",
                 );
             }
+        };
+        for warning in &warnings {
+            tracing::warn!("{warning}");
         }
 
         let Ok(sizes) = hosted.sizes().await else {
@@ -152,11 +160,12 @@ impl HostConnection {
         let host = hosted
             .hosts
             .create_session(self.identity.clone(), hello, sizes);
-        self.attach_to(&host, None);
+        self.attach_to(&host, None, &warnings);
     }
 
-    /// Registers the host's classes for its owner and its project.
-    async fn claim_classes(&self, declarations: &[ClassDeclaration]) -> Result<(), ClaimFailure> {
+    /// Registers the host's classes for its owner and its project. Returns warnings for the host's log.
+    async fn claim_classes(&self, hello: &Hello) -> Result<Vec<String>, ClaimFailure> {
+        let declarations = &hello.classes;
         let HostedAgents { core, classes, .. } = &*self.hosted;
         let owners = self.identity.owners();
 
@@ -193,10 +202,12 @@ impl HostConnection {
             claimed.push((declared, class));
         }
 
+        let mut warnings = classes.deleted_class_warnings(hello, &owners).await?;
+        let location = hello.location.as_ref();
         for (declared, class) in claimed {
-            classes.record_project(declared, class).await?;
+            warnings.extend(classes.record_project(declared, location, class).await?);
         }
-        Ok(())
+        Ok(warnings)
     }
 }
 

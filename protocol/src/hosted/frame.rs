@@ -133,6 +133,10 @@ pub struct Hello {
     pub slots: usize,
     /// The session to resume, and the number of frames the host received in it.
     pub resume: Option<(SmolStr, u64)>,
+    /// Where the host's program is installed, as [`super::project::stable_location`] writes it.
+    pub location: Option<SmolStr>,
+    /// The classes that the project's migrations have deleted.
+    pub deleted_classes: Vec<SmolStr>,
 }
 
 /// The clients that receive a message, by client id.
@@ -282,6 +286,9 @@ pub enum ToHost<'a> {
         database_bytes_max: usize,
         /// Whether the host may open tunnels.
         tunnels: bool,
+        /// Sentences for the host's log.
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        warnings: &'a [String],
     },
     TunnelSend {
         #[serde(rename = "s")]

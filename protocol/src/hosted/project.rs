@@ -3,10 +3,15 @@
 //!
 //! A *host* is a process that runs the classes of hosted agents. A *project* is a program that was
 //! written for Cloudflare's Workers.
+//!
+//! Names cannot tell a project from its copy, or one program with Muster's `Agent` from another. A
+//! class therefore also remembers the *locations* of the programs that have hosted it. A new
+//! location is only reported, because a program may simply have been moved.
 
 use smol_str::SmolStr;
 
 use super::frame::ClassDeclaration;
+use crate::base::text::truncate_middle;
 
 /// All classes that are built on Muster's own `Agent` count as one project. They store their state
 /// and timers in another place than a Cloudflare project does.
@@ -17,6 +22,12 @@ pub const KV_CLASS_SUFFIX: &str = "-kv";
 
 /// How many keys a class remembers. The keys that were declared longest ago are dropped.
 const REMEMBERED_KEYS_MAX: usize = 64;
+
+/// How many locations a class remembers. The oldest are dropped.
+pub const REMEMBERED_LOCATIONS_MAX: usize = 16;
+const LOCATION_CHARS_MAX: usize = 256;
+/// The usual length of an abbreviated commit hash.
+const COMMIT_HASH_CHARS_MIN: usize = 7;
 
 /// The project that declares a class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,6 +102,35 @@ pub fn is_agent_class(keys: &[SmolStr]) -> bool {
 #[must_use]
 pub fn is_same_cloudflare_project(one: &[SmolStr], other: &[SmolStr]) -> bool {
     !is_agent_class(one) && have_common_key(one, other)
+}
+
+/// Replaces the names of release folders in a location with `*`, because many deployment tools put
+/// each release into a new folder.
+#[must_use]
+pub fn stable_location(location: &str) -> SmolStr {
+    let mut segments = Vec::new();
+    for segment in location.split(['/', '\\']) {
+        segments.push(if is_release_name(segment) {
+            "*"
+        } else {
+            segment
+        });
+    }
+
+    let line = segments.join("/").replace(char::is_control, " ");
+    SmolStr::new(truncate_middle(&line, LOCATION_CHARS_MAX))
+}
+
+/// Returns whether a folder's name is only a number, a version, a date or a commit hash.
+fn is_release_name(name: &str) -> bool {
+    let name = name.strip_prefix('v').unwrap_or(name);
+    let is_number = name.starts_with(|first: char| first.is_ascii_digit())
+        && name
+            .chars()
+            .all(|letter| letter.is_ascii_digit() || ".-_:TZ".contains(letter));
+    let is_commit_hash = name.len() >= COMMIT_HASH_CHARS_MIN
+        && name.chars().all(|letter| letter.is_ascii_hexdigit());
+    is_number || is_commit_hash
 }
 
 #[cfg(test)]

@@ -32,8 +32,8 @@ pub trait HostedStore: Send + Sync + 'static {
         owners: Vec<ClassOwner>,
         classes_max: usize,
     ) -> StoreResult<AgentClass>;
-    /// Records which project uses a class. See [`AgentClass::project_keys`].
-    async fn set_class_project(&self, name: SmolStr, keys: Vec<SmolStr>) -> StoreResult<()>;
+    /// Stores the class's `project_keys` and `locations`.
+    async fn set_class_project(&self, class: AgentClass) -> StoreResult<()>;
     /// Sets a class's owner and `access_min` unconditionally, and forgets the class's project.
     async fn assign_class(
         &self,
@@ -161,4 +161,6 @@ pub struct AgentClass {
     /// The keys that identify the project whose data the instances hold. The list is empty if no
     /// host has run the class since it was assigned.
     pub project_keys: Vec<SmolStr>,
+    /// The locations of the programs that have hosted the class for that project, newest first.
+    pub locations: Vec<SmolStr>,
 }

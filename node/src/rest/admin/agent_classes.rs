@@ -32,6 +32,8 @@ pub struct AgentClassView {
     /// The Cloudflare project whose data the instances hold, or `Muster's Agent`. `null` if the next
     /// host decides.
     project: Option<String>,
+    /// The programs that have hosted these instances, newest first. Each is given by its path.
+    locations: Vec<String>,
     /// Present if this request has deleted the former owner's timers, or if the class has data that
     /// the next project may be unable to read.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,6 +57,7 @@ fn class_response(app: &App, class: &AgentClass, warning: Option<String>) -> Api
         instances: class.instances,
         hosts: app.hosted.offers.count_hosts(&class.name),
         project: class.project_keys.first().map(ToString::to_string),
+        locations: class.locations.iter().map(ToString::to_string).collect(),
         warning,
     })
 }

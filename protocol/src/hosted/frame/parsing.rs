@@ -24,6 +24,7 @@ use super::{
 };
 use crate::base::json::{Json, given, without_lone_surrogates};
 use crate::hosted::event::{Headers, HostedBody};
+use crate::hosted::project::stable_location;
 use crate::hosted::sizes::HostedSizeLimits;
 use crate::hosted::storage::DatabasePages;
 use crate::hosted::{CONNECTION_STATE_BYTES_MAX, PAGE_BYTES, TAG_CHARS_MAX, TAGS_MAX, names};
@@ -51,6 +52,8 @@ struct RawHostFrame<'a> {
     classes: Vec<ClassDeclaration>,
     slots: Option<usize>,
     resume: Option<SmolStr>,
+    location: Option<SmolStr>,
+    deleted_classes: Vec<SmolStr>,
     tags: Option<Vec<SmolStr>>,
     readonly: Option<bool>,
     protocol: Option<bool>,
@@ -175,9 +178,14 @@ impl RawHostFrame<'_> {
         }
 
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
+        let newest_deletions = self.deleted_classes.iter().rev().take(CLASSES_MAX);
         Ok(Hello {
             classes: self.classes,
             slots,
+            location: self.location.as_deref().map(stable_location),
+            deleted_classes: newest_deletions
+                .filter_map(|class| names::normalize_class(class))
+                .collect(),
             resume: self.resume.map(|session| (session, self.frames_received)),
         })
     }

@@ -89,6 +89,7 @@ pub struct IncomingFrame {
     pub frame_bytes_max: Option<usize>,
     pub message_bytes_max: Option<usize>,
     pub database_bytes_max: Option<usize>,
+    pub warnings: Vec<String>,
 
     // The fields of `start`, `connections`, `pages` and `stop`.
     pub class: String,

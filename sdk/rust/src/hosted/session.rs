@@ -134,6 +134,9 @@ impl SessionRunner {
             names.join(", ")
         };
 
+        for warning in &socket.welcome.warnings {
+            (self.log)(warning);
+        }
         (self.log)(&format!("hosting {names} at {}", self.http.authority()));
         self.ready.send_replace(true);
         let id = socket.welcome.session.clone();
@@ -160,6 +163,8 @@ impl SessionRunner {
         resume: Option<&Session<'_>>,
         deadline: Instant,
     ) -> Result<Socket, SocketEnd> {
+        // Muster warns if programs in two locations use the same class.
+        let executable = std::env::current_exe().ok();
         let hello = OutgoingFrame::new("hello")
             .with("library", concat!("rust/", env!("CARGO_PKG_VERSION")))
             .with(
@@ -170,6 +175,10 @@ impl SessionRunner {
                     .collect::<Vec<_>>(),
             )
             .with("slots", self.slots)
+            .maybe(
+                "location",
+                executable.map(|path| path.display().to_string()),
+            )
             .maybe("resume", resume.map(|session| &session.id))
             .maybe("got", resume.map(|session| session.link.got()))
             .finish()?;

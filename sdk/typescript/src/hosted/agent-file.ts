@@ -99,6 +99,7 @@ export async function hostFile(
 ): Promise<Host> {
   const running = host(classesOf(exported, aliases), {
     ...exported.hostOptions,
+    entryPoint: file,
     router: await routerOf(file, exported),
     ...(slots !== undefined && { slots }),
   });

@@ -138,6 +138,7 @@ interface Welcome {
   message_bytes_max?: number;
   database_bytes_max?: number;
   tunnels?: boolean;
+  warnings?: string[];
 }
 
 export type IncomingFrame = CountedFrame | Welcome | { t: "ack"; got: number };

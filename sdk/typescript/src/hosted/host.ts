@@ -11,6 +11,7 @@ import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance } from "./instance.js";
 import { Link } from "./link.js";
+import { describeLocation } from "./location.js";
 import { ServerRequests } from "./server-requests.js";
 import { Namespace, setDefaultRequests } from "./remote.js";
 import type { Guard } from "./routing.js";
@@ -59,6 +60,18 @@ export interface HostOptions {
    * @internal
    */
   router?: ((request: Request) => Promise<Response>) | undefined;
+  /**
+   * The file that defines the classes. The default is the process's main script.
+   *
+   * @internal
+   */
+  entryPoint?: string;
+  /**
+   * The stored names of the classes that a project's migrations have deleted.
+   *
+   * @internal
+   */
+  deletedClasses?: string[];
 }
 
 /** Maps class names to agent classes. */
@@ -116,6 +129,8 @@ export class Host<C extends Classes = Classes> {
         library: `ts/${version}`,
         classes: [...this.#classes.values()].map(({ announcement }) => announcement),
         slots,
+        location: describeLocation(options.entryPoint ?? process.argv[1] ?? "."),
+        deleted_classes: options.deletedClasses,
       },
       needsTunnels: objects.size > 0,
       onFrame: (frame) => this.#receive(frame),

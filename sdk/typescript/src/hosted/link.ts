@@ -264,6 +264,7 @@ export class Link {
 
     if (this.#lastLogged !== undefined) this.#log("connected to Muster");
     this.#lastLogged = undefined;
+    for (const warning of welcome.warnings ?? []) console.error(`muster-agents: ${warning}`);
     this.#ready.resolve();
   }
 

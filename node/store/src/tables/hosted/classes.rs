@@ -17,6 +17,9 @@ use crate::sql::{Row, Sql, SqlFailure, values};
 
 const SELECT_CLASSES: &str = "SELECT class, owner, needs_credential, owner_only, access_min, instances, project FROM hosted_classes";
 
+/// The column `project` lists the project's keys, and then its locations, each with this prefix.
+const LOCATION_PREFIX: &str = "location: ";
+
 fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
     let name = row.take()?;
     let owner = row.take()?;
@@ -35,9 +38,18 @@ fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
         _ => Access::Owner,
     };
     let instances = row.take()?;
-    let project_keys: Option<Vec<SmolStr>> = row
+    let project_entries: Option<Vec<SmolStr>> = row
         .cell()?
         .document_or_report(Damage::somewhere_in("hosted_classes"))?;
+
+    let mut project_keys = Vec::new();
+    let mut locations = Vec::new();
+    for entry in project_entries.unwrap_or_default() {
+        match entry.strip_prefix(LOCATION_PREFIX) {
+            Some(location) => locations.push(SmolStr::new(location)),
+            None => project_keys.push(entry),
+        }
+    }
 
     Ok(AgentClass {
         name,
@@ -45,7 +57,8 @@ fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
         access,
         access_min,
         instances,
-        project_keys: project_keys.unwrap_or_default(),
+        project_keys,
+        locations,
     })
 }
 
@@ -103,9 +116,15 @@ pub async fn claim(
     Ok(class)
 }
 
-pub async fn set_project(sql: &Sql<'_>, name: &str, keys: &[SmolStr]) -> Result<(), SqlFailure> {
+pub async fn set_project(sql: &Sql<'_>, class: &AgentClass) -> Result<(), SqlFailure> {
+    let mut entries = class.project_keys.clone();
+    for location in &class.locations {
+        entries.push(format!("{LOCATION_PREFIX}{location}").into());
+    }
+
+    let name = class.name.as_str();
     let update = "UPDATE hosted_classes SET project = ?2 WHERE class = ?1";
-    sql.execute(update, &values![name, Json::from_value(&keys)])
+    sql.execute(update, &values![name, Json::from_value(&entries)])
         .await?;
     Ok(())
 }

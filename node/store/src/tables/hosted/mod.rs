@@ -47,11 +47,9 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn set_class_project(&self, name: SmolStr, keys: Vec<SmolStr>) -> StoreResult<()> {
-        self.write(transaction!(
-            |sql| classes::set_project(sql, &name, &keys).await
-        ))
-        .await
+    async fn set_class_project(&self, class: AgentClass) -> StoreResult<()> {
+        self.write(transaction!(|sql| classes::set_project(sql, &class).await))
+            .await
     }
 
     async fn assign_class(

@@ -33,6 +33,24 @@ export function storedClasses(config: Config): Map<string, string> {
   return classes;
 }
 
+/** Returns the stored names of the classes that the configuration has deleted, and has not created again. */
+export function deletedClasses(config: Config): string[] {
+  const { migrations = [], exports = {} } = config;
+  const deleted = new Set<string>();
+  for (const [index, migration] of migrations.entries()) {
+    if (!migration.deleted_classes) continue;
+    const before = storedClasses({ ...config, migrations: migrations.slice(0, index) });
+    for (const name of migration.deleted_classes) deleted.add(before.get(name) ?? toKebabCase(name));
+  }
+
+  const current = storedClasses(config);
+  for (const [name, { state }] of Object.entries(exports)) {
+    if (state === "deleted") deleted.add(toKebabCase(name));
+  }
+  for (const storedName of current.values()) deleted.delete(storedName);
+  return [...deleted];
+}
+
 /**
  * Returns the error text for a class that is not exported. It suggests an export that differs only in case or
  * separators.

@@ -1,9 +1,10 @@
 // Identifies a Cloudflare project to the Muster server, which does not let two projects share a class.
 
 import { createHash } from "node:crypto";
-import { existsSync, statSync } from "node:fs";
+import { statSync } from "node:fs";
 import path from "node:path";
 import { readText } from "../../client/http/env-file.js";
+import { packageOf } from "../location.js";
 import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
 
@@ -15,15 +16,6 @@ export interface ProjectIdentity {
 }
 
 const fingerprint = (text: string): string => `unnamed-${createHash("sha256").update(text).digest("hex").slice(0, 16)}`;
-
-/** Returns the nearest npm package that contains the folder, if that package has a name. */
-function packageOf(folder: string): { name: string; folder: string } | undefined {
-  const file = path.join(folder, "package.json");
-  if (!existsSync(file)) return path.dirname(folder) === folder ? undefined : packageOf(path.dirname(folder));
-
-  const { name } = JSON.parse(readText(file)) as { name?: unknown };
-  return typeof name === "string" ? { name, folder } : undefined;
-}
 
 /**
  * Identifies an entry point by its place in its package, which stays the same when a deployment goes to a new folder.

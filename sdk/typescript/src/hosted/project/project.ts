@@ -4,6 +4,7 @@
 // keeps each class's data under a name called the stored name. The stored name does not change if a migration renames
 // the class.
 
+import path from "node:path";
 import { isAgentClass } from "../classes.js";
 import { type DeclaredClass, Host } from "../host.js";
 import { toKebabCase } from "../names.js";
@@ -18,7 +19,7 @@ import { promiseTry } from "../storage.js";
 import { Assets } from "./assets.js";
 import { addUserBindings, addVariables, reportMissing, warn } from "./bindings.js";
 import { loadProject } from "./bundle.js";
-import { checkClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
+import { checkClasses, deletedClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
 import { type Config, hasBehaviour } from "./config.js";
 import { addExports, entrypointOf, isSubclass, serviceOf } from "./exports.js";
 import { identityOf } from "./identity.js";
@@ -97,7 +98,12 @@ export class Project {
     addExports(this.#module, this.#namespaces);
 
     const fetch = fetchOfExport(this.#module.default ?? (bindsExports && { fetch: this.#routeByPath }));
-    this.#host = new Host({}, slots === undefined ? {} : { slots }, this.#declare(fetch));
+    const hostOptions = {
+      ...(slots !== undefined && { slots }),
+      entryPoint: path.resolve(config.folder, config.main),
+      deletedClasses: deletedClasses(config).map((storedName) => this.#prefixed(storedName)),
+    };
+    this.#host = new Host({}, hostOptions, this.#declare(fetch));
     const site = fetchOfExport({
       fetch: (request: Request) => (assets.handles(request) ? assets.respond(request) : fetch(request)),
     });
