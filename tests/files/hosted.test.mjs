@@ -53,6 +53,24 @@ test("an instance keeps its owner's files until it no longer refers to them", as
   assert.equal(await files.status(other), 404);
 });
 
+test("a deleted row does not keep its files", async (t) => {
+  const world = await World.ofTest(t, ["drills.enabled=true"]);
+  const { server, owner } = world;
+  await world.host("albums.mjs");
+  const files = new Files(server, await server.agent({ owner }));
+  const [short, long] = [await files.upload("a"), await files.upload("b")];
+  const album = await world.ready("album", "one");
+  await album.call("store", [[`See ${short.url}`, `${" ".repeat(3 * OVERFLOW_BYTES)}${long.url}`, ""]]);
+  await album.call("forget");
+
+  await Promise.all([world.hosting.kill(), server.kill()]);
+  await server.startAgain();
+  await world.host("albums.mjs");
+  await world.ready("album", "one");
+  await server.advanceClock(4 * DAY_MS, { purge: true });
+  assert.deepEqual([await files.status(short), await files.status(long)], [404, 404]);
+});
+
 test("an instance does not keep the files of its class's former owner", async (t) => {
   const world = await World.ofTest(t, ["drills.enabled=true"]);
   const { server, owner } = world;

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { copyFile, mkdir } from "node:fs/promises";
 import http2 from "node:http2";
 import { describe, test } from "node:test";
 import WebSocket from "ws";
@@ -30,6 +31,7 @@ describe("an owner's classes", () => {
       range(6).map((n) => `c${n}=${"x".repeat(3_000)}; Max-Age=86400; Expires=Thu, 01 Jan 1970 00:00:00 GMT`),
     );
     assert.equal(large.length, 2);
+    await until("the log names the class", () => world.server.logs.includes("a cookie of the class bank was dropped"));
   });
 
   test('access: "owner" lets in the owner and their agents, and sends nobody else the state', async () => {
@@ -102,6 +104,34 @@ test("over HTTP/2, code sees the request that the client sent", async (t) => {
     url: "https://muster.example/agents/bank/1",
     cookie: cookie.join("; "),
   });
+});
+
+test("another program with the same class name is reported once, and a new release is not", async (t) => {
+  const world = await World.ofTest(t);
+  const folder = await scratch();
+  world.atEnd(folder.remove);
+  const isReportedFrom = async (location) => {
+    await mkdir(folder.file(location), { recursive: true });
+    const file = folder.file(`${location}/server.mjs`);
+    await copyFile(new URL("programs/owners.mjs", import.meta.url), file);
+    const hosting = await world.host(file);
+    await world.ready("vault", "1", { query: { token: world.agent.key } });
+    await hosting.stop();
+    return /the class vault was hosted from .*shop.*shares its instances with .*blog/.test(hosting.logs);
+  };
+
+  const reports = [];
+  for (const location of ["shop/20270104", "shop/v1.2.0", "shop/3fa9c1e", "blog", "blog"])
+    reports.push(await isReportedFrom(location));
+  assert.deepEqual(reports, [false, false, false, true, false]);
+  assert.match(world.server.logs, /the class vault was hosted from/);
+
+  const token = world.server.adminToken;
+  const { locations } = await world.server.ok("GET", "/api/v1/admin/agent-classes/vault", { token });
+  assert.deepEqual(
+    locations.map((location) => /(blog|shop\/\*)\/server.mjs/.exec(location)?.[1]),
+    ["blog", "shop/*"],
+  );
 });
 
 test("a transferred class leaves its timers behind, and a class can be removed", async (t) => {

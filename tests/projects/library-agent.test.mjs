@@ -100,6 +100,11 @@ describe("the library's Agent", () => {
     assert.equal(await exchange(insomniac, "go"), "message 2");
   });
 
+  test("a scheduled method that does not end, and an Error in the state, are logged", async () => {
+    await world.fetch("insomniac/hung");
+    for (const text of ["hang() has been running for", "an Error in it loses its message"]) await world.logged(text);
+  });
+
   test("classes that are public by default and options without effect are named", async () => {
     for (const text of ["instances of Probe, Sleeper.", "hungScheduleTimeoutSeconds has no", "`jurisdiction` has no"])
       await world.logged(text);

@@ -11,6 +11,7 @@
 
 use std::borrow::Cow;
 
+use muster_actors::runtime::failure_log::FailureLog;
 use muster_protocol::hosted::names;
 use smol_str::SmolStr;
 
@@ -83,6 +84,7 @@ impl CookieScope<'_> {
                 .filter(|known| cookie_name(known) != cookie_name(pair));
             let is_removal = is_removal(&cookie);
             if !is_removal && others.map(String::len).sum::<usize>() + pair.len() > self.bytes_max {
+                self.log_dropped_cookie("the class's cookies would be too large");
                 continue;
             }
 
@@ -102,23 +104,38 @@ impl CookieScope<'_> {
                             .map(|class| for_class(class)),
                     );
                 }
-                Some(path) => primary.extend(
-                    self.is_owner_path(path)
-                        .then(|| format!("{cookie}; Path={path}")),
-                ),
+                Some(path) if self.is_owner_path(path) => {
+                    primary.push(format!("{cookie}; Path={path}"));
+                }
+                Some(_) => {
+                    self.log_dropped_cookie("its path belongs to no class of the same owner")
+                }
             }
         }
 
         let mut bytes = 0;
         let fits = |header: &String| {
             bytes += header.len() + "set-cookie: ".len();
-            bytes <= self.bytes_max / 4 * 7
+            let has_room = bytes <= self.bytes_max / 4 * 7;
+            if !has_room {
+                self.log_dropped_cookie("the response's cookies and their copies are too large");
+            }
+            has_room
         };
         primary
             .into_iter()
             .chain(for_other_classes)
             .take_while(fits)
             .collect()
+    }
+
+    fn log_dropped_cookie(&self, reason: &str) {
+        static DROPPED: FailureLog = FailureLog::new("cookies of hosted agents");
+
+        let class = self.class;
+        DROPPED.record_failure(&format_args!(
+            "a cookie of the class {class} was dropped, because {reason}"
+        ));
     }
 
     fn is_owner_path(&self, path: &str) -> bool {

@@ -12,6 +12,10 @@ export class Album extends Agent {
     for (const text of texts) this.sql`INSERT INTO notes VALUES (${text})`;
   }
 
+  @callable() forget() {
+    this.sql`DELETE FROM notes WHERE text <> ''`;
+  }
+
   @callable() async showLater(seconds, text) {
     await this.schedule(seconds, "show", text);
   }

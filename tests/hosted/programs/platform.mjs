@@ -32,8 +32,18 @@ export class Sleeper extends Agent {
 }
 
 export class Insomniac extends Agent {
-  static options = { access: "anyone", sleepAfterMs: 1, hibernate: false, hungScheduleTimeoutSeconds: 5 };
+  static options = { access: "anyone", sleepAfterMs: 1, hibernate: false, hungScheduleTimeoutSeconds: 0.1 };
   messages = 0;
+
+  async onRequest() {
+    this.setState({ failure: new Error("lost") });
+    await this.schedule(0, "hang");
+    return new Response();
+  }
+
+  hang() {
+    return new Promise(() => undefined);
+  }
 
   async onMessage(connection) {
     const probe = env.Probe.getByName("far", { routingRetry: { maxAttempts: 2 }, jurisdiction: "eu" });

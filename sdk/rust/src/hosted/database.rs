@@ -59,6 +59,8 @@ impl Database {
         };
         connection.deserialize_read_exact(MAIN_DB, image.as_slice(), image.len(), false)?;
         connection.pragma_update(None, "max_page_count", bytes_max / PAGE_BYTES)?;
+        // Otherwise deleted rows would stay in the stored pages, and keep the files that they name.
+        connection.pragma_update(None, "secure_delete", true)?;
         Ok(connection)
     }
 

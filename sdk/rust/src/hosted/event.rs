@@ -9,6 +9,7 @@ use std::mem::take;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -22,6 +23,9 @@ use super::state::READONLY;
 use super::task::TaskStream;
 use super::timer::Timer;
 use crate::error::{Error, GENERIC_FAILURE_MESSAGE, Result, catch_panic};
+
+/// How long a timer may run before the log reports that it holds up the other timers.
+const SLOW_TIMER: Duration = Duration::from_secs(15 * 60);
 
 pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
     match catch_panic(async { agent.on_start(context).await }).await {
@@ -197,7 +201,7 @@ async fn run_hook<A: Agent>(
                 attempt: frame.attempt,
                 ..frame.entry.read()?
             };
-            agent.on_timer(context, &timer).await?;
+            run_timer(agent, context, &timer).await?;
         }
         ("notice", ..) => {
             agent
@@ -277,6 +281,19 @@ async fn open_connection<A: Agent>(
         warn_of_sent_state(context, connection);
     }
     result
+}
+
+async fn run_timer<A: Agent>(agent: &A, context: &Context<A>, timer: &Timer) -> Result {
+    let mut hook = pin!(agent.on_timer(context, timer));
+    if let Ok(result) = tokio::time::timeout(SLOW_TIMER, hook.as_mut()).await {
+        return result;
+    }
+
+    context.log(
+        "on_timer has been running for 15 minutes. The instance's other timers wait until it ends, so \
+         give its work a timeout.",
+    );
+    hook.await
 }
 
 /// Warns that `on_connect` is too late to keep the state from a client.

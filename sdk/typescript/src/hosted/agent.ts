@@ -74,7 +74,10 @@ export interface AgentOptions {
   hibernate?: boolean;
   /** Accepted for compatibility with Cloudflare's Agents SDK. Muster needs no heartbeat to keep an instance alive. */
   keepAliveIntervalMs?: number;
-  /** Accepted for compatibility with Cloudflare's Agents SDK. It has no effect, so the host logs a warning. */
+  /**
+   * After this time, the host logs that a scheduled method is still running. The default is 15 minutes. Unlike on
+   * Cloudflare, the next call still waits for the method, so the host also warns at startup if you set this option.
+   */
   hungScheduleTimeoutSeconds?: number;
 }
 

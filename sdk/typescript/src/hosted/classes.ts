@@ -165,8 +165,8 @@ function checkOptions(className: string, options: AgentOptions): void {
   }
   if (options.hungScheduleTimeoutSeconds !== undefined) {
     console.error(
-      `muster-agents: ${className}.options.hungScheduleTimeoutSeconds has no effect. The next scheduled call waits ` +
-        "until the previous one has ended, so give the method a timeout of its own",
+      `muster-agents: ${className}.options.hungScheduleTimeoutSeconds has no effect except on the log. The next ` +
+        "scheduled call waits until the previous one has ended, so give the method a timeout of its own",
     );
   }
   if (![undefined, "anyone", "credential", "owner"].includes(options.access)) {

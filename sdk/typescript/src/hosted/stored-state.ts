@@ -4,6 +4,7 @@
 import { fromClone, isJson, CLONE_KEY, unwrapResult } from "./call-values.js";
 import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
+import { warnOnce } from "./warn-once.js";
 
 /**
  * Encodes the instance's state, which must be JSON because clients receive it. If the state contains a `Set` or `Map`,
@@ -20,6 +21,8 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
     if (item instanceof Set || item instanceof Map) {
       const what = `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
       problem ||= `The state is stored as JSON, so the ${what} would become {}: use an array or a plain object`;
+    } else if (item instanceof Error && !Object.prototype.propertyIsEnumerable.call(item, "message")) {
+      warnOnce("the state is stored as JSON, so an Error in it loses its message. Store `error.message` instead.");
     }
     return item;
   });

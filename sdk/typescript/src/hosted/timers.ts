@@ -8,6 +8,7 @@ import type { Instance } from "./instance.js";
 import type { ServerRequest } from "./server-requests.js";
 import { withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
+import { watchTimer } from "./slow-timer.js";
 
 const runKey = ({ id, at }: TimerEntry) => `${at} ${id}`;
 
@@ -120,7 +121,8 @@ export class Timers {
 
   async run(event: Frame<"timer">): Promise<void> {
     const { entry } = event;
-    const { agent } = this.#instance;
+    const { agent, hosted } = this.#instance;
+    const stopWatching = watchTimer(this.#instance, entry.call, hosted.options.hungScheduleTimeoutSeconds);
     try {
       await requireMethod(agent, entry.call).call(
         agent,
@@ -134,6 +136,8 @@ export class Timers {
         await this.#instance.report(error);
       }
       throw error;
+    } finally {
+      stopWatching();
     }
   }
 

@@ -8,6 +8,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";
+import { watchTimer } from "../slow-timer.js";
 import { KeyValues } from "../sql/key-values.js";
 import type { ObjectRun } from "./object-run.js";
 
@@ -74,6 +75,7 @@ export class Alarm {
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;
     const isDue = () => this.#metadata.get(ID) === entry.at;
+    const stopWatching = watchTimer(this.#run, ID);
     try {
       if (!isDue()) return;
       this.#isStarting = true;
@@ -96,6 +98,7 @@ export class Alarm {
       else this.#timerAt ??= entry.at;
       throw error;
     } finally {
+      stopWatching();
       this.#isStarting = false;
       this.#isRunning = false;
       this.#update();

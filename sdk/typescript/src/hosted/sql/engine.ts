@@ -74,6 +74,8 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
       max_page_count: Math.floor(bytesMax / PAGE_BYTES),
       cache_size: CACHE_PAGES,
       foreign_keys: "ON",
+      // Otherwise deleted rows would stay in the stored pages, and keep the files that they name.
+      secure_delete: "ON",
     };
 
     for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
