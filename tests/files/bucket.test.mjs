@@ -86,5 +86,6 @@ describe("with a bucket", () => {
     await query(server, `INSERT INTO meta (key, value) VALUES ('restored_at', ${value})`);
     await restartWith({});
     assert.match(server.logs, warning);
+    assert.match(server.logs, /files that were uploaded after the backup are still in the bucket/);
   });
 });

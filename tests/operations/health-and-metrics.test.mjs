@@ -93,6 +93,13 @@ test("each capability has gauges, also at zero, for a bounded number of capabili
   await shows({ chat: [1, 1, 1], 'a\\"b': [0, 0, 0] });
   await fleet.give({ capability: "new" });
   await shows({ chat: [1, 1, 1], new: [0, 1, 0] });
+
+  assert.doesNotMatch(own.logs, /have no gauges/);
+  await fleet.give({ capability: "third" });
+  await until("the log reports the limit", async () => {
+    await own.request("GET", "/metrics");
+    return own.logs.includes("have no gauges");
+  });
 });
 
 test("metrics can have an address of their own", async () => {

@@ -16,6 +16,7 @@ use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, by_capabili
 
 use super::Admin;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
+use crate::runtime::failure_log::FailureLog;
 
 /// At most this many queues can have an alert at once. The same limit applies to the owners that
 /// have a quota alert.
@@ -152,6 +153,8 @@ impl Admin {
         &self,
         previously_reported: Vec<String>,
     ) -> StoreResult<BTreeMap<String, BacklogCounts>> {
+        static OMITTED: FailureLog = FailureLog::new("queue metrics");
+
         let capabilities_max = self.core.limits.metric_capabilities_max;
         let mut loads = self.core.store.capability_loads(capabilities_max).await?;
         loads.extend(
@@ -159,7 +162,18 @@ impl Admin {
                 .into_iter()
                 .map(|capability| (capability, BacklogCounts::default())),
         );
-        Ok(by_capability(loads, capabilities_max))
+
+        let reported = by_capability(loads, capabilities_max);
+        let busy_count = reported
+            .values()
+            .filter(|load| **load != BacklogCounts::default())
+            .count();
+        if busy_count > 0 && busy_count == capabilities_max {
+            OMITTED.record_failure(
+                &"limits.metric_capabilities_max capabilities have tasks, so any others have no gauges",
+            );
+        }
+        Ok(reported)
     }
 
     /// Counts the workers that are connected to this node, by normalized capability.

@@ -37,11 +37,20 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
+    tracing::warn!(
+        "the restore has undone all changes that were made after the backup. Repeat the revocations, \
+         suspensions, erasures, cancellations and ledger changes that the audit log shows for that time"
+    );
     if core.files.uses_bucket() {
         tracing::warn!(
             "the restored store deletes files from the configured bucket. If the original store is still \
              in use, for example because this is a staging copy, stop this node and give it its own \
              `files.bucket` or `files.prefix`. Otherwise it deletes the original's files"
+        );
+        tracing::warn!(
+            "files that were uploaded after the backup are still in the bucket, but the restored store does \
+             not list them, so no erasure reaches them. If the original store is gone, delete the objects \
+             that were written between the backup and the restore"
         );
     }
 

@@ -125,7 +125,7 @@ pub struct StoreConfig {
     pub schema: Option<String>,
     /// The PostgreSQL roles that keep their privileges on Muster's tables, such as a backup role.
     /// The tables contain secrets, so the node revokes the privileges of all other roles when it
-    /// starts.
+    /// starts. Listing a role grants it nothing.
     pub trusted_roles: Vec<String>,
     /// Whether the node migrates the store when it starts. Turn this off if you run `muster migrate`
     /// [as a separate step](reference/postgresql.md#migrating-as-a-separate-step). The node then

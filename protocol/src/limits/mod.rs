@@ -37,7 +37,7 @@ pub struct Limits {
     pub steps_per_task_max: usize,
     /// The maximum total size of a task's step records.
     pub step_bytes_per_task_max: usize,
-    /// The maximum number of handler log lines stored per task. The oldest lines are dropped first.
+    /// The maximum number of handler log lines stored per task. This copy of the worker's log keeps the newest lines.
     pub log_lines_per_task_max: usize,
     /// The maximum length of a task's progress message.
     pub progress_message_chars_max: usize,
@@ -470,10 +470,10 @@ pub struct Limits {
     /// The maximum size of a node's send queue for Redis. If the queue is full, the node sends the data again later.
     pub cluster_redis_queue_bytes_max: usize,
     /// The maximum number of presence entries that this node accepts from any one node. An entry records that an agent
-    /// or client is online on a topic. This node ignores further entries.
+    /// or client is online on a topic. This node ignores further entries, and logs a warning.
     pub presence_entries_per_peer_max: usize,
     /// The approximate maximum size of the presence data (who is online) that this node accepts from any one node. This
-    /// node ignores further data.
+    /// node ignores further data, and logs a warning.
     pub presence_bytes_per_peer_max: usize,
     /// The size of the log of recent presence changes. If another node has missed changes that are no longer in the
     /// log, that node receives the full presence state instead.
@@ -489,7 +489,7 @@ pub struct Limits {
     pub presence_inbox_bytes_max: usize,
     /// The size of the buffer that keeps notifications from other nodes in order. For example, a notification about an
     /// agent can arrive before this node learns that the agent is online. The notification then waits in this buffer.
-    /// If the buffer is full, further notifications are dropped.
+    /// If the buffer is full, the node drops further notifications, and logs a warning.
     pub presence_tells_bytes_max: usize,
 }
 

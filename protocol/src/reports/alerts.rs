@@ -58,6 +58,7 @@ pub struct AlertSettings {
     /// messages, each of which a handler sent in reply to the one before.
     pub message_chain_depth: u32,
     /// The maximum number of active alerts. Further alerts are not raised, and the node logs a warning instead.
+    /// Alerts about the node itself, such as `disk_full`, are always raised.
     pub conditions_max: usize,
     /// How many agents the node examines each time that it checks the alert conditions. If there
     /// are more agents, the next check continues where the previous check stopped.
