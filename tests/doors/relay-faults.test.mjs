@@ -68,16 +68,77 @@ test("an A2A server's last version of an artifact is the answer at every door", 
   assert.match(String(await warningsOf(site)), /^output_not_taken_back: The A2A server replaced/);
 });
 
-test("an A2A task whose question the next turn has interrupted is cancelled", async () => {
+test("an A2A task that waits for an answer is cancelled with its task, or by the next turn", async () => {
   const { doors, server } = await behind("a2a", await a2aServer(world.open));
+  const cancellations = () => server.methods.filter((method) => method === "CancelTask").length;
   const chat = doors.chat();
+  await chat.sendMessage({ text: "ask" });
+  await doors.stop(chat.id);
+  await until("the first task is cancelled", () => cancellations() === 1);
+
   for (const text of ["ask", "hi", "hi"]) await chat.sendMessage({ text });
-  assert.deepEqual(server.methods, [
-    "SendStreamingMessage",
-    "CancelTask",
-    "SendStreamingMessage",
-    "SendStreamingMessage",
-  ]);
+  await until("the second task is cancelled", () => cancellations() === 2);
+  assert.equal(server.methods.filter((method) => method === "SendStreamingMessage").length, 4);
+});
+
+test("a task has a warning if the model does not get an attachment, a tool or an end user's earlier file", async () => {
+  const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
+  const server = await recording(world.open, (response) =>
+    response.end(sse(delta({ content: "a" }), delta({}, "stop"), usage, "[DONE]")),
+  );
+  const site = await behind("openai", server);
+  const ada = await doorsOf(site.fleet, { user: "ada" });
+  const attach = (mediaType, content) =>
+    ada
+      .chat()
+      .sendMessage({ text: "Read.", files: [{ type: "file", mediaType, url: `data:${mediaType};base64,${content}` }] });
+  const complete = (fields) => ada.openai().chat.completions.create({ ...ada.completion("a", "b", "c"), ...fields });
+  const image = { type: "image_url", image_url: { url: "data:image/png;base64,AAEC" } };
+  const tool = { type: "function", function: { name: "find" } };
+  const answerWith = (output) => {
+    const call = { type: "function_call", call_id: "c", name: "find", arguments: "{}" };
+    const input = [{ role: "user", content: "a" }, call, { type: "function_call_output", call_id: "c", output }];
+    return site.doors.openai().responses.create({ model: ada.target, input });
+  };
+
+  for (const [request, expected] of [
+    [() => attach("image/png", "AAEC"), /^$/],
+    [() => attach("text/csv", "NDI="), /^$/],
+    [() => attach("application/zip", "AAEC"), /^history_shortened: The model cannot read/],
+    [() => answerWith("found"), /^$/],
+    [() => answerWith([{ type: "input_image", image_url: image.image_url.url }]), /^history_shortened: The model/],
+    [() => complete({ tools: [tool] }), /^$/],
+    [() => complete({ tools: [tool, { type: "web_search" }] }), /^option_ignored: .*: tools\.$/],
+    [
+      () => complete({ messages: ada.completion([image], "b", "c").messages }),
+      /^history_shortened: The end user's request/,
+    ],
+  ]) {
+    await request();
+    assert.match(String(await warningsOf(site)), expected, String(request));
+  }
+});
+
+test("a task has a warning if the relay uses up --steps", async () => {
+  const server = await recording(world.open, (response) => {
+    const call = { toolCallId: `call-${server.requests.length}` };
+    const input = { type: "tool-input-available", ...call, toolName: "find", input: {} };
+    const output = { type: "tool-output-available", ...call, output: 1 };
+    response.end(
+      sse(
+        { type: "start" },
+        { type: "start-step" },
+        input,
+        output,
+        { type: "finish-step" },
+        { type: "finish" },
+        "[DONE]",
+      ),
+    );
+  });
+  const site = await behind("ai-sdk", server, "--steps", "2");
+  await site.fleet.reaches(await site.fleet.give({ input: "hi" }), "completed");
+  assert.match(String(await warningsOf(site)), /^answer_truncated: .*--steps/);
 });
 
 test("the task has a warning for dropped request fields, a truncated answer and missing usage", async () => {

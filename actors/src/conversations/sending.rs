@@ -221,12 +221,13 @@ impl Conversations {
 
         let _quota_guard = self.admit_end_user(sender, &task).await?;
         self.warn_if_restarted(&mut task, request);
+        self.warn_if_context_shortened(&mut task, sender, request);
         self.submitter.submit(task.into()).await
     }
 
     /// Warns a new task that starts the work of an earlier task again.
     fn warn_if_restarted(&self, task: &mut Task, request: &TurnRequest) {
-        let (Some(earlier_id), Some(record)) = (request.restarted_task, &mut task.queue) else {
+        let Some(earlier_id) = request.restarted_task else {
             return;
         };
 
@@ -241,6 +242,34 @@ impl Conversations {
              endpoint with `previous_response_id`.",
             task.created_at,
         );
+        self.add_warning(task, warning);
+    }
+
+    /// Warns a new task that its worker gets only the text of the messages that an end user imported.
+    fn warn_if_context_shortened(
+        &self,
+        task: &mut Task,
+        sender: TurnSender<'_>,
+        request: &TurnRequest,
+    ) {
+        if sender.end_user().is_none() || !request.has_context_beyond_text() {
+            return;
+        }
+
+        let warning = TaskWarning::from_server(
+            "history_shortened",
+            "The end user's request had system messages, or earlier messages with files or tool \
+             results. They were removed, because an end user could forge them.",
+            "Define the system prompt in the worker, and use a conversation, whose history Muster stores.",
+            task.created_at,
+        );
+        self.add_warning(task, warning);
+    }
+
+    fn add_warning(&self, task: &mut Task, warning: TaskWarning) {
+        let Some(record) = &mut task.queue else {
+            return;
+        };
 
         let label = [("code", warning.metric_label())];
         let counters = &self.context.metrics.task_warnings;
@@ -433,6 +462,7 @@ impl Conversations {
         );
 
         self.warn_if_restarted(&mut task, &request);
+        self.warn_if_context_shortened(&mut task, sender, &request);
         let mut job = Job::new_task(Arc::new(task));
         if request.has_ignored_messages {
             job.warn_of_ignored_messages();

@@ -378,6 +378,24 @@ impl TurnRequest {
         Ok((input, message.id))
     }
 
+    /// Returns whether the context has system messages, files or tool results. Those are removed if
+    /// an end user has sent the request.
+    #[must_use]
+    pub fn has_context_beyond_text(&self) -> bool {
+        let messages: Vec<TurnMessage<StreamPart>> = self
+            .context
+            .as_ref()
+            .and_then(|context| context.parse().ok())
+            .unwrap_or_default();
+
+        let is_content =
+            |part: &StreamPart| matches!(part.kind, PartKind::File | PartKind::ToolResult);
+        messages.iter().any(|message| {
+            !matches!(message.role.as_deref(), Some("user" | "assistant"))
+                || message.parts.iter().any(is_content)
+        })
+    }
+
     fn checked_instruction(&self, is_trusted: bool) -> Result<Option<&Json>, Refusal> {
         if !is_trusted {
             return Err(Refusal::field(

@@ -190,15 +190,39 @@ fn write_item(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
     }
 }
 
+/// Returns whether files of any type are sent to the server.
+///
+/// In a conversation, a file that the server rejects would be repeated in every later request, and
+/// make all of them fail. So only file types that model servers are known to accept are sent. The
+/// exception is a task that a backend submits outside a conversation. It may contain any file type,
+/// because a rejection would fail only that one task.
+fn allows_any_file(relayed: &RelayedTask) -> bool {
+    !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string()
+}
+
+/// Returns whether this part of a user's message is an attachment that the model cannot read.
+pub(in crate::protocol_endpoints) fn omits_attachment(
+    part: &StreamPart,
+    relayed: &RelayedTask,
+) -> bool {
+    let trusts_caller = allows_any_file(relayed);
+    match part.kind {
+        PartKind::File => {
+            write_file(part, trusts_caller).is_none()
+                && AttachedFile::from_part(part).as_labelled_text().is_none()
+        }
+        // An attachment without a URL is stored as a `raw` part by the OpenAI and AG-UI endpoints.
+        PartKind::Raw => {
+            matches!(part.string("protocol").as_deref(), Some("openai" | "ag-ui"))
+                && write_item(part, trusts_caller).is_none()
+        }
+        _ => false,
+    }
+}
+
 /// Formats a user or system message.
 fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
-    // In a conversation, a file that the server rejects would be repeated in every later request,
-    // and make all of them fail. So only file types that model servers are known to accept are
-    // sent. The exception is a task that a backend submits outside a conversation. It may contain
-    // any file type, because a rejection would fail only that one task.
-    let trusts_caller =
-        !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string();
-
+    let trusts_caller = allows_any_file(relayed);
     let items: Vec<Object> = message
         .parts
         .iter()

@@ -13,10 +13,10 @@ use crate::protocol_endpoints::a2a::{A2A, relayed_artifact};
 use crate::protocol_endpoints::ag_ui::AG_UI;
 use crate::protocol_endpoints::ai_sdk::AI_SDK;
 use crate::protocol_endpoints::history::Turn;
-use crate::protocol_endpoints::object::Object;
-use crate::protocol_endpoints::openai::OPENAI;
-use crate::protocol_endpoints::responses::RESPONSES;
+use crate::protocol_endpoints::object::{Object, as_text};
+use crate::protocol_endpoints::openai::{OPENAI, messages};
 use crate::protocol_endpoints::responses::request::SYSTEM_TEXTS;
+use crate::protocol_endpoints::responses::{RESPONSES, prompt};
 use crate::streams::part::StreamPart;
 
 /// The options that control the exchange between the client and Muster. No server needs them.
@@ -83,6 +83,47 @@ impl RelayWarning {
         })
     }
 
+    /// Returns a warning if a Chat Completions server does not get one of the task's attachments.
+    #[must_use]
+    pub fn for_chat_attachments(relayed: &RelayedTask) -> Option<Self> {
+        let turn = &relayed.turn;
+        let context_parts = turn.context.iter().flatten().flat_map(|sent| &sent.parts);
+        let omits_result_file = context_parts.chain(&turn.parts).any(is_result_with_file);
+        let omits_input_file =
+            input_parts(turn).any(|part| messages::omits_attachment(part, relayed));
+        (omits_result_file || omits_input_file).then(Self::attachment_omitted)
+    }
+
+    /// Returns a warning if a Responses server does not get one of the task's attachments.
+    #[must_use]
+    pub fn for_responses_attachments(relayed: &RelayedTask) -> Option<Self> {
+        input_parts(&relayed.turn)
+            .any(|part| prompt::omits_attachment(part, relayed))
+            .then(Self::attachment_omitted)
+    }
+
+    fn attachment_omitted() -> Self {
+        Self {
+            code: "history_shortened",
+            message: "The model cannot read a file of this request, because the relay cannot send \
+                      that file in the server's protocol."
+                .into(),
+            remedy: "Attach the content to a user message, as an image, a PDF or a text file.",
+        }
+    }
+
+    /// The warning for an answer that needs more requests than `--steps` allows.
+    #[must_use]
+    pub fn steps_used_up() -> Self {
+        Self {
+            code: "answer_truncated",
+            message: "The relay has sent as many requests as --steps allows, so the model has not \
+                      seen the last tool results."
+                .into(),
+            remedy: "Run `muster connect` with a higher --steps.",
+        }
+    }
+
     /// Returns a warning if this part of a response shows that clients get a damaged answer.
     #[must_use]
     pub fn for_part(part: &StreamPart) -> Option<Self> {
@@ -133,6 +174,27 @@ impl RelayWarning {
     }
 }
 
+/// Returns the parts that the client has sent with this turn, except for the assistant's messages.
+fn input_parts(turn: &Turn) -> impl Iterator<Item = &StreamPart> {
+    let sent = turn.context.iter().flatten().chain(&turn.message);
+    sent.filter(|message| message.role != "assistant")
+        .flat_map(|message| &message.parts)
+}
+
+/// Returns whether a part is a tool's result in which a Responses or AG-UI client has put a file.
+fn is_result_with_file(part: &StreamPart) -> bool {
+    let Some(result) = part.get("value").or_else(|| part.get("output")) else {
+        return false;
+    };
+
+    let items: Vec<Object> = serde_json::from_str(&as_text(result)).unwrap_or_default();
+    items.iter().any(|item| match &*item.kind() {
+        "input_image" | "input_file" => true,
+        "image" => item.object("source").has("value"),
+        _ => false,
+    })
+}
+
 /// Returns the names of the options that have no effect on the request for the server.
 ///
 /// Each pair of protocols has its own rules, and end users have further ones. Instead of repeating
@@ -172,7 +234,11 @@ fn ignored_options(
             }
 
             let single_option = protocol.wrap(Object::default().with(name, value));
-            if body_with(single_option) == plain_body {
+            let body = body_with(single_option);
+            // The relay may remove only some of the tools, such as an end user's web search.
+            let lacks_tools =
+                name == "tools" && body.objects(name).len() < options.objects(name).len();
+            if body == plain_body || lacks_tools {
                 names.push(truncate_middle(name, NAME_CHARS_MAX).into_owned());
             }
         }

@@ -25,7 +25,7 @@ pub mod head;
 pub mod ids;
 mod input;
 mod items;
-mod prompt;
+pub(super) mod prompt;
 pub mod references;
 pub mod request;
 mod rounds;

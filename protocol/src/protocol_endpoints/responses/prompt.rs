@@ -98,13 +98,30 @@ pub(super) fn build_input(mut history: Vec<ChatMessage>, relayed: &RelayedTask) 
     items
 }
 
+/// Returns whether this part of a user's message is an attachment that the model cannot read.
+pub(in crate::protocol_endpoints) fn omits_attachment(
+    part: &StreamPart,
+    relayed: &RelayedTask,
+) -> bool {
+    if relayed.is_from_end_user && is_provider_file(part) {
+        return true;
+    }
+
+    let mut part = part.clone();
+    keep_linked_pdf(&mut part);
+    messages::omits_attachment(&part, relayed)
+}
+
+fn is_provider_file(part: &StreamPart) -> bool {
+    OPENAI
+        .raw_event(part)
+        .is_some_and(|item| item.object("file").has("file_id"))
+}
+
 /// Replaces a `file_id` with a placeholder, because an end user must not refer to a file in the
 /// operator's account with the provider.
 fn hide_provider_file(part: &mut StreamPart) {
-    if OPENAI
-        .raw_event(part)
-        .is_some_and(|item| item.object("file").has("file_id"))
-    {
+    if is_provider_file(part) {
         *part = StreamPart::from_text("[File of the model's provider, not shown]".into());
     }
 }

@@ -19,12 +19,10 @@ use http::header::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use muster_agents::Error;
 use muster_agents::connector::{ResponseBody, with_causes};
-use muster_agents::worker::RawClaim;
+use muster_agents::worker::{RawClaim, Task};
 use muster_protocol::base::json::Json;
 use muster_protocol::protocol_endpoints::a2a::card::ServerInterface;
-use muster_protocol::protocol_endpoints::a2a::decoder::{
-    abandoned_remote_task_id, cancel_request, parse_remote_task_id,
-};
+use muster_protocol::protocol_endpoints::a2a::decoder::{cancel_request, parse_remote_task_id};
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
@@ -58,6 +56,8 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The characters to percent-encode in an end user's name, which may contain characters that are
 /// not valid in a header.
 const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
+/// The field of a cleanup task's input that holds the id of the upstream A2A task to cancel.
+const REMOTE_TASK_FIELD: &str = "cancel_a2a_task";
 
 struct RelayAttempt {
     relay: Arc<UpstreamRelay>,
@@ -71,13 +71,21 @@ struct RelayAttempt {
 }
 
 /// Runs the attempt, and returns the task's output if the task completed.
-pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Option<Json>, Error> {
+pub(super) async fn run(relay: Arc<UpstreamRelay>, task: Task) -> Result<Option<Json>, Error> {
+    let is_cleanup = task.outcome().is_some();
     let mut attempt = RelayAttempt {
         relay,
-        claim,
+        claim: task.into(),
         remote_task_id: None,
         warnings: Vec::new(),
     };
+
+    if is_cleanup && let Some(id) = attempt.claim.task()["input"][REMOTE_TASK_FIELD].as_str() {
+        let headers = attempt.request_headers(false);
+        let cancelled = cancel_remote_task(&attempt.relay, id, &headers).await;
+        return cancelled.map(|()| None).map_err(Error::new);
+    }
+
     let outcome = Box::pin(attempt.run_to_outcome())
         .await
         .unwrap_or_else(RelayOutcome::Failed);
@@ -146,7 +154,7 @@ impl RelayAttempt {
                 .rev()
                 .find_map(parse_remote_task_id);
             if request_count == 0 {
-                Box::pin(self.prepare_first_request(&claimed)).await?;
+                Box::pin(self.warn_of_omissions(&claimed)).await?;
             }
 
             let outcome = self.relay_request(&claimed, request_count == 0).await?;
@@ -157,16 +165,46 @@ impl RelayAttempt {
                 RelayOutcome::NeedsPolling if request_count == 1 => {}
                 RelayOutcome::NeedsPolling => tokio::time::sleep(POLL_INTERVAL).await,
                 RelayOutcome::NeedsAnswers(questions) => {
+                    Box::pin(self.defer_remote_cancellation()).await?;
                     return Ok(RelayOutcome::NeedsAnswers(
                         claimed.with_unique_ids(questions),
                     ));
                 }
                 RelayOutcome::Failed(failure) => return Err(failure),
                 outcome => {
+                    // With one request, the answer ends as it would over a direct connection.
+                    if outcome == RelayOutcome::EndedWithToolResults && self.relay.requests_max > 1
+                    {
+                        self.warn(RelayWarning::steps_used_up()).await?;
+                    }
                     self.warn_if_budget_is_unused().await?;
                     return Ok(outcome);
                 }
             }
+        }
+    }
+
+    /// Registers a cleanup task that cancels the upstream A2A task. No relay runs a task while it
+    /// waits for an answer, so no relay would otherwise notice that the task has ended.
+    async fn defer_remote_cancellation(&self) -> Result<(), RelayFailure> {
+        let Some(remote_task_id) = &self.remote_task_id else {
+            return Ok(());
+        };
+
+        let capability = self.claim.task()["capability"].as_str().unwrap_or_default();
+        let input = serde_json::json!({ REMOTE_TASK_FIELD: remote_task_id });
+        let deferred = self.claim.defer_if_unsuccessful(capability, input).await;
+        match deferred {
+            Err(error) if error.is_retryable() => Err(failure_from_node_error(error)),
+            // The question must still be asked if the node allows no cleanup for this task.
+            Err(error) => {
+                output::print_to_stderr(&output::escape_for_terminal(&format!(
+                    "the server's task {remote_task_id} will not be cancelled if its question \
+                     stays unanswered: {error}"
+                )));
+                Ok(())
+            }
+            Ok(()) => Ok(()),
         }
     }
 
@@ -197,25 +235,25 @@ impl RelayAttempt {
         Ok(())
     }
 
-    /// Warns of options and content that will not reach the server, and cancels the A2A task that
-    /// the previous turn has left waiting.
-    async fn prepare_first_request(&mut self, claimed: &RelayedTask) -> Result<(), RelayFailure> {
+    /// Warns of options and content that will not reach the server.
+    async fn warn_of_omissions(&mut self, claimed: &RelayedTask) -> Result<(), RelayFailure> {
         let warning = RelayWarning::for_options(claimed, |probe| {
             self.build_request(probe, &ServerInterface::WITHOUT_CARD, true)
                 .0
         });
-        for warning in warning
-            .into_iter()
-            .chain(RelayWarning::for_history(claimed))
-        {
-            self.warn(warning).await?;
-        }
+        let attachment_warning = match self.relay.protocol {
+            UpstreamProtocol::Openai => RelayWarning::for_chat_attachments(claimed),
+            UpstreamProtocol::Responses => RelayWarning::for_responses_attachments(claimed),
+            _ => None,
+        };
 
-        if self.relay.protocol == UpstreamProtocol::A2a
-            && let Some(abandoned) = abandoned_remote_task_id(claimed)
-        {
-            let headers = self.request_headers(false);
-            cancel_remote_task(&self.relay, &abandoned, &headers).await;
+        let warnings = [
+            warning,
+            attachment_warning,
+            RelayWarning::for_history(claimed),
+        ];
+        for warning in warnings.into_iter().flatten() {
+            self.warn(warning).await?;
         }
 
         Ok(())
@@ -502,9 +540,12 @@ async fn read_response(
     outcome
 }
 
-/// Asks the A2A server to cancel one of its tasks. A failure is only printed, because the Muster
-/// task to which that task belongs has already ended.
-async fn cancel_remote_task(relay: &UpstreamRelay, remote_task_id: &str, headers: &HeaderMap) {
+/// Asks the A2A server to cancel one of its tasks. A failure is printed and returned.
+async fn cancel_remote_task(
+    relay: &UpstreamRelay,
+    remote_task_id: &str,
+    headers: &HeaderMap,
+) -> Result<(), String> {
     let posting = async {
         let (url, interface) = relay.server.a2a_endpoint().await?;
         let request = cancel_request(remote_task_id, interface);
@@ -512,13 +553,13 @@ async fn cancel_remote_task(relay: &UpstreamRelay, remote_task_id: &str, headers
     };
 
     let reason = match timeout(BACKGROUND_TIMEOUT, Box::pin(posting)).await {
-        Ok(Ok(_)) => return,
+        Ok(Ok(_)) => return Ok(()),
         Ok(Err(failure)) => failure.message,
         Err(_) => "the server did not respond".into(),
     };
-    output::print_to_stderr(&output::escape_for_terminal(&format!(
-        "the server's task {remote_task_id} was not cancelled: {reason}"
-    )));
+    let message = format!("the server's task {remote_task_id} was not cancelled: {reason}");
+    output::print_to_stderr(&output::escape_for_terminal(&message));
+    Err(message)
 }
 
 impl Drop for RelayAttempt {
@@ -539,8 +580,9 @@ impl Drop for RelayAttempt {
                 .await
                 .ok()
                 .filter(|task| task["status"] == "cancelled" || task["status"] == "failed")?;
-            cancel_remote_task(&relay, &remote_task_id, &headers).await;
-            Some(())
+            cancel_remote_task(&relay, &remote_task_id, &headers)
+                .await
+                .ok()
         };
         tokio::spawn(timeout(BACKGROUND_TIMEOUT, Box::pin(cancel)));
     }

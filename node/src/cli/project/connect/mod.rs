@@ -214,7 +214,7 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         worker = worker.task_with(
             &capability,
             HandlerOptions::slots(slots.get().into()).raw(),
-            move |task| Box::pin(attempt::run(relay.clone(), task.into())),
+            move |task| Box::pin(attempt::run(relay.clone(), task)),
         );
     }
 

@@ -12,8 +12,8 @@
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::handle::{Task, task_transfers};
 use crate::client::history::attachments::load_raw_turns;
@@ -107,6 +107,20 @@ impl RawClaim {
     /// attempt's number.
     pub async fn send(&self, action: &str, payload: String) -> Result {
         self.0.send_encoded(action, payload).await
+    }
+
+    /// Registers a cleanup task that runs if this task fails or is cancelled. Repeating the call with
+    /// the same arguments registers no second cleanup.
+    pub async fn defer_if_unsuccessful(&self, capability: &str, input: Value) -> Result {
+        let request = json!({
+            "attempt": self.0.number,
+            "step": "raw",
+            "capability": capability,
+            "input": input,
+            "when": "unsuccessful",
+        });
+        let path = task_path(self.0.id(), "/cleanups");
+        self.0.api.post(&path, &request).await.map(drop)
     }
 
     /// Works like [`Task::report`].
