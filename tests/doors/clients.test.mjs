@@ -12,6 +12,7 @@ import { PYTHON } from "../libraries/lib/project.mjs";
 import { testDoors } from "./lib/cases.mjs";
 import { a2aMessage, approve, contents, endsWith, readA2a, resume, say, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { inspecting } from "./lib/http.mjs";
+import { scriptedWorker } from "./lib/worker.mjs";
 import { doorsOf, start, withWorker } from "./lib/world.mjs";
 
 const world = onQueues();
@@ -146,6 +147,52 @@ describe("clients", () => {
         assert.deepEqual(codes, expected, `${client.name}, ${hasStep}, ${text}`);
       }
     }
+  });
+
+  test("an AI SDK client is told if its decision came after a different one, or after the task's end", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    async function ignoredAfter(closeQuestion, isApproved) {
+      const chat = doors.chat();
+      await chat.sendMessage({ text: "approve" });
+      await closeQuestion(worker.claims.at(-1).task);
+
+      const asked = chat.lastMessage.parts.find(({ approval }) => approval);
+      const decided = { ...asked, state: "approval-responded", approval: { ...asked.approval, approved: isApproved } };
+      const parts = chat.lastMessage.parts.map((part) => (part === asked ? decided : part));
+      const body = { id: chat.id, messages: [{ ...chat.lastMessage, parts }] };
+      const { text } = await doors.fetch(`/ai-sdk/${doors.target}`, body);
+      return /"approvalIds":\["ok"\]/.test(text);
+    }
+    const approveElsewhere = (task) => doors.fetch(`/api/v1/tasks/${task.id}/answers`, answers("ok", true));
+    const cancel = (task) => fleet.ok(fleet.client, `POST /${task.id}/cancel`, {});
+
+    assert.equal(await ignoredAfter(() => {}, false), false);
+    assert.equal(await ignoredAfter(approveElsewhere, true), false);
+    assert.equal(await ignoredAfter(approveElsewhere, false), true);
+    assert.equal(await ignoredAfter(cancel, true), true);
+  });
+
+  test("an AI SDK client reads a long chat in pages", async () => {
+    const { doors } = await setUp("ada");
+    const chat = doors.chat();
+    for (let number = 1; number <= 51; number += 1) await chat.sendMessage({ text: `m${number}` });
+
+    const path = `/ai-sdk/${doors.target}/${chat.id}/messages?paged=true`;
+    const { json: newest } = await doors.fetch(path);
+    const { json: oldest } = await doors.fetch(`${path}&cursor=${newest.cursor}`);
+    assert.deepEqual([newest.messages.length, oldest.cursor], [100, undefined]);
+    assert.deepEqual([...oldest.messages, ...newest.messages].map(uiText), chat.messages.map(uiText));
+  });
+
+  test("a Chat Completions client gets a link to the worker's file", async () => {
+    const fleet = await world.fleet();
+    const file = { type: "file", url: "https://example.test/a.pdf", media_type: "application/pdf", name: "a.pdf" };
+    await scriptedWorker(fleet, { scripts: { report: ({ write }) => write("Here.", file) } });
+
+    const doors = await doorsOf(fleet);
+    const { choices } = await doors.openai().chat.completions.create(doors.completion("report"));
+    const link = { url: file.url, title: "a.pdf", start_index: 5, end_index: 5 };
+    assert.deepEqual(choices[0].message.annotations, [{ type: "url_citation", url_citation: link }]);
   });
 
   test("an AG-UI client is told if its answer came after a different one, or after the task's end", async () => {

@@ -375,7 +375,7 @@ test("the hooks of a chat", async (t) => {
   await t.test("a tool of the page runs once, however long it takes", async () => {
     await show("ToolChat", { id: "b" });
     await page.waitForFunction(() => globalThis.chat?.isLoading === false);
-    const loaded = page.waitForResponse("**/b/messages");
+    const loaded = page.waitForResponse("**/b/messages*");
     await page.evaluate(() => globalThis.chat.sendMessage({ text: "where" }));
     await loaded;
     await becomes(() => requests.size, 1);

@@ -7,6 +7,7 @@ import { test } from "node:test";
 import { Progress } from "../../sdk/typescript/dist/react/progress.js";
 import { Token } from "../../sdk/typescript/dist/react/token.js";
 import { hasAnswers, showsSameQuestions } from "../../sdk/typescript/dist/react/tool-calls.js";
+import { becomes } from "../harness/hosted-world.mjs";
 
 /** React is the library's peer, so the library's own folder has none. */
 async function importWithReact(file) {
@@ -172,4 +173,43 @@ test("a chat finds a wait for a budget that began before the page was loaded, an
     if (isWaitingForBudget !== undefined) setImmediate(() => updates.emit(isWaitingForBudget ? "waits" : "continues"));
   });
   await seen;
+});
+
+test("a chat reports that it has earlier turns, and loads them", async (t) => {
+  const { CatchUp } = await importWithReact("catch-up.js");
+  const mounted = new AbortController();
+  t.after(() => mounted.abort());
+  async function* events() {
+    yield [];
+    await once(mounted.signal, "abort");
+  }
+  async function json(path) {
+    if (path.includes("/turns")) return { data: [] };
+    return path.endsWith("&cursor=a") ? { messages: [{ id: "a" }] } : { messages: [{ id: "b" }], cursor: "a" };
+  }
+
+  const state = {};
+  const catchUp = new CatchUp({ number: 1, open: async () => ({ events }), json }, "1/assistant/trip");
+  const setMessages = (change) => (state.ids = change([]).map(({ id }) => id));
+  catchUp.onRender({ status: "ready", messages: [], setMessages, resumeStream() {}, clearError() {} });
+  catchUp.run(mounted.signal, (changes) => Object.assign(state, changes));
+
+  await becomes(() => [state.ids, state.hasEarlier], [["b"], true]);
+  catchUp.loadEarlier();
+  await becomes(() => [state.ids, state.hasEarlier], [["a", "b"], false]);
+});
+
+test("a signed URL from the history is renewed before it expires, and another site's URL is not", async () => {
+  const { followFileUrl } = await importWithReact("file-url.js");
+  const client = { url: "http://muster.test", json: async (path) => ({ data: { url: `new ${path}` } }) };
+  async function renewalOf(origin, remainingMs) {
+    const urls = [];
+    const url = `${origin}/api/v1/files/f/content?expires=${Date.now() + remainingMs}&signature=s`;
+    await followFileUrl(client, url, AbortSignal.timeout(100), (changes) => urls.push(changes.url));
+    return urls;
+  }
+
+  assert.match(String(await renewalOf(client.url, 1_000)), /^new .*files\/f\/url$/);
+  assert.deepEqual(await renewalOf(client.url, 3_600_000), []);
+  assert.deepEqual(await renewalOf("http://other.test", 1_000), []);
 });

@@ -205,6 +205,33 @@ function testFrontEnd(page, driver, makeBackend) {
 describe("assistant-ui", () => {
   const openPage = testFrontEnd("docs/endpoints/assistant-ui.md", assistantUi);
 
+  test("the worker's files and data are shown once after a reload, and the chat goes on", async (t) => {
+    const chat = await openPage(t);
+    const shown = ["report", "Here.", "file: a.txt", "chart", "chart: 7"];
+    await chat.send("report");
+    await chat.endsWith(...shown.slice(0, 3));
+    await chat.send("chart");
+    await chat.endsWith(...shown);
+    await chat.page.reload();
+    await chat.endsWith(...shown);
+
+    await chat.send("where");
+    await worker.holds();
+    await chat.page.reload();
+    await becomes(async () => (await chat.results()).length, 1);
+    await worker.goOn();
+    shown.push("where", "You are in Lisbon.");
+    await chat.endsWith(...shown);
+
+    await chat.send("refund");
+    await chat.page.getByText("Pay 10 EUR?").waitFor();
+    await chat.page.reload();
+    await chat.shows(...shown, "refund", "Let me ask.");
+    await chat.click("Approve");
+    await chat.endsWith(...shown, "refund", "Let me ask.", "Approved: true");
+    assert.equal(await chat.page.evaluate("sessionStorage.located"), "1");
+  });
+
   test("a message continues the branch that is picked, and a deleted thread is gone", async (t) => {
     const chat = await openPage(t);
     await chat.send("a");

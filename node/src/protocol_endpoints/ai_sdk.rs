@@ -23,14 +23,16 @@ use muster_protocol::protocol_endpoints::ai_sdk::request::{
     ChatAction, ContinuedMessage, UiChatRequest, invalid_last_message,
 };
 use muster_protocol::protocol_endpoints::history::Turn;
+use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::tool_lease::RENEWAL_INTERVAL_MS;
+use serde::Deserialize;
 
 use super::client::{EndpointClient, ResponseStart};
 use super::json_response;
 use super::task_stream::TaskStreamReader;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
-use crate::rest::common::extract::{Id, IdPair};
+use crate::rest::common::extract::{Id, IdPair, Params};
 use crate::rest::conversations::StoppedTurns;
 
 pub async fn send(
@@ -115,15 +117,23 @@ pub async fn resume(
     Ok(stream_response(client, start, None))
 }
 
+#[derive(Deserialize)]
+pub struct MessagesParams {
+    /// Whether to return `{messages, cursor}` instead of only the messages.
+    paged: Option<bool>,
+    cursor: Option<TaskId>,
+}
+
 pub async fn messages(
     client: EndpointClient,
     path: IdPair<String, String>,
+    Params(params): Params<MessagesParams>,
 ) -> Result<Response, ApiRejection> {
     let page = PageRequest {
         limit: HistoryPageParams::DEFAULT_LIMIT,
-        after: None,
+        after: params.cursor.map(|task| *task.as_bytes()),
     };
-    let turns = match client
+    let (turns, next) = match client
         .app
         .core
         .conversations
@@ -135,8 +145,8 @@ pub async fn messages(
         )
         .await
     {
-        Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),
-        page => page?.items,
+        Err(refusal) if refusal.code == ErrorCode::NotFound => (Vec::new(), None),
+        page => page.map(|page| (page.items, page.next))?,
     };
 
     let open_task_ids: Vec<TaskId> = turns
@@ -148,10 +158,15 @@ pub async fn messages(
     Box::pin(client.make_files_readable(turns.iter_mut().collect())).await?;
 
     let messages: Vec<_> = turns.into_iter().flat_map(Turn::into_messages).collect();
-    Ok(json_response(
-        200,
-        Json::from_value(&ui_messages(&messages, client.respondent(), &open_task_ids)).bytes(),
-    ))
+    let messages = ui_messages(&messages, client.respondent(), &open_task_ids);
+    if params.paged != Some(true) {
+        return Ok(json_response(200, Json::from_value(&messages).bytes()));
+    }
+
+    let body = Object::default()
+        .with("messages", &messages)
+        .with("cursor", &next.map(TaskId::from_bytes));
+    Ok(json_response(200, body.encode()))
 }
 
 /// Tells a device whether it may run a client-side tool. Every device that shows the chat receives
@@ -212,7 +227,13 @@ fn stream_response(
     start: ResponseStart,
     continued: Option<ContinuedMessage>,
 ) -> Response {
-    let encoder = MessageEncoder::new(start.task_id.to_string(), client.respondent(), continued);
+    let ignored_ids = continued.as_ref().map(|message| {
+        message.ignored_approval_ids(start.output.parts(), &start.answered_question_ids)
+    });
+    let mut encoder =
+        MessageEncoder::new(start.task_id.to_string(), client.respondent(), continued);
+    encoder.ignored_approval_ids = ignored_ids.unwrap_or_default();
+
     let mut response = TaskStreamReader::new(client, start, encoder).respond();
     response.headers_mut().insert(
         "x-vercel-ai-ui-message-stream",

@@ -26,6 +26,9 @@ const SCRIPTS = {
     await write("Let me ask.", call);
     return end("release", { questions: [{ id: "ok", kind: "approval", call: call.id, prompt: "Pay 10 EUR?" }] });
   },
+  report: ({ write }) =>
+    write("Here.", { type: "file", url: "data:text/plain;base64,NDI=", media_type: "text/plain", name: "a.txt" }),
+  chart: ({ write }) => write({ type: "data", name: "chart", data: 7 }),
   /** Calls the page's first tool. */
   async where({ write, end, held, task, answer }) {
     if (answer) return goingOn(held).then(() => write(`You are in ${answer.value.replaceAll('"', "")}.`));

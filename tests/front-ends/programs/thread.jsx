@@ -14,6 +14,8 @@ import { LOCATE } from "./locate.js";
 
 const Text = ({ text }) => <p>{text}</p>;
 
+const Data = ({ name, data }) => <p>{`${name}: ${data.name ?? data}`}</p>;
+
 const ToolCall = ({ toolName, result, approval, respondToApproval }) => (
   <div className="call" data-result={result}>
     {toolName}: {result}
@@ -51,7 +53,7 @@ const UserMessage = () => (
 
 const AssistantMessage = () => (
   <Message.Root className="message">
-    <Message.Parts components={{ Text, tools: { Fallback: ToolCall } }} />
+    <Message.Parts components={{ Text, tools: { Fallback: ToolCall }, data: { Fallback: Data } }} />
     <ActionBar.Reload>Regenerate</ActionBar.Reload>
     <Branches />
   </Message.Root>

@@ -101,7 +101,8 @@ pub struct RunEncoder {
     client_message_ids: HashSet<String>,
     /// A client that joins late is sent the newest message again as events. This flag says whether
     /// those events include the message's tool calls. The client must opt in, because some clients
-    /// run a call every time that they receive it.
+    /// run a call every time that they receive it. With this flag, a snapshot also lists the earlier
+    /// `CUSTOM` events.
     pub replays_calls: bool,
     /// The interrupts that the request answered too late. The client is told when the run starts.
     pub ignored_interrupt_ids: Vec<String>,
@@ -257,8 +258,14 @@ impl RunEncoder {
         }
 
         let drops_activity = reason == SnapshotReason::Retraction { has_activity: true };
-        let activity_metadata = object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
-        events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(activity_metadata) });
+        let activity_metadata = Object::default().with_nullable("authoritativeActivityTypes", None);
+        let custom_events = std::mem::take(&mut messages.custom_events);
+        let lists_custom_events = self.replays_calls && !custom_events.is_empty();
+        let metadata = object! {
+            "@ag-ui/client": drops_activity.then_some(activity_metadata),
+            "muster": lists_custom_events.then(|| object! { "customEvents": custom_events }),
+        };
+        events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": metadata.unless_empty() });
 
         let mut state_events = std::mem::take(&mut self.earlier_state);
         state_events.extend(state::events_for_turn(self.options.take().as_ref(), parts));

@@ -45,6 +45,9 @@ pub(super) struct MessageList {
     entries: Vec<MessageEntry>,
     indexes_by_id: HashMap<String, usize>,
     calls: HashMap<String, CallLocation>,
+    /// The `CUSTOM` events, such as files and data, which AG-UI's messages cannot hold. Each has the
+    /// id of the preceding user or assistant message in `afterMessageId`.
+    pub custom_events: Vec<Object>,
 }
 
 impl MessageList {
@@ -229,10 +232,25 @@ impl MessageList {
                 entry.patches.clear();
             }
             "ACTIVITY_DELTA" => self.entry_mut(&id)?.patches.push(event.clone()),
+            "CUSTOM" => self.add_custom_event(event),
             _ => {}
         }
 
         Some(())
+    }
+
+    fn add_custom_event(&mut self, event: &Object) {
+        let is_chat_message = |message: &&Object| {
+            matches!(&*message.text("role"), "user" | "assistant") && !message.has("subagentRunId")
+        };
+        let mut messages = self.entries.iter().map(|entry| &entry.message);
+        let preceding_id = messages
+            .rfind(is_chat_message)
+            .and_then(|message| message.string("id"));
+
+        let fields = event.only(&["name", "value"]);
+        self.custom_events
+            .push(fields.with("afterMessageId", &preceding_id));
     }
 
     fn add_call(&mut self, start: &Object) {
@@ -315,7 +333,8 @@ impl MessageList {
             .iter()
             .map(|message| (message.text("id").into(), message))
             .collect();
-        let earlier = std::mem::take(self);
+        let mut earlier = std::mem::take(self);
+        self.custom_events = std::mem::take(&mut earlier.custom_events);
         for message in earlier.to_messages() {
             match by_id.remove(&*message.text("id")) {
                 Some(replacement) => _ = self.push(replacement.clone()),

@@ -72,6 +72,8 @@ pub struct MessageEncoder {
     is_history: bool,
     /// The client's copy of the message, if this response continues one.
     continued: Option<ContinuedMessage>,
+    /// The approvals that the request answered too late. The client is told when the response starts.
+    pub ignored_approval_ids: Vec<String>,
     client_copy: ClientCopy,
     open_texts: BTreeMap<u64, OpenText>,
     /// The sequence number of an open text that has no id. Such a text ends when the next part
@@ -113,6 +115,7 @@ impl MessageEncoder {
             message_id,
             respondent,
             continued,
+            ignored_approval_ids: Vec::new(),
             is_history: false,
             client_copy: ClientCopy::default(),
             open_texts: BTreeMap::new(),
@@ -544,6 +547,10 @@ impl Encoder for MessageEncoder {
             .map(|client_message| ClientCopy::new(client_message, parts))
             .unwrap_or_default();
         events.push(object! { "type": "start", "messageId": self.message_id });
+        if !self.ignored_approval_ids.is_empty() {
+            let data = object! { "approvalIds": self.ignored_approval_ids };
+            events.push(object! { "type": "data-answer-ignored", "data": data, "transient": true });
+        }
         if self.client_copy.is_stale {
             events.push(object! { "type": "reset-step" });
         }

@@ -19,7 +19,7 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::protocol_endpoints::history::{ChatMessage, NewUserMessage, data_part, file_part};
 use crate::protocol_endpoints::object::{Object, invalid_field_error};
-use crate::protocol_endpoints::questions::{error_answer, own_call_id, value_answer};
+use crate::protocol_endpoints::questions::{error_answer, own_call_id, questions_in, value_answer};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion};
 
@@ -136,6 +136,39 @@ impl ContinuedMessage {
             calls,
             approvals,
         })
+    }
+
+    /// Returns the ids of the approvals whose decisions have no effect, because the question has
+    /// another answer or has closed without one. `parts` is the task's output before this request,
+    /// and `accepted_ids` lists the questions that this request has answered.
+    #[must_use]
+    pub fn ignored_approval_ids(
+        &self,
+        parts: &[StreamPart],
+        accepted_ids: &[String],
+    ) -> Vec<String> {
+        let stored_decisions: HashMap<String, bool> = parts
+            .iter()
+            .filter(|part| part.kind == PartKind::Answer)
+            .filter_map(|part| Some((part.string("question")?, part.is_true("value"))))
+            .collect();
+
+        let mut ignored_ids = Vec::new();
+        for question in parts.iter().flat_map(questions_in) {
+            let Some(approval) = self.approvals.get(&question.id) else {
+                continue;
+            };
+            let Ok(is_approved) = approval.required::<bool>("approved") else {
+                continue;
+            };
+
+            let is_stored = stored_decisions.get(&question.id) == Some(&is_approved);
+            if !is_stored && !accepted_ids.contains(&question.id) {
+                ignored_ids.push(question.id);
+            }
+        }
+
+        ignored_ids
     }
 
     #[must_use]

@@ -29,12 +29,19 @@ declare module "@assistant-ui/react-ag-ui" {
     onCancel?: () => void;
     onError?: (error: Error) => void;
   }
+  interface ExportedThread {
+    messages: {
+      parentId: string | null;
+      message: { id: string; role: string; status?: { type: string }; content: readonly { type: string }[] };
+    }[];
+  }
   export interface AgUiAssistantRuntime {
     threads: { switchToThread(id: string): Promise<void>; switchToNewThread(): Promise<void> };
     thread: {
-      export(): {
-        messages: { parentId: string | null; message: { id: string; role: string; status?: { type: string } } }[];
-      };
+      export(): ExportedThread;
+      import(exported: ExportedThread): void;
+      getState(): { isRunning: boolean };
+      subscribe(onChange: () => void): () => void;
       reset(): void;
       startRun(config: { parentId: string | null }): unknown;
       resumeRun(config: { parentId: string | null }): unknown;

@@ -14,6 +14,7 @@ import { asError } from "../react/live.js";
 import type { PendingRequest } from "../react/responses.js";
 import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
+import { DataParts } from "./data-parts.js";
 
 /**
  * How many times in a row a broken connection is retried before the error is thrown. The count starts again if a
@@ -34,7 +35,9 @@ export class Thread {
   readonly #client: UserClient;
   readonly #target: string;
   readonly #id: string;
+  readonly #dataParts = new DataParts();
   #page: Page | undefined;
+  #unsubscribe: (() => void) | undefined;
   /**
    * The promise of the latest request that changes the conversation. Each such request waits for the previous one. A
    * stop request therefore always arrives after the run that it should stop, and before the next run.
@@ -51,12 +54,17 @@ export class Thread {
 
   open(page: Page): void {
     this.#page = page;
+    const { thread } = page.runtime;
+    // The thread must not change while it notifies its subscribers.
+    const restore = (): void => void (this.#page === page && this.#dataParts.restore(thread));
+    this.#unsubscribe = thread.subscribe(() => queueMicrotask(restore));
     void this.#load(page);
   }
 
   /** Stops showing the thread. The running turn continues on the server. */
   leave(): void {
     this.#page = undefined;
+    this.#unsubscribe?.();
     this.agent.abortRun();
   }
 
@@ -117,7 +125,10 @@ export class Thread {
   async *#follow(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();
     try {
-      yield* eventsOf(request, signal);
+      for await (const event of eventsOf(request, signal)) {
+        this.#dataParts.read(event);
+        yield event;
+      }
       this.#disconnects = 0;
     } catch (error) {
       this.#disconnects = performance.now() - opened > STEADY_MS ? 1 : this.#disconnects + 1;

@@ -33,6 +33,13 @@ export interface Chat<Message extends UIMessage> {
 /** What `CatchUp` knows about a chat, apart from its messages. */
 export interface CatchUpState extends LiveStatus {
   isWaitingForBudget: boolean;
+  hasEarlier: boolean;
+}
+
+/** Some consecutive turns of a chat. `cursor` is present if the chat has earlier turns. */
+interface MessagePage<Message> {
+  messages: Message[];
+  cursor?: string;
 }
 
 export class CatchUp<Message extends UIMessage> {
@@ -42,6 +49,8 @@ export class CatchUp<Message extends UIMessage> {
   /** The chat as it was last rendered. */
   #chat: Chat<Message> | undefined;
   #isBehind = false;
+  /** How many pages of the history to show. */
+  #pageCount = 1;
   /** Whether events may have been missed. If so, an answer may be streaming that this class does not know about. */
   #mayHaveMissed = false;
   /**
@@ -76,6 +85,12 @@ export class CatchUp<Message extends UIMessage> {
   readonly reload = (): void => {
     this.#isBehind = true;
     this.#mayHaveMissed = true;
+    this.#wake();
+  };
+
+  readonly loadEarlier = (): void => {
+    this.#pageCount += 1;
+    this.#isBehind = true;
     this.#wake();
   };
 
@@ -165,6 +180,25 @@ export class CatchUp<Message extends UIMessage> {
     this.#reportBudgetWait();
   }
 
+  /** Reads all pages again, because an edit on another device may have changed any of them. */
+  async #readHistory(signal: AbortSignal): Promise<Message[]> {
+    let messages: Message[] = [];
+    let cursor: string | undefined;
+    for (let count = 0; count < this.#pageCount; count += 1) {
+      const path = `${this.#path}/messages?paged=true${cursor ? `&cursor=${cursor}` : ""}`;
+      const response = await this.#client.json<MessagePage<Message> | Message[]>(path, { signal });
+      // An older server returns only the newest messages.
+      const page: MessagePage<Message> = Array.isArray(response) ? { messages: response } : response;
+
+      messages = [...page.messages, ...messages];
+      cursor = page.cursor;
+      if (!cursor) break;
+    }
+
+    this.#update({ hasEarlier: cursor !== undefined });
+    return messages;
+  }
+
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
     // Resuming replays an answer from its start, and the user should not see a finished answer being written again. So
@@ -176,7 +210,7 @@ export class CatchUp<Message extends UIMessage> {
 
     let isDone = false;
     try {
-      const stored = await this.#client.json<Message[]>(`${this.#path}/messages`, { signal });
+      const stored = await this.#readHistory(signal);
       const isWaiting = this.#isWaiting(chat, stored);
       chat.setMessages((displayed) => {
         // The user may have sent a message or answered a question while the history was loading. In that case, keep the

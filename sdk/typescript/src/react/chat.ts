@@ -36,6 +36,10 @@ export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   isUploading: boolean;
   /** True while the answer is paused until its budget is raised. */
   isWaitingForBudget: boolean;
+  /** True if the conversation has turns before those in `messages`. */
+  hasEarlier: boolean;
+  /** Adds up to 50 earlier turns to `messages`. If an answer is streaming, they are added when it ends. */
+  loadEarlier: () => void;
   /**
    * Uploads any attached files, and then sends the message with references to those files. You can call this function
    * while an answer is streaming.
@@ -170,7 +174,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
     (signal: AbortSignal, update: Update<CatchUpState>) => catchUp.run(signal, update),
     [catchUp],
   );
-  const live = useLive(catchUp, { ...LOADING, isWaitingForBudget: false }, follow);
+  const live = useLive(catchUp, { ...LOADING, isWaitingForBudget: false, hasEarlier: false }, follow);
 
   const idle = { catchUp, uploads: 0, error: undefined };
   const [actionState, setActionState] = useState<ActionState & { catchUp: unknown }>(idle);
@@ -194,6 +198,8 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
     isLoading: live.isLoading,
     isUploading: actionState.uploads > 0,
     isWaitingForBudget: live.isWaitingForBudget,
+    hasEarlier: live.hasEarlier,
+    loadEarlier: catchUp.loadEarlier,
     error: failure ?? live.error ?? chat.error,
     isReconnecting: !failure && (live.error ? live.isReconnecting : isDisconnected),
   };

@@ -8,6 +8,8 @@ import type { UserClient } from "./user-client.js";
 const REFERENCE = "muster:file:";
 const LIFETIME_MS = 3_600_000;
 const RENEWAL_MS = 3_000_000;
+/** Matches a URL that Muster has signed, and captures the file's id and the expiry time. */
+const SIGNED_URL = /\/api\/v1\/files\/([^/?]+)\/content\?expires=(\d+)&signature=/;
 
 /** The result of `useFileUrl`. */
 export interface FileUrl extends LiveStatus {
@@ -15,26 +17,42 @@ export interface FileUrl extends LiveStatus {
   url: string | undefined;
 }
 
+/** Keeps a signed URL of a stored file up to date. Does nothing for other URLs. @internal */
+export async function followFileUrl(
+  client: UserClient,
+  url: string,
+  signal: AbortSignal,
+  update: Update<FileUrl>,
+): Promise<void> {
+  let id = url.startsWith(REFERENCE) ? url.slice(REFERENCE.length) : undefined;
+  const signed = url.startsWith(client.url) ? SIGNED_URL.exec(url) : null;
+  if (signed) {
+    id = signed[1];
+    const usableMs = Number(signed[2]) - Date.now() - (LIFETIME_MS - RENEWAL_MS);
+    await pause(Math.max(0, Math.min(usableMs, RENEWAL_MS)), signal);
+  }
+  if (id === undefined) return;
+
+  const path = `${pathOf("files", id)}/url`;
+  await repeat(signal, update, async () => {
+    const request = { method: "POST", body: { expires_in_ms: LIFETIME_MS }, signal };
+    const { data } = await client.json<{ data: { url: string } }>(path, request);
+    update({ ...LOADED, url: data.url });
+    await pause(RENEWAL_MS, signal);
+    return false;
+  });
+}
+
 /**
  * Converts the `url` of a file part into a URL that you can use in `src` or `href`. A reference to a stored file
- * becomes a signed URL. Other URLs are returned unchanged.
+ * becomes a signed URL, and a signed URL is renewed before it expires. Other URLs are returned unchanged.
  */
 export function useFileUrl(client: UserClient, url: string): FileUrl {
-  const id = url.startsWith(REFERENCE) ? url.slice(REFERENCE.length) : undefined;
   const follow = useCallback(
-    async (signal: AbortSignal, update: Update<FileUrl>) => {
-      if (id === undefined) return;
-      await repeat(signal, update, async () => {
-        const request = { method: "POST", body: { expires_in_ms: LIFETIME_MS }, signal };
-        const { data } = await client.json<{ data: { url: string } }>(`${pathOf("files", id)}/url`, request);
-        update({ ...LOADED, url: data.url });
-        await pause(RENEWAL_MS, signal);
-        return false;
-      });
-    },
-    [client, id],
+    (signal: AbortSignal, update: Update<FileUrl>) => followFileUrl(client, url, signal, update),
+    [client, url],
   );
 
-  const signed = useLive<FileUrl>(follow, { ...LOADING, url: undefined }, follow);
-  return id === undefined ? { ...LOADED, url } : signed;
+  const initial = url.startsWith(REFERENCE) ? { ...LOADING, url: undefined } : { ...LOADED, url };
+  return useLive<FileUrl>(follow, initial, follow);
 }
