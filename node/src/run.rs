@@ -6,6 +6,7 @@
 //! tasks' output streams and its hosted agents to another node, because each of them lives on only
 //! one node at a time.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use muster_actors::node::Actors;
 use muster_actors::node::parts::{NodeParts, ReportParts};
 use muster_actors::ports::cluster::{Cluster, SingleNode};
 use muster_actors::ports::environment::Environment;
-use muster_actors::ports::store::{AnalyticsStore, Store};
+use muster_actors::ports::store::{AnalyticsStore, PageRequest, Store, StoreResult};
 use muster_actors::runtime;
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::ClusterNodes;
@@ -26,6 +27,7 @@ use muster_platform::net::bind;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::ServerKey;
 use muster_protocol::wire::websocket::CloseCode;
 use muster_store::SqlStore;
@@ -113,6 +115,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let (store, analytics_store) = open_store(&config).await?;
     let (operator, new_operator_token) =
         resolve_operator_token(store.as_ref(), operator_token, environment.random()).await?;
+    if let Err(error) = log_staff_with_tokens(store.as_ref(), environment.now()).await {
+        tracing::warn!(%error, "cannot list the staff tokens");
+    }
     let server_key = ServerKey::from_seed(store.server_seed(environment.random()).await?);
     let mut registry = registry();
     if config.cluster.is_clustered() {
@@ -376,6 +381,35 @@ async fn resolve_operator_token(
         },
         is_new.then_some(generated),
     ))
+}
+
+/// Names the people who have a valid staff token. Replacing the operator token takes a restart, so
+/// whoever replaces a leaked one learns here who still has access.
+async fn log_staff_with_tokens(store: &dyn Store, now: Timestamp) -> StoreResult<()> {
+    let mut names = BTreeSet::new();
+    let mut after = None;
+    loop {
+        let request = PageRequest { limit: 100, after };
+        let page = store.staff_tokens(request).await?;
+        for token in page.items {
+            if token.revoked_at.is_none() && now < token.expires_at {
+                names.insert(token.name);
+            }
+        }
+
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+
+    if !names.is_empty() {
+        tracing::info!(
+            ?names,
+            "these people have staff tokens, which stay valid if you replace the operator token"
+        );
+    }
+    Ok(())
 }
 
 async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationToken) {

@@ -66,6 +66,28 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     assert.match((await command(token, "staff", "list")).stderr, /unknown, revoked or expired/);
   });
 
+  test("the keys that a person has created are listed after their own access has ended", async () => {
+    const command = (...args) =>
+      muster(args, { env: { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken } });
+    const leaver = await staffToken(server, "Lin (00u1)", "operator");
+    const user = await server.user();
+    const ownAgent = await server.agent({ owner: user });
+    const issued = await world.ok("POST", `/admin/users/${user.id}/tokens`, leaver, {});
+    await world.ok("POST", `/agents/${ownAgent.id}/credentials`, leaver, {});
+    const app = await world.ok("POST", "/apps", user, { name: "Shop" });
+    await world.ok("POST", `/apps/${app.id}/keys`, leaver, { type: "secret" });
+    await world.ok("POST", `/apps/${app.id}/keys`, issued, { type: "secret" });
+
+    const revoked = await command("staff", "revoke", leaver.credential.id);
+    assert.match(revoked.stderr, /still work \(4 in `surviving_keys`\)/);
+    const keys = JSON.parse((await command("staff", "keys", "Lin (00u1)")).stdout);
+    assert.equal(keys.length, 4);
+
+    for (const { path } of keys) await server.ok("DELETE", path, { token: server.adminToken });
+    assert.deepEqual(JSON.parse((await command("staff", "keys", "Lin (00u1)")).stdout), []);
+    await world.ok("GET", "/agents/me", ownAgent);
+  });
+
   test("the manual's example creates and lists a token", async (t) => {
     const terminal = await Terminal.open({ MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken });
     t.after(() => terminal.close());

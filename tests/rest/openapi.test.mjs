@@ -58,6 +58,7 @@ describe("the OpenAPI document", () => {
     });
     await v1("POST /admin/staff-tokens", { ...operator, body: { name: "support", role: "viewer" } });
     const [staffToken] = await v1("GET /admin/staff-tokens", operator);
+    await v1("GET /admin/staff/{name}/keys", { ...operator, in: { name: "support" } });
     await v1("DELETE /admin/staff-tokens/{id}", { ...operator, id: staffToken.id });
     await v1("PUT /admin/agent-classes/{class}", {
       ...operator,

@@ -8,15 +8,16 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::staff::{NewStaffToken, StaffToken};
+use muster_protocol::agents::staff::{NewStaffToken, StaffToken, staff_issuer_id};
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::{CredentialId, TaskId, UserId};
+use muster_protocol::base::ids::{CredentialId, TaskId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult, StreamTicket};
+use crate::ports::store::staff_tokens::IssuedKeys;
+use crate::ports::store::{PageRequest, ResultPage, StoreResult, StreamTicket, WebhookScope};
 
 pub struct AccountService {
     context: Arc<Context>,
@@ -99,6 +100,41 @@ impl AccountService {
         Ok((revoked, closed_count))
     }
 
+    /// Returns the webhooks that revoking one of the owner's credentials can concern, each with the
+    /// credential that created it. A failure is only logged, because it must not prevent a revocation.
+    pub async fn webhook_makers(
+        &self,
+        owner: CredentialOwner,
+    ) -> Vec<(WebhookId, Option<CredentialId>)> {
+        let scope = match owner {
+            CredentialOwner::User(user) => WebhookScope::UserAndAgents(user),
+            CredentialOwner::Agent(_) => WebhookScope::OwnedBy(owner),
+        };
+
+        let mut makers = Vec::new();
+        let mut request = PageRequest {
+            limit: 1_000,
+            after: None,
+        };
+        loop {
+            let page = match self.context.store.webhooks(scope, request).await {
+                Ok(page) => page,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot list the webhooks that a revocation removes");
+                    return makers;
+                }
+            };
+
+            for webhook in page.items {
+                makers.push((webhook.id, webhook.creator_credential));
+            }
+            if page.next.is_none() {
+                return makers;
+            }
+            request.after = page.next;
+        }
+    }
+
     pub async fn live_keys_made_by(&self, id: CredentialId) -> StoreResult<Vec<CredentialId>> {
         let now = self.context.environment.now();
         self.context.store.live_keys_made_by(id, now).await
@@ -164,13 +200,21 @@ impl AccountService {
         self.context.store.staff_tokens(page).await
     }
 
-    /// Revokes a staff token. Returns the number of connections that were closed on this node.
-    pub async fn revoke_staff_token(&self, id: CredentialId) -> StoreResult<usize> {
+    /// Revokes a staff token. Returns its holder's name, and the number of connections that were
+    /// closed on this node.
+    pub async fn revoke_staff_token(&self, id: CredentialId) -> StoreResult<(String, usize)> {
         let now = self.context.environment.now();
-        self.context.store.revoke_staff_token(id, now).await?;
-        Ok(self
+        let holder = self.context.store.revoke_staff_token(id, now).await?;
+        let closed_count = self
             .notifications
-            .credentials_revoked(&[id], "credential revoked"))
+            .credentials_revoked(&[id], "credential revoked");
+        Ok((holder, closed_count))
+    }
+
+    pub async fn keys_made_by_staff(&self, name: &str) -> StoreResult<IssuedKeys> {
+        let now = self.context.environment.now();
+        let issuer = staff_issuer_id(name);
+        self.context.store.issued_keys(issuer, now).await
     }
 
     pub async fn create_stream_ticket(

@@ -168,6 +168,7 @@ fn account_routes(routes: Routes) -> Routes {
             staff_tokens::list_staff_tokens
         ))
         .endpoint(endpoints!(staff_tokens::revoke_staff_token))
+        .endpoint(endpoints!(staff_tokens::list_staff_keys))
         .endpoint(endpoints!(admin::set_agent_status))
         .endpoint(endpoints!(
             agent_classes::show_agent_class,

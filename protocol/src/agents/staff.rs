@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::derive_id;
 use crate::base::ids::CredentialId;
 use crate::base::text_forms::text_forms;
 use crate::base::time::{DAY_MS, Timestamp};
@@ -58,6 +59,14 @@ impl StaffMember {
             role,
         })
     }
+}
+
+/// Returns the id that is recorded as the issuer of the keys that a staff member creates. It stands for
+/// the person, because their tokens expire, and a person from an identity provider has none.
+#[must_use]
+pub fn staff_issuer_id(name: &str) -> CredentialId {
+    let name = name.trim().to_lowercase();
+    CredentialId::from_bytes(derive_id(&[b"staff member", name.as_bytes()]))
 }
 
 /// Returns the error for a viewer who tries to change something.

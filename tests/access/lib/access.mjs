@@ -357,6 +357,7 @@ export const REQUESTS = {
   },
   "GET /admin/payment-channels": nothing,
   "POST /admin/payment-channels/{id}/resolve": made("disputed", { balance_a: 1, balance_b: 1 }),
+  "GET /admin/staff/{name}/keys": () => ({ in: { name: "nobody" } }),
   "GET /admin/staff-tokens": nothing,
   "POST /admin/staff-tokens": () => ({ body: { name: "New", role: "viewer" } }),
   "DELETE /admin/staff-tokens/{id}": async (cast) => ({

@@ -4,8 +4,9 @@ use clap::Subcommand;
 use http::Method;
 use serde_json::json;
 
+use crate::cli::common::output::print_to_stderr;
 use crate::cli::{
-    RunError, ServerArguments, encode_path_segment, print_all_pages, request_and_print,
+    RunError, ServerArguments, encode_path_segment, print, print_all_pages, request_and_print,
 };
 
 const TOKENS_PATH: &str = "/api/v1/admin/staff-tokens";
@@ -37,6 +38,13 @@ pub(crate) enum StaffCommand {
         #[command(flatten)]
         server: ServerArguments,
     },
+    /// List the user tokens, agent keys and app keys that a person has created, and that still work.
+    Keys {
+        /// The person's name, as the audit log shows it.
+        name: String,
+        #[command(flatten)]
+        server: ServerArguments,
+    },
 }
 
 pub(crate) async fn run(command: StaffCommand) -> Result<(), RunError> {
@@ -53,7 +61,21 @@ pub(crate) async fn run(command: StaffCommand) -> Result<(), RunError> {
         StaffCommand::List { server } => print_all_pages(&server, TOKENS_PATH).await,
         StaffCommand::Revoke { token_id, server } => {
             let path = format!("{TOKENS_PATH}/{}", encode_path_segment(&token_id));
-            request_and_print(&server, Method::DELETE, &path, None).await
+            let response = server.client()?.send(Method::DELETE, &path, None).await?;
+            print(&serde_json::to_string_pretty(&response)?);
+
+            if let Some(keys) = response["surviving_keys"].as_array() {
+                print_to_stderr(&format!(
+                    "Keys that this person has created still work ({} in `surviving_keys`). If the person \
+                     may have kept one, find it with `muster staff keys NAME`, and revoke it.",
+                    keys.len()
+                ));
+            }
+            Ok(())
+        }
+        StaffCommand::Keys { name, server } => {
+            let path = format!("/api/v1/admin/staff/{}/keys", encode_path_segment(&name));
+            request_and_print(&server, Method::GET, &path, None).await
         }
     }
 }

@@ -19,6 +19,7 @@ use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, Scope, Scopes, User, check_name,
 };
 use muster_protocol::agents::agent::AgentStatus;
+use muster_protocol::agents::staff::staff_issuer_id;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -142,15 +143,19 @@ impl NewToken {
     responses((status = 201, body = Envelope<IssuedKeyResponse>), ErrorResponses))]
 pub async fn create_token(
     app: State,
-    _: Operator,
+    operator: Operator,
     Id(id): Id<UserId>,
     Body(request): Body<NewToken>,
 ) -> ApiResult {
     let user = app.core.accounts.user(id).await?;
+    let options = CredentialOptions {
+        made_by: operator.staff_name.as_deref().map(staff_issuer_id),
+        ..request.into_options(&app)?
+    };
     let (credential, secret) = app.auth.issue(
         CredentialKind::UserToken,
         CredentialOwner::User(user.id),
-        request.into_options(&app)?,
+        options,
     );
     let added = app
         .core
@@ -202,25 +207,25 @@ pub async fn revoke_token(
     Body(body): Body<RevokeTokenParams>,
 ) -> ApiResult {
     let derived = query.derived || body.derived;
+    let owner = CredentialOwner::User(user);
+    let webhooks = app.core.accounts.webhook_makers(owner).await;
+
     let (revoked, closed) = app
         .core
         .accounts
-        .revoke(
-            CredentialOwner::User(user),
-            token,
-            derived,
-            "credential revoked",
-        )
+        .revoke(owner, token, derived, "credential revoked")
         .await?;
 
     let surviving_keys = app.core.accounts.live_keys_made_by(token).await?;
 
-    ApiResponse::ok(&RevokedResponse {
+    let response = RevokedResponse {
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,
         surviving_keys,
-    })
+        ..RevokedResponse::default()
+    };
+    ApiResponse::ok(&response.with_webhooks(webhooks))
 }
 
 /// A new status.

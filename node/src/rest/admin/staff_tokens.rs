@@ -1,10 +1,11 @@
-//! The endpoints that create, list and revoke staff tokens.
+//! The endpoints that create, list and revoke staff tokens, and list the keys that a staff member has
+//! created.
 //!
 //! Only the operator token creates staff tokens. Otherwise a staff member could extend their own
 //! access, or act under another person's name.
 
-use muster_protocol::agents::account::Secret;
-use muster_protocol::agents::staff::{NewStaffToken, StaffToken};
+use muster_protocol::agents::account::{CredentialOwner, Secret};
+use muster_protocol::agents::staff::{NewStaffToken, StaffToken, staff_issuer_id};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
 use serde::Serialize;
@@ -22,6 +23,15 @@ pub struct IssuedStaffToken {
     #[schema(value_type = String)]
     token: RevealedSecret,
     credential: StaffToken,
+}
+
+/// A user token, agent key or app key that stems from a staff member.
+#[derive(Serialize, ToSchema)]
+pub struct StaffIssuedKey {
+    id: String,
+    label: Option<String>,
+    /// A `DELETE` request to this path revokes the key.
+    path: String,
 }
 
 /// Creates a named, expiring token for a member of the staff.
@@ -65,15 +75,50 @@ pub async fn list_staff_tokens(
 }
 
 /// Revokes a staff token, and ends its console sessions and event streams on every node.
+///
+/// The keys that its holder has created keep working, and are listed in `surviving_keys`.
 #[utoipa::path(delete, path = "/api/v1/admin/staff-tokens/{id}",
     params(("id" = CredentialId, Path, description = "The token's id.")),
     responses((status = 200, body = Envelope<RevokedResponse>), ErrorResponses))]
 pub async fn revoke_staff_token(app: State, _: Operator, Id(id): Id<CredentialId>) -> ApiResult {
-    let closed_count = app.core.accounts.revoke_staff_token(id).await?;
+    let accounts = &app.core.accounts;
+    let (holder, closed_count) = accounts.revoke_staff_token(id).await?;
+    let surviving_keys = accounts.live_keys_made_by(staff_issuer_id(&holder)).await?;
+
     ApiResponse::ok(&RevokedResponse {
         revoked: true,
         connections_closed: Some(closed_count),
         credentials: vec![id],
-        surviving_keys: Vec::new(),
+        surviving_keys,
+        ..RevokedResponse::default()
     })
+}
+
+/// Lists the user tokens, agent keys and app keys that a staff member has created, and that still work.
+///
+/// The list includes the keys that were created with those tokens and keys.
+#[utoipa::path(get, path = "/api/v1/admin/staff/{name}/keys",
+    params(("name" = String, Path, description = "The person's name, as the audit log shows it.")),
+    responses((status = 200, body = Envelope<Vec<StaffIssuedKey>>), ErrorResponses))]
+pub async fn list_staff_keys(app: State, _: Operator, Id(name): Id<String>) -> ApiResult {
+    let issued = app.core.accounts.keys_made_by_staff(&name).await?;
+
+    let mut keys = Vec::new();
+    for credential in issued.credentials {
+        let id = credential.id.to_string();
+        let path = match credential.owner {
+            CredentialOwner::User(user) => format!("/api/v1/admin/users/{user}/tokens/{id}"),
+            CredentialOwner::Agent(agent) => format!("/api/v1/agents/{agent}/credentials/{id}"),
+        };
+        let label = credential.label;
+        keys.push(StaffIssuedKey { id, label, path });
+    }
+
+    for key in issued.app_keys {
+        let id = key.name();
+        let path = format!("/api/v1/apps/{}/keys/{id}", key.app);
+        let label = key.label;
+        keys.push(StaffIssuedKey { id, label, path });
+    }
+    ApiResponse::ok(&keys)
 }

@@ -21,6 +21,7 @@ use muster_protocol::agents::account::{
     CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes,
 };
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::staff::staff_issuer_id;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use percent_encoding::percent_decode_str;
@@ -39,12 +40,11 @@ impl Caller {
         self.principal.is_operator()
     }
 
-    /// Returns the credential to record as the creator of a new key. Returns `None` for the
-    /// operator and the staff, whose keys outlast their tokens.
+    /// Returns the id to record as the creator of a new key. Returns `None` for the operator token.
     #[must_use]
     pub fn issuer(&self) -> Option<CredentialId> {
         if self.is_operator() {
-            None
+            self.principal.staff_name().as_deref().map(staff_issuer_id)
         } else {
             Some(self.creator_credential_id)
         }

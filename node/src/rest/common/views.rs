@@ -9,7 +9,7 @@ use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::agents::prices::CapabilityPrice;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId, WebhookId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
@@ -91,8 +91,8 @@ pub struct CredentialView {
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub label: Option<String>,
-    /// The credential that issued this credential. For a session, this is the agent key. `null` if there is none or it is
-    /// unknown.
+    /// The credential that issued this credential. For a session, this is the agent key. For a staff member, it is an id
+    /// that stands for the person. `null` if there is none or it is unknown.
     pub made_by: Option<CredentialId>,
     pub scopes: Vec<Scope>,
     pub created_at: Timestamp,
@@ -204,7 +204,7 @@ pub struct Problem {
 }
 
 /// Confirms a revocation.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, ToSchema)]
 #[schema(as = Revoked)]
 pub struct RevokedResponse {
     /// Always true.
@@ -214,10 +214,36 @@ pub struct RevokedResponse {
     pub connections_closed: Option<usize>,
     /// All revoked credentials: this one first, then its sessions and the keys it issued.
     pub credentials: Vec<CredentialId>,
-    /// The agent keys and app keys that were created with a revoked user token, and that still work.
-    /// If the token has leaked, repeat the request with `derived`. Absent if there are none.
+    /// The keys that were created with a revoked user token, or by the holder of a revoked staff token, and that still
+    /// work. If a user token has leaked, repeat the request with `derived`. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub surviving_keys: Vec<CredentialId>,
+    /// The webhooks that were removed, because a revoked credential had created them. Absent if there
+    /// are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_webhooks: Vec<WebhookId>,
+    /// The webhooks that were kept, because Muster does not know which credential created them. If the
+    /// credential has leaked, review them. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub webhooks_to_review: Vec<WebhookId>,
+}
+
+impl RevokedResponse {
+    /// Fills in the fields about webhooks. `makers` lists the webhooks from before the revocation, each
+    /// with the credential that created it.
+    #[must_use]
+    pub fn with_webhooks(mut self, makers: Vec<(WebhookId, Option<CredentialId>)>) -> Self {
+        for (webhook, maker) in makers {
+            match maker {
+                None => self.webhooks_to_review.push(webhook),
+                Some(maker) if self.credentials.contains(&maker) => {
+                    self.removed_webhooks.push(webhook)
+                }
+                Some(_) => {}
+            }
+        }
+        self
+    }
 }
 
 /// Confirms a removal.

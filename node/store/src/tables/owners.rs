@@ -40,16 +40,17 @@ pub async fn lock_user(sql: &Sql<'_>, user: UserId) -> Result<(), SqlFailure> {
 
 /// Locks the credential with which the caller is creating something, so that a concurrent
 /// revocation of the credential cannot miss the new row. Fails with `NotFound` if the credential
-/// has been revoked.
+/// has been revoked. A staff member's id has no row, and is accepted.
 pub async fn lock_issuer(sql: &Sql<'_>, issuer: Option<CredentialId>) -> Result<(), SqlFailure> {
     let Some(issuer) = issuer else { return Ok(()) };
-    let lock_if_unrevoked =
-        "SELECT 1 FROM credentials WHERE id = ?1 AND revoked_at IS NULL FOR SHARE";
-    if sql.exists(lock_if_unrevoked, &values![issuer]).await? {
-        Ok(())
-    } else {
-        Err(StoreError::NotFound.into())
+    let lock = "SELECT revoked_at IS NOT NULL FROM credentials WHERE id = ?1 FOR SHARE";
+    let is_revoked = sql
+        .optional(lock, &values![issuer], |row| row.take::<bool>())
+        .await?;
+    if is_revoked == Some(true) {
+        return Err(StoreError::NotFound.into());
     }
+    Ok(())
 }
 
 /// Fails with `Suspended` if the user is suspended.

@@ -242,24 +242,27 @@ pub async fn revoke_credential(
     Ok(revoked)
 }
 
-/// Returns the agent keys and app keys that still work, and that were created with this credential,
-/// directly or indirectly.
+/// Returns the credentials and app keys that still work, and that this issuer has created, directly
+/// or indirectly.
 pub async fn live_keys_made_by(
     sql: &Sql<'_>,
     id: CredentialId,
     now: Timestamp,
 ) -> Result<Vec<CredentialId>, SqlFailure> {
     let select_app_keys =
-        "SELECT id FROM app_keys WHERE made_by = ?1 AND revoked_at IS NULL ORDER BY id";
-    let mut live_keys = sql
-        .many(select_app_keys, &values![id], |row| row.take())
-        .await?;
-
+        "SELECT id FROM app_keys WHERE made_by = ANY(?1) AND revoked_at IS NULL ORDER BY id";
     let select_issued = "SELECT id, expires_at FROM credentials
         WHERE made_by = ANY(?1) AND revoked_at IS NULL AND kind <> 'session' ORDER BY id";
+
+    let mut live_keys = Vec::new();
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = [Value::ids(generation.drain(..))];
+        let app_keys: Vec<CredentialId> = sql
+            .many(select_app_keys, &issuer_ids, |row| row.take())
+            .await?;
+        live_keys.extend(app_keys);
+
         let issued: Vec<(CredentialId, Option<Timestamp>)> = sql
             .many(select_issued, &issuer_ids, |row| {
                 Ok((row.take()?, row.take()?))

@@ -4,16 +4,18 @@
 //! other credentials.
 
 use async_trait::async_trait;
-use muster_actors::ports::store::staff_tokens::StaffTokenStore;
+use muster_actors::ports::store::staff_tokens::{IssuedKeys, StaffTokenStore};
 use muster_actors::ports::store::{PageRequest, ResultPage, StoreResult};
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::agents::staff::{StaffRole, StaffToken};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
+use super::credentials::live_keys_made_by;
 use crate::SqlStore;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
-use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::tables::agents::credential_rows::{CREDENTIAL_COLUMNS, read_credential};
 
 const SELECT_TOKENS: &str =
     "SELECT id, name, role, created_at, expires_at, revoked_at FROM staff_tokens";
@@ -60,12 +62,31 @@ async fn list(sql: &Sql<'_>, request: &PageRequest) -> Result<ResultPage<StaffTo
     }))
 }
 
-async fn revoke(sql: &Sql<'_>, id: CredentialId, now: Timestamp) -> Result<(), SqlFailure> {
-    let update =
-        "UPDATE staff_tokens SET revoked_at = coalesce(revoked_at, ?2) WHERE id = ?1 RETURNING id";
-    sql.one(update, &values![id, now], |row| row.take::<CredentialId>())
-        .await
-        .map(drop)
+async fn revoke(sql: &Sql<'_>, id: CredentialId, now: Timestamp) -> Result<String, SqlFailure> {
+    let update = "UPDATE staff_tokens SET revoked_at = coalesce(revoked_at, ?2) WHERE id = ?1 RETURNING name";
+    sql.one(update, &values![id, now], |row| row.take()).await
+}
+
+async fn issued_keys(
+    sql: &Sql<'_>,
+    issuer: CredentialId,
+    now: Timestamp,
+) -> Result<IssuedKeys, SqlFailure> {
+    let ids = [Value::ids(live_keys_made_by(sql, issuer, now).await?)];
+
+    let select_credentials =
+        format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ANY(?1) ORDER BY id");
+    let credentials = sql.many(&select_credentials, &ids, read_credential).await?;
+
+    let select_app_keys = "SELECT body FROM app_keys WHERE id = ANY(?1) ORDER BY id";
+    let app_keys = sql
+        .many(select_app_keys, &ids, |row| row.document())
+        .await?;
+
+    Ok(IssuedKeys {
+        credentials,
+        app_keys,
+    })
 }
 
 #[async_trait]
@@ -83,8 +104,13 @@ impl StaffTokenStore for SqlStore {
         self.read(transaction!(|sql| list(sql, &page).await)).await
     }
 
-    async fn revoke_staff_token(&self, id: CredentialId, now: Timestamp) -> StoreResult<()> {
+    async fn revoke_staff_token(&self, id: CredentialId, now: Timestamp) -> StoreResult<String> {
         self.write(transaction!(|sql| revoke(sql, id, now).await))
+            .await
+    }
+
+    async fn issued_keys(&self, issuer: CredentialId, now: Timestamp) -> StoreResult<IssuedKeys> {
+        self.read(transaction!(|sql| issued_keys(sql, issuer, now).await))
             .await
     }
 }
