@@ -19,6 +19,16 @@ test("a node warns if its log level hides the audit log", async (t) => {
   assert.doesNotMatch(server.logs, /hides the audit log/);
 });
 
+test("a starting node names the people who have staff tokens", async (t) => {
+  const node = await Server.start();
+  t.after(() => node.end());
+  const body = { name: "Grace", role: "viewer" };
+  await node.ok("POST", "/api/v1/admin/staff-tokens", { token: node.adminToken, body });
+  await node.kill();
+  await node.startAgain();
+  await until("the line", () => /these people have staff tokens.*Grace/.test(node.logs));
+});
+
 function linesOf({ headers }) {
   const lines = server.logs.split("\n").slice(0, -1);
   const id = headers.get("x-request-id");
@@ -93,6 +103,23 @@ test("every kind of change is logged with who made it, and without personal name
   ])
     await change(...row);
   assert.doesNotMatch(server.logs, /private-/);
+});
+
+test("an erased conversation or end user is identified by its oldest task", async () => {
+  const { agent } = await accounts();
+  const query = "?external_client=private-person";
+  const send = () =>
+    request(agent, `POST conversations/private-topic/turns${query}`, { capability: "b", message: "Hi" });
+  const first = await send();
+  await send();
+
+  for (const [action, route] of [
+    ["delete conversation", `DELETE conversations/private-topic${query}`],
+    ["delete an end user", "DELETE external-clients/private-person"],
+  ]) {
+    const { line } = await change(agent, action, route);
+    assert.deepEqual(JSON.parse(line.details), { oldest_task: first.data.id });
+  }
 });
 
 test("reads, ordinary work and rejected changes are not logged", async () => {

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { LISTS, cookieOf, endpointOf, submit } from "../harness/admin.mjs";
+import { storedInstance } from "../harness/bare-host.mjs";
 import { Canaries, Requests, WEBHOOKS_HERE, plantTask, plantTurn, plantUser } from "../harness/canaries.mjs";
 import { muster } from "../harness/cli.mjs";
 import { Chat, act, appFor, delegate, idsOf, shout } from "../harness/conversations.mjs";
@@ -139,14 +140,39 @@ describe("erasure", () => {
         const { token } = (await tokenFor(name, bearer)).body;
         assert.equal((await ok("GET", "/conversations/c/turns", { token })).length, 1);
       }
-      assert.deepEqual(await erase(name), { removed: true, tasks_deleted: 1, found: true });
+      assert.deepEqual(await erase(name), { removed: true, tasks_deleted: 1, found: true, tokens_stay_valid: true });
     }
     assert.equal((await tokenFor("李".repeat(129), fleet.client.key)).body.error, "invalid_peer_id");
 
-    assert.deepEqual(await erase("josé"), { removed: true, tasks_deleted: 0, found: false });
+    assert.deepEqual(await erase("josé"), { removed: true, tasks_deleted: 0, found: false, tokens_stay_valid: true });
     const ended = await muster(["end-user", "delete", " pad ", "--url", world.server.url, "--token", fleet.client.key]);
     assert.equal(ended.code, 1);
     assert.match(ended.stderr, /no data was found for the end user " pad "\. Either the data was already deleted/);
+  });
+
+  test("the erasure of an end user names the apps and classes that may still have their data", async () => {
+    const { server } = world;
+    const fleet = await world.fleet();
+    const erase = () => ok("DELETE", "/external-clients/ada", fleet.client);
+    assert.deepEqual(await erase(), { removed: true, tasks_deleted: 0, found: false });
+
+    const app = await appFor(fleet);
+    assert.equal((await erase()).remaining_in_apps, undefined);
+    await app.namespace("log", { history_messages: 10, history_ms: 60_000 });
+    const peer = await app.peer("ada");
+    await peer.ask({ type: "publish", channel: "log/a", data: "hello" });
+    await peer.close();
+    const instance = await storedInstance(server, await fleet.agent());
+    const erased = await erase();
+    assert.deepEqual([erased.remaining_in_apps, erased.remaining_in_classes], [[app.id], [instance.class]]);
+
+    const ended = await muster(["end-user", "delete", "ada", "--url", server.url, "--token", fleet.client.key]);
+    assert.match(ended.stderr, /hosted classes may contain[^]*These apps keep[^]*If the person has a token/);
+
+    await fleet.give({ external_client: "ada" });
+    const headers = { origin: server.url, cookie: await cookieOf(server, fleet.owner.token) };
+    const page = await submit(server, `agents/${fleet.client.id}/end-users/delete`, { name: "ada" }, headers);
+    assert.match(await page.text(), new RegExp(`until those expire: ${app.id}`));
   });
 
   test("clients keep what a deleted agent did, get their escrow back, and another worker takes its claim", async () => {

@@ -240,3 +240,25 @@ test("a restart keeps claims, unless the store was marked as restored", async (t
   assert.equal(await renewalAfter(markRestored), "CLAIM_LOST");
   assert.equal(await renewalAfter(() => {}), undefined);
 });
+
+test("a restored node reminds the operator of what to repeat", async (t) => {
+  const { server, backUp, restore } = await operate(t);
+  await backUp();
+  await restore();
+  await until("the warning", () => /WARN.*Repeat the revocations/.test(server.logs));
+});
+
+test("the restore of a plain database file says that it has no analytics", { skip: ON_POSTGRES }, async (t) => {
+  const server = await Server.start();
+  const terminal = await Terminal.open();
+  t.after(async () => {
+    await server.end();
+    await terminal.close();
+  });
+
+  const restore = (file, folder) => muster(["restore", file, "--data-dir", terminal.home.file(folder)]);
+  const backup = terminal.home.file("backup.db");
+  await muster(["backup", backup, "--data-dir", server.dataDir]);
+  assert.doesNotMatch((await restore(backup, "first")).stdout, /no analytics/);
+  assert.match((await restore(terminal.home.file("first/muster.db"), "second")).stdout, /contains no analytics/);
+});

@@ -224,7 +224,7 @@ describe("between a buyer and a seller", () => {
       await act(worker, "complete", claim);
 
       const erased = await rest.ok("DELETE", pathOf(deal), buyer.client);
-      assert.deepEqual(erased.remaining_with_sellers, subject === "agent" ? undefined : [worker.agent.id]);
+      assert.deepEqual(erased.remaining_with_sellers, [worker.agent.id]);
       assert.equal(await seller.refusal(worker.agent, `GET /${task.id}`), "NOT_FOUND");
       const outline = ({ status, parent_task_id, external_client }) => [status, parent_task_id, external_client];
       assert.deepEqual(outline(await atSeller(child)), ["in_progress", undefined, null]);

@@ -201,6 +201,9 @@ describe("cleanups", () => {
     await act(worker, "release", parked, { questions: [{ id: "q", kind: "input" }] });
     const { remaining_cleanups } = await erase("external-clients/visitor");
     assert.deepEqual(remaining_cleanups, [(await cleanUp()).id]);
+
+    // A repeated request cannot tell which tasks the first one has erased.
+    assert.deepEqual((await erase("external-clients/visitor")).remaining_cleanups, [failed.task.id]);
   });
 
   test("erasing the agent that deferred a cleanup drops it with a warning", async () => {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
@@ -30,7 +30,9 @@ use tokio::sync::Semaphore;
 
 use self::tasks::ErasureProgress;
 use crate::hosted::HostedAgents;
-use crate::ports::store::erasure::{ErasureSubject, TaskSelection, UnsettledFunds};
+use crate::ports::store::erasure::{
+    ErasureSubject, TaskSelection, UnattributedData, UnsettledFunds,
+};
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::schedules::ScheduleSelection;
 use crate::realtime::Realtime;
@@ -40,6 +42,9 @@ use crate::services::Core;
 /// How long a request waits for its erasure to finish. This is shorter than the usual timeouts of
 /// proxies and clients.
 const WAIT_MAX: Duration = Duration::from_secs(20);
+/// How long the erasure of an account searches for sellers. An account may have millions of tasks,
+/// and its erasure must not depend on reading them all first.
+const SELLER_SEARCH_MAX: Duration = Duration::from_secs(5);
 /// The maximum number of erasures that a node runs at once.
 const RUNNING_MAX: usize = 8;
 
@@ -54,15 +59,24 @@ pub struct ErasedCounts {
     /// Some cleanups of the erased tasks that have not completed. They are listed only when an end
     /// user is erased.
     pub remaining_cleanups: Vec<TaskId>,
+    /// Some tasks that the erasure has paid for, although their client could still have disputed them.
+    pub waived_disputes: Vec<TaskId>,
 }
 
 /// What is known about an erasure when its request returns.
+#[derive(Default)]
 pub struct ErasureReport {
     /// This is `None` if the erasure takes too long, in which case it continues in the background.
     pub counts: Option<ErasedCounts>,
-    /// Some agents of other owners that have created children of the tasks. They are listed only when
-    /// an end user is erased.
-    pub sellers: Vec<AgentId>,
+    /// Some agents of other owners that have created children of the tasks. This is `None` if the
+    /// search did not finish.
+    pub sellers: Option<Vec<AgentId>>,
+    /// This is empty unless an end user is erased.
+    pub unattributed: UnattributedData,
+    /// Whether an end user was erased whose app accepts end users' tokens.
+    pub tokens_stay_valid: bool,
+    /// The erased end user's oldest task, which identifies the person in a backup.
+    pub oldest_task: Option<TaskId>,
 }
 
 /// What may still have a copy of the erased data. Each list has a limited length.
@@ -72,6 +86,8 @@ pub struct ErasureRemainders {
     pub copies: Vec<TaskId>,
     /// The cleanups of the erased tasks that have not completed.
     pub cleanups: Vec<TaskId>,
+    /// The erased tasks whose sellers keep a payment that the client could still have disputed.
+    pub waived_disputes: Vec<TaskId>,
     /// The other owners' agents that have created children of the erased tasks.
     pub sellers: Vec<AgentId>,
 }
@@ -146,13 +162,14 @@ impl Erasure {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
 
-        let mut sellers = Vec::new();
-        if let ErasureSubject::EndUser(client, name) = &subject {
-            let selection = TaskSelection::OfEndUser(*client, name.clone());
-            self.require_no_disputes(selection.clone()).await?;
-            // The sellers' children are found through the tasks, so read them first.
-            sellers = self.core.store.sellers_with_children(selection).await?;
-        }
+        // Much of the report is found through the tasks, so read it first.
+        let report = if let ErasureSubject::EndUser(client, name) = &subject {
+            self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))
+                .await?;
+            Box::pin(self.report_on_end_user(*client, name)).await?
+        } else {
+            Box::pin(self.report_on_account(&subject)).await?
+        };
 
         let begun = self
             .core
@@ -173,7 +190,52 @@ impl Erasure {
             .await
             .ok()
             .transpose()?;
-        Ok(ErasureReport { counts, sellers })
+        Ok(ErasureReport { counts, ..report })
+    }
+
+    async fn report_on_end_user(
+        &self,
+        client: AgentId,
+        name: &str,
+    ) -> Result<ErasureReport, Refusal> {
+        let store = &self.core.store;
+        let selection = TaskSelection::OfEndUser(client, name.to_owned());
+        let sellers = store.sellers_with_children(selection).await?;
+        let unattributed = store.unattributed_data(client, name.to_owned()).await?;
+        let oldest_task = store
+            .oldest_task_of_end_user(client, name.to_owned())
+            .await?;
+
+        // A damaged app accepts no tokens, and must not prevent the erasure.
+        let app = store.app_of_agent(client).await.ok();
+        let settings = app.and_then(|app| app.end_users);
+        Ok(ErasureReport {
+            counts: None,
+            sellers: Some(sellers),
+            unattributed,
+            tokens_stay_valid: settings.is_some_and(|settings| settings.agent_id == client),
+            oldest_task,
+        })
+    }
+
+    async fn report_on_account(&self, subject: &ErasureSubject) -> Result<ErasureReport, Refusal> {
+        let store = &self.core.store;
+        let accounts = store.accounts_of(subject.clone()).await?;
+        let search = store.sellers_with_children(TaskSelection::OfClients(accounts));
+        let result = tokio::time::timeout(SELLER_SEARCH_MAX, search).await;
+
+        Ok(ErasureReport {
+            sellers: result.ok().and_then(Result::ok),
+            ..ErasureReport::default()
+        })
+    }
+
+    /// Returns a conversation's first turn, which identifies the conversation in a backup.
+    pub async fn oldest_turn(
+        &self,
+        conversation: ConversationId,
+    ) -> Result<Option<TaskId>, Refusal> {
+        Ok(self.core.store.oldest_turn(conversation).await?)
     }
 
     /// Finishes the erasures that were interrupted by an error or by the loss of a node.
@@ -260,6 +322,7 @@ impl Erasure {
             files: erased.files,
             schedules,
             remaining_cleanups,
+            waived_disputes: erased.waived_disputes,
         })
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct ErasureProgress {
     /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
     /// have millions of tasks.
     pub tasks_with_cleanups: HashSet<TaskId>,
+    /// Some tasks that the erasure has paid for, although their client could still have disputed them.
+    pub waived_disputes: Vec<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -106,26 +108,31 @@ impl Erasure {
         Ok(ErasureRemainders {
             copies: Box::pin(self.tasks_with_content(linked_tasks)).await?,
             cleanups: self.unfinished_cleanups(task.client, &erased).await?,
+            waived_disputes: erased.waived_disputes,
             sellers,
         })
     }
 
     /// Returns some cleanups of the erased tasks that keep their input, because they have not
     /// completed. The cleanups of another owner than `client`'s are private, and are left out.
+    ///
+    /// If no task was erased, the request may be checking on an erasure that has finished in the
+    /// background. Its tasks are no longer known, so the cleanups of all erased tasks are returned.
     pub(super) async fn unfinished_cleanups(
         &self,
         client: AgentId,
         erased: &ErasureProgress,
     ) -> Result<Vec<TaskId>, Refusal> {
         // The search reads the cleanups of all erased tasks on the server, so avoid it if possible.
-        if erased.tasks_with_cleanups.is_empty() {
+        let may_be_repeated = erased.tasks == 0;
+        if !may_be_repeated && erased.tasks_with_cleanups.is_empty() {
             return Ok(Vec::new());
         }
 
         let mut ids = Vec::new();
         for task in self.core.store.unfinished_orphaned_cleanups(client).await? {
             if let Some(cleanup) = task.cleanup()
-                && erased.tasks_with_cleanups.contains(&cleanup.task_id)
+                && (may_be_repeated || erased.tasks_with_cleanups.contains(&cleanup.task_id))
             {
                 ids.push(task.id);
             }
@@ -190,7 +197,7 @@ impl Erasure {
                 }
                 TaskErasureStep::Unsettled(unsettled) => {
                     for task in unsettled {
-                        ignore_if_gone(Box::pin(self.end_review(task)).await)?;
+                        ignore_if_gone(Box::pin(self.end_review(task, erased)).await)?;
                     }
                 }
                 TaskErasureStep::InConversation(id) => {
@@ -214,11 +221,15 @@ impl Erasure {
 
     /// Pays the provider of a task that is in review. The provider has done the work, and the client
     /// gives up the rest of the review period by deleting the result.
-    async fn end_review(&self, id: TaskId) -> Result<(), Refusal> {
+    async fn end_review(&self, id: TaskId, erased: &mut ErasureProgress) -> Result<(), Refusal> {
         self.require_no_disputes(TaskSelection::One(id)).await?;
         let task = self.core.store.task_without_input(id).await?;
         if task.payment.escrow != EscrowState::Held {
             return Ok(());
+        }
+
+        if task.disputable_until().is_some() && erased.waived_disputes.len() < LISTED_RECORDS_MAX {
+            erased.waived_disputes.push(id);
         }
 
         // Anything but a payment must stop the erasure, which would otherwise find this task again

@@ -24,7 +24,7 @@ use super::session::{self, ConsoleSession};
 use super::{bulk, chat, error_page, oidc, refunds, render_page, rules, task};
 use crate::app::App;
 use crate::audit::{AuditChange, created_id};
-use crate::http::api_response::ApiRejection;
+use crate::http::api_response::{ApiRejection, ApiResponse};
 use crate::http::connection_info::RequestOrigin;
 use crate::rest::accounts::{erasure, keys};
 use crate::rest::admin::administrator::Administrator;
@@ -183,7 +183,8 @@ async fn apply_change(
             .await?;
         }
         [list @ ("tasks" | "agents" | "users"), id, "delete"] => {
-            Box::pin(delete(app, &administrator, list, id)).await?
+            let erased = Box::pin(delete(app.clone(), &administrator, list, id)).await?;
+            return Ok(page_after_erasure(&app, &administrator, &erased, form));
         }
         ["messages", id, "redeliver"] => {
             actions::redeliver_message(app, administrator, Id(path_id(id)?)).await?;
@@ -313,8 +314,8 @@ async fn delete(
     administrator: &Administrator,
     list: &str,
     id: &str,
-) -> Result<(), ApiRejection> {
-    match list {
+) -> Result<ApiResponse, ApiRejection> {
+    let erased = match list {
         "tasks" => {
             let caller = administrator.caller_on_behalf_of(
                 app.core
@@ -343,7 +344,28 @@ async fn delete(
         _ => "delete user",
     };
     administrator.audit(action, &id);
-    Ok(())
+    Ok(erased)
+}
+
+/// Shows what an erasure has left, or returns to the previous page if it has left nothing.
+fn page_after_erasure(
+    app: &App,
+    administrator: &Administrator,
+    erased: &ApiResponse,
+    form: &FormFields,
+) -> Response {
+    let remainders = erasure::describe_remainders(&erased.data());
+    if remainders.is_empty() {
+        return Redirect::to(form.return_path()).into_response();
+    }
+
+    let page = json!({
+        "view": "erasure-remainders",
+        "title": "What the deletion has left",
+        "remainders": remainders,
+        "back": form.return_path(),
+    });
+    render_page(app, StatusCode::OK, Some(administrator), page)
 }
 
 /// Changes to agents and users, their credentials and their money.
@@ -389,16 +411,22 @@ async fn change_account(
 
             // Report an error if no end user has this name. Otherwise a mistyped name would look
             // like a successful deletion.
-            let erased = erasure::remove_external_client(app, caller, Id(name)).await?;
+            let erased = erasure::remove_external_client(app.clone(), caller, Id(name)).await?;
             if erased.data()["found"] == false {
-                return Err(Refusal::with_message(
-                    ErrorCode::NotFound,
-                    "This agent has no data for that end user. Check the spelling of the name.",
-                )
-                .into());
+                let not_found =
+                    "This agent has no data for that end user. Check the spelling of the name.";
+                let mut sentences = vec![not_found.to_owned()];
+                sentences.extend(erasure::describe_remainders(&erased.data()));
+                return Err(Refusal::with_message(ErrorCode::NotFound, sentences.join(" ")).into());
             }
 
-            administrator.audit("delete an end user", &id);
+            administrator.audit_change(&AuditChange {
+                action: "delete an end user",
+                id: Some(id.to_owned()),
+                details: erased.audit_details(),
+                ..AuditChange::default()
+            });
+            return Ok(page_after_erasure(&app, &administrator, &erased, form));
         }
         ["agents", id, "status"] => {
             let status = parse_body(&json!({ "status": form.field("status") }))?;

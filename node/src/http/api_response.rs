@@ -14,6 +14,7 @@ use http::{Response, StatusCode};
 use muster_actors::ports::store::{ResultPage, StoreError};
 use muster_protocol::agents::protocol_version::Deprecation;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
@@ -41,6 +42,7 @@ struct SuccessContent {
     deprecation: Option<Deprecation>,
     /// Fields repeated at the top level, next to `data`.
     top_level_fields: BTreeMap<&'static str, Json>,
+    audited_task: Option<TaskId>,
 }
 
 impl SuccessContent {
@@ -53,6 +55,7 @@ impl SuccessContent {
             revision: None,
             deprecation: None,
             top_level_fields: BTreeMap::new(),
+            audited_task: None,
         }
     }
 }
@@ -187,6 +190,23 @@ impl ApiResponse {
             content.top_level_fields.extend(fields);
         }
         self
+    }
+
+    /// Names a task of an erased end user or conversation for the audit log, which must not contain
+    /// their names. After a restore, that task shows what has to be erased again.
+    #[must_use]
+    pub fn with_audited_task(mut self, task: Option<TaskId>) -> Self {
+        if let Ok(content) = &mut self.content {
+            content.audited_task = task;
+        }
+        self
+    }
+
+    /// The `details` of the request's audit line, if the handler has supplied any.
+    #[must_use]
+    pub fn audit_details(&self) -> Option<String> {
+        let task = self.content.as_ref().ok()?.audited_task?;
+        Some(serde_json::json!({ "oldest_task": task }).to_string())
     }
 
     /// The envelope's `data`, for callers within the node.

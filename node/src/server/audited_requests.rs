@@ -208,6 +208,11 @@ impl PendingAuditEntry {
             self.change.created = created_id(&data);
         }
 
+        let api_response = response.extensions().get::<ApiResponse>();
+        if let Some(details) = api_response.and_then(ApiResponse::audit_details) {
+            self.change.details = Some(details);
+        }
+
         self.change.is_uncertain = status.is_server_error();
         if status.is_success() || status.is_server_error() {
             self.actor.log(&self.change);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{
-    AgentId, ConversationId, CredentialId, PaymentChannelId, TaskId, TeamId, UserId,
+    AgentId, AppId, ConversationId, CredentialId, PaymentChannelId, TaskId, TeamId, UserId,
 };
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
@@ -53,6 +53,15 @@ pub struct UnsettledFunds {
     /// The completed tasks whose payment to these accounts is in review or disputed.
     pub awaited_payments: BTreeMap<TaskId, Amount>,
     pub payment_channels: Vec<PaymentChannelId>,
+}
+
+/// The places that may have data about an end user, but where Muster cannot tell whose data it is.
+#[derive(Clone, Debug, Default)]
+pub struct UnattributedData {
+    /// Some classes of hosted agents that have instances.
+    pub classes: Vec<SmolStr>,
+    /// Some apps that store messages of channels, or questions to a peer with the end user's name.
+    pub apps: Vec<AppId>,
 }
 
 /// Selects tasks to erase, together with their descendants.
@@ -115,6 +124,18 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Returns some of the other owners' agents whose child tasks would outlive the erasure of this
     /// selection.
     async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>>;
+    /// Searches the data of the owner of the end user's agent.
+    async fn unattributed_data(
+        &self,
+        client: AgentId,
+        name: String,
+    ) -> StoreResult<UnattributedData>;
+    async fn oldest_task_of_end_user(
+        &self,
+        client: AgentId,
+        name: String,
+    ) -> StoreResult<Option<TaskId>>;
+    async fn oldest_turn(&self, conversation: ConversationId) -> StoreResult<Option<TaskId>>;
     /// Returns the newest cleanups that still have their content although their task was erased,
     /// without their inputs. Only the cleanups of this agent's owner are returned.
     async fn unfinished_orphaned_cleanups(&self, agent: AgentId) -> StoreResult<Vec<Task>>;

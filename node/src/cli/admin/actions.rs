@@ -210,6 +210,7 @@ pub(crate) async fn delete_with_data(
         .await?;
     let response = read_data(status, &body)?;
 
+    output::warn_of_erasure_remainders(&response);
     if response["found"] == false {
         let causes = "Either the data was already deleted, or the name or the agent is wrong.";
         let advice = "Names must match exactly, including spaces and letter case. Run `muster tasks --user NAME` \
@@ -219,11 +220,5 @@ pub(crate) async fn delete_with_data(
     }
 
     print(&serde_json::to_string_pretty(&response)?);
-    output::warn_of_erasure_remainders(&response);
-    if response["removed"] == false {
-        output::print_to_stderr(
-            "There is a lot of data to delete. The server continues the deletion in the background.",
-        );
-    }
     Ok(())
 }

@@ -6,6 +6,8 @@ use comfy_table::{ColumnConstraint, Table, presets};
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
 
+use crate::rest::accounts::erasure::describe_remainders;
+
 /// The maximum number of characters in a table cell. `--json` prints the full value.
 const CELL_CHARS_MAX: usize = 60;
 /// Smaller limits for a cell, which are tried in order if the table is wider than the terminal.
@@ -66,18 +68,9 @@ pub fn warn_of_ids(warning: &str, ids: &Value) {
 
 /// Names what may still have a copy of the data, according to an erasure's response.
 pub fn warn_of_erasure_remainders(response: &Value) {
-    warn_of_ids(
-        "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too",
-        &response["remaining_copies"],
-    );
-    warn_of_ids(
-        "These cleanups keep their input until they complete. If one has failed, retry it or delete it",
-        &response["remaining_cleanups"],
-    );
-    warn_of_ids(
-        "These agents of other owners keep child tasks that may contain the data. Ask their owners to erase them",
-        &response["remaining_with_sellers"],
-    );
+    for description in describe_remainders(response) {
+        print_to_stderr(&description);
+    }
 }
 
 /// Writes to standard output and flushes it. Returns false if the write fails, which usually means

@@ -10,7 +10,7 @@ use muster_actors::ports::store::Store;
 use muster_actors::ports::store::restores::RestoreStore;
 use muster_platform::error::RunError;
 use muster_store::SqlStore;
-use muster_store::sqlite::folder::STORE_FILE;
+use muster_store::sqlite::folder::{ANALYTICS_FILE, STORE_FILE};
 use muster_store::sqlite::{backup, inspect};
 
 use super::operator_token;
@@ -107,6 +107,10 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     );
     if let Some(damage) = describe_damage_in(&folder.join(STORE_FILE))? {
         message = format!("{message}\nThe store has {damage}. {DAMAGE_ADVICE}");
+    }
+
+    if folder.join(ANALYTICS_FILE).metadata()?.len() == 0 {
+        message = format!("{message}\nThe backup contains no analytics, so they start from zero.");
     }
 
     let has_configured_token =

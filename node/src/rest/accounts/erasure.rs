@@ -6,9 +6,10 @@
 
 use muster_actors::erasure::{ErasureRemainders, ErasureReport};
 use muster_actors::ports::store::erasure::ErasureSubject;
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, AppId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use serde::Serialize;
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::app::App;
@@ -34,16 +35,40 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,
     /// The cleanups of the deleted tasks that have not completed. Each keeps its input until it completes or you delete
-    /// it. Lists at most 20 tasks, and is absent if there are none. Present only when you delete an end user, and only
-    /// if the deletion finishes during the request.
+    /// it. Lists at most 20 tasks, and is absent if there are none. Present only when you delete an end user, once the
+    /// deletion has finished. If the request finds no tasks, it lists the cleanups of all your deleted tasks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_cleanups: Vec<TaskId>,
     /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 20 agents, and is absent if
-    /// there are none. Present only when you delete an end user.
+    /// there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
+    /// Present if the search for `remaining_with_sellers` did not finish, because the account has too many tasks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    sellers_unknown: bool,
+    /// The owner's classes of hosted agents that have instances, which may contain the end user's data. Lists at most
+    /// 20 classes, and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_in_classes: Vec<String>,
+    /// The owner's apps that store messages of realtime channels, or questions to a peer with the end user's name.
+    /// Lists at most 20 apps, and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_in_apps: Vec<AppId>,
+    /// Present if an app accepts tokens for this agent's end users. The person can then store new data until their
+    /// token expires.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    tokens_stay_valid: bool,
+    /// The deleted tasks that were paid for now, although they could still have been disputed. Lists at most 20 tasks,
+    /// and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    waived_disputes: Vec<TaskId>,
 }
 
 /// Confirms the deletion of a task.
@@ -67,17 +92,88 @@ pub struct RemovedTaskResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
+    /// The deleted tasks that were paid for now, although they could still have been disputed. Lists at most 20 tasks,
+    /// and is absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    waived_disputes: Vec<TaskId>,
+}
+
+/// The fields of an erasure's response that report what is left, with an explanation of each.
+const REMAINDER_FIELDS: [(&str, &str); 8] = [
+    (
+        "remaining_copies",
+        "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too",
+    ),
+    (
+        "remaining_cleanups",
+        "These cleanups keep their input until they complete. If one has failed, retry it or delete it",
+    ),
+    (
+        "remaining_with_sellers",
+        "These agents of other owners keep child tasks that may contain the data. Ask their owners to erase them",
+    ),
+    (
+        "sellers_unknown",
+        "Agents of other owners may keep child tasks that contain the data. The account had too many tasks to list them",
+    ),
+    (
+        "remaining_in_classes",
+        "The instances of these hosted classes may contain the person's data. Remove it from them too",
+    ),
+    (
+        "remaining_in_apps",
+        "These apps keep realtime messages or questions that may contain the person's data, until those expire",
+    ),
+    (
+        "tokens_stay_valid",
+        "If the person has a token, they can store new data until it expires. To be sure, repeat the deletion then",
+    ),
+    (
+        "waived_disputes",
+        "These tasks were still in review. Their sellers have been paid, and you can no longer dispute them",
+    ),
+];
+
+/// Explains what an erasure has left, according to its response. The commands and the console show
+/// these texts.
+pub(crate) fn describe_remainders(response: &Value) -> Vec<String> {
+    let mut descriptions = Vec::new();
+    for (field, explanation) in REMAINDER_FIELDS {
+        if let Some(items) = response[field].as_array() {
+            let items: Vec<&str> = items.iter().filter_map(Value::as_str).collect();
+            descriptions.push(format!("{explanation}: {}", items.join(", ")));
+        } else if response[field] == true {
+            descriptions.push(format!("{explanation}."));
+        }
+    }
+
+    if response["removed"] == false {
+        let in_progress = "There is a lot of data to delete. The server continues the deletion in the background.";
+        descriptions.push(in_progress.to_owned());
+    }
+    descriptions
 }
 
 async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
     let is_end_user = matches!(subject, ErasureSubject::EndUser(..));
     // There are no counts yet if the erasure continues in the background.
-    let ErasureReport { counts, sellers } = app.erasure.erase(subject).await?;
+    let ErasureReport {
+        counts,
+        sellers,
+        unattributed,
+        tokens_stay_valid,
+        oldest_task,
+    } = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
     let may_have_data = counts
         .as_ref()
         .is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
     let found = is_end_user.then_some(may_have_data);
+    let waived_disputes = counts
+        .as_ref()
+        .map(|counts| counts.waived_disputes.clone())
+        .unwrap_or_default();
     let remaining_cleanups = counts
         .map(|counts| counts.remaining_cleanups)
         .unwrap_or_default();
@@ -86,14 +182,20 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         tasks_deleted,
         found,
         remaining_cleanups,
-        remaining_with_sellers: sellers,
+        sellers_unknown: sellers.is_none(),
+        remaining_with_sellers: sellers.unwrap_or_default(),
+        remaining_in_classes: unattributed.classes.into_iter().map(String::from).collect(),
+        remaining_in_apps: unattributed.apps,
+        tokens_stay_valid,
+        waived_disputes,
     };
 
-    if erased.removed {
-        ApiResponse::ok(&erased)
+    let response = if erased.removed {
+        ApiResponse::ok(&erased)?
     } else {
-        ApiResponse::accepted(&erased)
-    }
+        ApiResponse::accepted(&erased)?
+    };
+    Ok(response.with_audited_task(oldest_task))
 }
 
 /// Deletes a finished task with its output, checkpoints, messages and children.
@@ -107,6 +209,7 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
     let ErasureRemainders {
         copies,
         cleanups,
+        waived_disputes,
         sellers,
     } = app.erasure.erase_task(&task).await?;
     ApiResponse::ok(&RemovedTaskResponse {
@@ -114,6 +217,7 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
         remaining_copies: copies,
         remaining_cleanups: cleanups,
         remaining_with_sellers: sellers,
+        waived_disputes,
     })
 }
 

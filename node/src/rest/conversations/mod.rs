@@ -174,16 +174,12 @@ pub async fn remove(
     Id(name): Id<String>,
     Params(query): Params<ConversationOwnerParams>,
 ) -> ApiResult {
-    app.core
-        .conversations
-        .delete(conversation_id(
-            &app,
-            &caller,
-            &name,
-            query.external_client,
-        )?)
-        .await?;
-    ApiResponse::ok(&RemovedResponse { removed: true })
+    let id = conversation_id(&app, &caller, &name, query.external_client)?;
+    let oldest_turn = app.erasure.oldest_turn(id).await?;
+    app.core.conversations.delete(id).await?;
+
+    let response = ApiResponse::ok(&RemovedResponse { removed: true })?;
+    Ok(response.with_audited_task(oldest_turn))
 }
 
 /// The query parameters for adding a turn. They say which end user the conversation belongs to, and

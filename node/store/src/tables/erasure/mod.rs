@@ -8,6 +8,7 @@ pub(super) mod content;
 pub(super) mod former_owners;
 mod ledger;
 pub(super) mod pending;
+mod reports;
 pub(super) mod tasks;
 mod teams;
 
@@ -15,9 +16,9 @@ use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::erasure::{
     AccountId, ErasureStore, ErasureSubject, ExpiredTasks, ExpiryCursor, TaskErasureStep,
-    TaskSelection, UnsettledFunds,
+    TaskSelection, UnattributedData, UnsettledFunds,
 };
-use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, TeamId};
+use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
 
@@ -113,6 +114,29 @@ impl ErasureStore for SqlStore {
         )
         .await))
             .await
+    }
+
+    async fn unattributed_data(
+        &self,
+        client: AgentId,
+        name: String,
+    ) -> StoreResult<UnattributedData> {
+        let find = transaction!(|sql| reports::unattributed_data(sql, client, &name).await);
+        self.read(find).await
+    }
+
+    async fn oldest_task_of_end_user(
+        &self,
+        client: AgentId,
+        name: String,
+    ) -> StoreResult<Option<TaskId>> {
+        let find = transaction!(|sql| reports::oldest_task_of_end_user(sql, client, &name).await);
+        self.read(find).await
+    }
+
+    async fn oldest_turn(&self, conversation: ConversationId) -> StoreResult<Option<TaskId>> {
+        let find = transaction!(|sql| reports::oldest_turn(sql, conversation).await);
+        self.read(find).await
     }
 
     async fn unfinished_orphaned_cleanups(&self, agent: AgentId) -> StoreResult<Vec<Task>> {
