@@ -86,6 +86,10 @@ describe("what was made with a credential", () => {
     const closed = new Promise((resolve) => socket.onClose(resolve));
     const revoked = await ok("DELETE", `/agents/${agent.id}/credentials/${stolen.id}`, owner);
     assert.equal(revoked.credentials.length, 3);
+    assert.deepEqual(
+      revoked.removed_webhooks,
+      gone.map(({ webhook }) => webhook.id),
+    );
     await until("the removal is logged", () => server.logs.includes("revoking a credential removes its webhooks"));
     await closed;
     for (const who of [stolen, { token }, issued]) assert.equal(await status(who), 401);

@@ -115,7 +115,7 @@ pub async fn logout(app: State, caller: Caller) -> ApiResult {
         revoked: true,
         connections_closed: None,
         credentials: revoked,
-        surviving_keys: Vec::new(),
+        ..RevokedResponse::default()
     })
 }
 

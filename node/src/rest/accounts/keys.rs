@@ -118,21 +118,20 @@ pub async fn revoke_key(
     IdPair(agent, credential): IdPair<AgentId, CredentialId>,
 ) -> ApiResult {
     let agent = require_own_agent(&app, &caller, agent).await?;
+    let owner = CredentialOwner::Agent(agent.id);
+    let webhooks = app.core.accounts.webhook_makers(owner).await;
+
     let (revoked, closed) = app
         .core
         .accounts
-        .revoke(
-            CredentialOwner::Agent(agent.id),
-            credential,
-            true,
-            "credential revoked",
-        )
+        .revoke(owner, credential, true, "credential revoked")
         .await?;
 
-    ApiResponse::ok(&RevokedResponse {
+    let response = RevokedResponse {
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,
-        surviving_keys: Vec::new(),
-    })
+        ..RevokedResponse::default()
+    };
+    ApiResponse::ok(&response.with_webhooks(webhooks))
 }
