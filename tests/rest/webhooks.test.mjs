@@ -769,6 +769,18 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     }
   });
 
+  test("a message to an agent that is erased expires at once", async () => {
+    const { server } = world;
+    const owner = await server.user();
+    const [from, to] = [await server.agent(), await server.agent({ owner })];
+    const receiver = await world.receiver();
+    await world.ok("POST", "/webhooks", from, { url: receiver.url, events: ["message.expired"] });
+    const { id } = await world.ok("POST", "/messages", from, { to_agent_id: to.id, type: "note", payload: {} });
+
+    await world.ok("DELETE", `/agents/${to.id}`, owner);
+    assert.equal((await receiver.next("message.expired")).body.data.message.id, id);
+  });
+
   test("the events that a suspension drops before an upgrade is finalized are counted", async () => {
     const { server } = world;
     const [provider, client] = [await server.agent(), await server.agent()];

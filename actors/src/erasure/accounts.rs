@@ -65,6 +65,11 @@ impl Erasure {
 
         for accounts in account_ids.chunks(ACCOUNTS_MAX) {
             self.end_open_tasks(accounts).await?;
+            for id in accounts {
+                let agent = AgentId::from_bytes(*id);
+                self.core.messages.expire_mailbox(agent).await;
+            }
+
             self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased)
                 .await?;
         }

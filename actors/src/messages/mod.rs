@@ -647,6 +647,22 @@ impl MessageService {
         }
     }
 
+    /// Expires the messages that wait for an agent that is being erased, which tells their senders.
+    /// A failure is only logged, because a damaged message must not prevent its own erasure.
+    pub(crate) async fn expire_mailbox(&self, agent: AgentId) {
+        loop {
+            let now = self.context.environment.now();
+            match self.context.store.expire_mailbox(agent, now).await {
+                Ok(expired) if expired.is_empty() => return,
+                Ok(expired) => self.notifier.on_settled(expired.iter()),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot tell the senders that an erased agent will not read their messages");
+                    return;
+                }
+            }
+        }
+    }
+
     /// Expires and purges old messages. Returns the number of messages that were examined for
     /// expiry, and the number that were purged.
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {

@@ -267,6 +267,12 @@ pub trait MessageStore: Send + Sync + 'static {
         seqs: Vec<u64>,
         now: Timestamp,
     ) -> StoreResult<Vec<DeliveryOutcome>>;
+    /// Expires some of the messages that wait for an agent, whatever their age, and returns them.
+    async fn expire_mailbox(
+        &self,
+        to: AgentId,
+        now: Timestamp,
+    ) -> StoreResult<Vec<DeliveryOutcome>>;
     /// Marks messages as undelivered again, because the delivery attempts in `pushed` did not reach
     /// the recipient. If a message has been sent again since that attempt, the message is left
     /// unchanged.

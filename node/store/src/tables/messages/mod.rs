@@ -18,6 +18,7 @@
 //! If a message was settled, or was pushed with at-most-once delivery, expiring it removes only its
 //! payload and does not change its status.
 
+mod early_expiry;
 pub mod handler_tasks;
 pub(crate) mod handoffs;
 pub mod lists;
@@ -41,6 +42,7 @@ use muster_protocol::signing::statement::Digest;
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::webhooks::WebhookEvent;
 
+use self::early_expiry::expire_mailbox;
 use super::webhooks;
 use crate::damage::Damage;
 use crate::sql::pages::{placeholders, saturating_i64};
@@ -827,6 +829,15 @@ impl MessageStore for SqlStore {
             |sql| mark_dead_letters(sql, to, &seqs, now).await
         ))
         .await
+    }
+
+    async fn expire_mailbox(
+        &self,
+        to: AgentId,
+        now: Timestamp,
+    ) -> StoreResult<Vec<DeliveryOutcome>> {
+        self.write(transaction!(|sql| expire_mailbox(sql, to, now).await))
+            .await
     }
 
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()> {
