@@ -248,6 +248,7 @@ describe("an app that is bound to agents", () => {
     await deaf.close();
     await (await agent(client)).next(isNote);
     await until("it is acknowledged", async () => (await stored()).status === "acknowledged");
+    assert.equal((await stored()).reason, "received_only");
   });
 
   test("agents are bound by their owner, to one app", async () => {

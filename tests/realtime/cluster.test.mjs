@@ -425,6 +425,29 @@ describe("channels that keep their messages, on a cluster", () => {
     );
   });
 
+  test("subscribers without history learn of a node that is cut off and returns, but not of one that leaves", async () => {
+    const agent = await world.one.agent({ owner: app.owner });
+    await app.owned("PATCH", "", { agents: [agent.id] });
+    const subscription = await new Client({ url: world.one.url, key: agent.key }).subscribe("live/a", { gaps: true });
+    world.open.push(() => subscription.close());
+    const reader = await peer(world.one, "gap-reader");
+    for (const channel of ["kept/gaps", "live/a"]) await reader.join(channel);
+    await reader.ask({ type: "subscribe", channel: "kept/*" });
+
+    await world.three.stop();
+    await sleep(2_000);
+    assert.ok(!reader.frames.some(({ type }) => type === "gap"));
+
+    world.two.pause();
+    try {
+      assert.deepEqual(await reader.next("gap"), { type: "gap", channels: ["live/a", "kept/*"] });
+    } finally {
+      world.two.resume();
+    }
+    await reader.next("gap");
+    assert.equal((await subscription.next()).value.reason, "no_history");
+  });
+
   test("a killed node loses nothing that was acknowledged, and who comes back has each message once", async () => {
     const stays = await peer(world.three, "stays");
     await stays.join("kept/2");

@@ -94,6 +94,13 @@ describe("direct messages to agents", () => {
     });
   });
 
+  test("an agent's socket can repeat a message to an agent that is not connected", async () => {
+    const [agent, colleague] = [await boundAgent({}), await boundAgent()];
+    const connection = await connect(`/v1?token=${colleague.key}`);
+    for (const _ of [1, 2]) assert.equal((await send(connection, agent, "once", { idempotencyKey: "k" })).type, "ack");
+    assert.equal((await tasksOf(agent)).length, 1);
+  });
+
   test("one peer can fill only its own share of the queue", async () => {
     const agent = await boundAgent({ peers: true });
     const page = await world.peer("greedy");

@@ -48,6 +48,10 @@ describe(`a room of ${PEERS}`, () => {
     }
     await until("all know all", () => clients.every(({ known }) => known.size === PEERS - 1), 60_000);
     assert.equal(sockets.length, PEERS, "nobody came twice");
+    const latecomer = await app.peer("latecomer");
+    assert.equal((await latecomer.join("crowd")).truncated, true);
+    await latecomer.close();
+
     const heard = clients.map((client) => new Promise((resolve) => client.on("message", resolve)));
     await clients[0].publish("crowd", "hello");
     await Promise.all(heard.slice(1));

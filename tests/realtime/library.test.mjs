@@ -8,6 +8,7 @@ import { launchBrowser } from "../harness/browser.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { App, onApp } from "../harness/realtime.mjs";
 import { until } from "../harness/server.mjs";
+import { query } from "../harness/stored.mjs";
 
 const HISTORY = { history_messages: 1_000, history_ms: 600_000 };
 
@@ -56,6 +57,20 @@ describe("channels in the TypeScript library", () => {
     assert.equal((await read(tolerant)).reason, "no_history");
     assert.deepEqual(await client.publish("news", "live"), { seq: null });
     assert.equal((await read(tolerant)).data, "live");
+  });
+
+  test("a plain peer gets what it missed after a node without a cluster was killed", async (t) => {
+    const { app, client } = await setUp();
+    await (await app.peer("page")).join("kept/news");
+    await until("the position is stored", () => query(world.server, "SELECT seq FROM app_positions"));
+
+    await world.server.kill();
+    await world.server.startAgain();
+    await client.publish("kept/news", "missed");
+    const back = await app.peer("page");
+    t.after(() => back.close());
+    await back.join("kept/news");
+    assert.equal((await back.next("message")).data, "missed");
   });
 
   test("a slow reader is disconnected, and then catches up from the history", async (t) => {

@@ -141,6 +141,29 @@ describe("subscriptions across a close", () => {
     });
   }
 
+  test("a peer whose node has crashed gets all that it missed, and a second connection starts anew", async () => {
+    const request = { channel: "runs/killed" };
+    // Only the position of an open subscription is valid for this long.
+    const stored = `SELECT 'found' FROM app_positions WHERE ends_at > ${Date.now() + aheadMs + 14 * 60_000}`;
+    await world.cluster.postgres.query("DELETE FROM app_positions");
+    const first = await subscribed(world.three, "survivor", request);
+    await until("the position is stored", async () =>
+      JSON.stringify(await world.cluster.postgres.query(stored)).includes("found"),
+    );
+
+    await publish("runs/killed", 1);
+    await becomes(() => heard(first), [1]);
+    const tab = await subscribed(world.two, "survivor", request);
+    await publish("runs/killed", 2);
+    await becomes(() => heard(tab), [2]);
+    await tab.close();
+
+    await world.three.kill();
+    await publish("runs/killed", 3);
+    const back = await subscribed(world.two, "survivor", request);
+    await until("the missed message arrives", () => heard(back).includes(3));
+  });
+
   test("a program that restarts after a crash gets all that its name asks for", async () => {
     const request = { channel: "runs/crash?since=0" };
     await publish("runs/crash", 1);

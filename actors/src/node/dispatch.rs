@@ -33,13 +33,16 @@ impl ClusterEventReceiver for ClusterEventRouter {
             ClusterEvent::Message(node, message) => actors.route_message(node, *message),
             ClusterEvent::Up(node) => {
                 actors.core.presence.node_up(node.clone());
+                actors.realtime.gaps.node_up(&node);
                 actors.resync_node(&node);
             }
             ClusterEvent::Reset(node) => {
                 actors.core.presence.node_reset(node.clone());
+                actors.realtime.gaps.schedule();
                 actors.hosted.node_lost(&node);
                 actors.resync_node(&node);
             }
+            ClusterEvent::Lost(node) => actors.realtime.gaps.node_lost(node),
             ClusterEvent::Down(node) => {
                 actors.core.presence.node_down(node.clone());
                 actors.core.cluster_usage.node_down(&node);

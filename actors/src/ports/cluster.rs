@@ -19,6 +19,9 @@ pub enum ClusterEvent {
     Up(NodeKey),
     /// A node has left, timed out or restarted.
     Down(NodeKey),
+    /// Follows [`Self::Down`] if the node did not announce that it was leaving. Its last messages
+    /// may have been lost, and it may still be running.
+    Lost(NodeKey),
     /// Messages to and from this node may have been lost. The node is still up.
     Reset(NodeKey),
     Message(NodeKey, Box<NodeMessage>),

@@ -595,7 +595,7 @@ impl Bridge {
     fn acknowledge_message(&self, topic: &str, message_id: &str) {
         self.state.lock().unconfirmed_messages.remove(message_id);
 
-        let payload = Json::from_value(&json!({ "message_id": message_id }));
+        let payload = Json::from_value(&json!({ "message_id": message_id, "received_only": true }));
         // If this fails, the message is delivered again.
         let _ = self.push(Mount::Main, topic, event::ACKNOWLEDGE, &payload, None);
     }

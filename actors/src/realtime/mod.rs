@@ -18,18 +18,21 @@
 //! * Delivery: `member` (one subscriber), `room` (one channel's subscribers on this node), `rooms`,
 //!   `patterns` (wildcards), `groups` and `group_workers` (subscribers that divide messages)
 //! * Services: `fanout`, `history_writer`, `publishing`, `interventions` (questions to people),
-//!   `apps`, `resuming` (continuing subscriptions after a reconnect), `direct_messages`
+//!   `apps`, `checkpoints` and `resuming` (continuing subscriptions after a reconnect),
+//!   `direct_messages`, `gaps` (reporting losses between nodes)
 //! * One connection's requests: `bridge` (agents and tasks), `subscriptions`, `subscribing`,
 //!   `question_requests`
 //! * `peer`: the connection, which combines these parts
 
 mod apps;
 mod bridge;
+mod checkpoints;
 mod direct_messages;
 mod directory;
 pub mod end_users;
 mod expiry;
 mod fanout;
+mod gaps;
 mod group_workers;
 mod groups;
 mod history_reader;
@@ -62,11 +65,13 @@ use muster_protocol::base::json::Json;
 use smol_str::SmolStr;
 
 use self::apps::AppService;
+use self::checkpoints::process_tag;
 use self::direct_messages::DirectMessages;
 use self::directory::{PeerDirectory, parse_peer_topic};
 use self::end_users::EndUserVerifier;
 use self::expiry::TokenExpiries;
 use self::fanout::Fanout;
+use self::gaps::GapNotices;
 use self::groups::GroupRouter;
 use self::history_writer::HistoryWriter;
 use self::interventions::Interventions;
@@ -105,6 +110,7 @@ pub struct Realtime {
     pub directory: Arc<PeerDirectory>,
     pub expiries: TokenExpiries<PeerConnection>,
     pub rooms: Arc<ChannelRooms>,
+    pub gaps: Arc<GapNotices>,
     pub publisher: Publisher,
     pub direct_messages: DirectMessages,
     pub interventions: Arc<Interventions>,
@@ -181,6 +187,7 @@ impl Realtime {
                 nodes: nodes.clone(),
             }),
             expiries: TokenExpiries::new(),
+            gaps: GapNotices::new(directory.clone()),
             subscription_services: SubscriptionServices {
                 rooms: rooms.clone(),
                 fanout: fanout.clone(),
@@ -243,7 +250,7 @@ impl Realtime {
                     positions
                         .save_silent_connections(app, &peer, key, None)
                         .await;
-                    reply(0);
+                    reply(process_tag(self.context.cluster.me()) as usize);
                 });
             }
             NodeRequest::AppChanged(app) => {

@@ -83,7 +83,8 @@ pub(super) enum NodeRequest {
     /// Reply with the number of connections that receive this channel through a pattern.
     CountPatterns(AppId, SmolStr),
     /// Ping the peer's connections that have this subscription. If a connection does not answer,
-    /// save its read position. Reply once those positions are stored.
+    /// save its read position. Once those positions are stored, reply with the tag of the process
+    /// (see `checkpoints`).
     SaveSilentConnections(AppId, SmolStr, SubscriptionKey),
 }
 
@@ -126,6 +127,11 @@ impl NodeRequester {
 
     /// Sends a request to the other nodes and returns the sum of their replies.
     pub async fn request(&self, body: NodeRequest) -> usize {
+        self.collect_replies(body).await.into_iter().sum()
+    }
+
+    /// Sends a request to the other nodes and returns the replies that arrive in time.
+    pub async fn collect_replies(&self, body: NodeRequest) -> Vec<usize> {
         let Context {
             cluster, pubsub, ..
         } = &*self.context;
@@ -155,11 +161,7 @@ impl NodeRequester {
             recipients.saturating_sub(suspects)
         };
 
-        self.replies
-            .collect(request_id, REPLY_TIMEOUT, send)
-            .await
-            .into_iter()
-            .sum()
+        self.replies.collect(request_id, REPLY_TIMEOUT, send).await
     }
 
     pub fn handle_reply(&self, reply: &NodeReply) {

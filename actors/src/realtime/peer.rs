@@ -424,11 +424,12 @@ impl PeerConnection {
         };
 
         // An agent that has joined its own mailbox's topic writes through that topic, where it also
-        // learns what has become of the message.
+        // learns what has become of the message. That path would not recognize a repeated key.
         let has_mailbox = request.agent.is_some() && self.socket.mode == PeerMode::Full;
         if let Some(bridge) = &self.bridge
             && has_mailbox
             && !is_connected
+            && idempotency_key.is_none()
         {
             return bridge.send_to_agent(agent, data, request_id);
         }
@@ -531,6 +532,13 @@ impl PeerHandle for PeerConnection {
 
     fn match_patterns(&self, channel: &str) -> Option<bool> {
         self.subscriptions.lock().match_patterns(channel)
+    }
+
+    fn subscriptions_without_recovery(&self) -> Vec<String> {
+        let has_history = |channel: &str| self.meter.features(channel).history.is_some();
+        self.subscriptions
+            .lock()
+            .names_without_recovery(has_history)
     }
 
     fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition> {

@@ -82,6 +82,14 @@ impl ResumePoint {
         })
     }
 
+    pub fn confirmed_seq(&self) -> Option<u64> {
+        self.state.lock().confirmed_seq
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.state.lock().status == SaveStatus::Ended
+    }
+
     /// Sets the subscription's start, if the start was not known before.
     pub fn start_after(&self, seq: u64) {
         self.state.lock().confirmed_seq.get_or_insert(seq);

@@ -11,6 +11,8 @@
 //! * After a *lost connection*, the next request may also come from a restarted program that needs
 //!   everything it asks for. The position then only moves the start further back.
 //!
+//! After a crash, a checkpoint (see `checkpoints`) serves as the position of a lost connection.
+//!
 //! A client can notice a dead connection before the node does. A new subscription therefore first
 //! pings the peer's other connections, and has the positions of the silent ones stored.
 //!
@@ -22,11 +24,13 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::AppId;
+use muster_protocol::realtime::app::KeyKind;
 use muster_protocol::realtime::namespace::ReplayStart;
 
+use super::checkpoints::{Checkpoints, ProcessTag};
 use super::directory::PeerDirectory;
 use super::node_requests::{NodeRequest, NodeRequester};
-use super::resume_point::SentPosition;
+use super::resume_point::{ResumePoint, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
 use crate::ports::store::{
@@ -105,6 +109,7 @@ pub(super) struct ResumePositions {
     context: Arc<Context>,
     directory: Arc<PeerDirectory>,
     nodes: Arc<NodeRequester>,
+    checkpoints: Arc<Checkpoints>,
     writes: WriteQueue<PositionWrite>,
 }
 
@@ -119,8 +124,27 @@ impl ResumePositions {
             context: context.clone(),
             directory,
             nodes,
+            checkpoints: Checkpoints::new(context.clone()),
             writes: group_commit::start(writer, BatchLimits::UNLIMITED, &context.metrics),
         }
+    }
+
+    /// Creates the resume point of a new subscription that starts after `start`.
+    pub fn new_point(
+        &self,
+        peer: &dyn PeerHandle,
+        key: SubscriptionKey,
+        start: Option<u64>,
+    ) -> Arc<ResumePoint> {
+        let point = ResumePoint::new(key, start);
+
+        // An anonymous peer gets a new id on each connection, and could never use a checkpoint.
+        let socket = peer.socket();
+        let is_anonymous = peer.agent().is_none() && socket.grant.key.kind == KeyKind::Publishable;
+        if !is_anonymous {
+            self.checkpoints.track(socket.id, &point);
+        }
+        point
     }
 
     /// Returns the position of an identical subscription on one of the peer's earlier connections,
@@ -134,16 +158,33 @@ impl ResumePositions {
         let peer_id = &socket.grant.peer;
         let on_this_node = self.save_silent_connections(app, peer_id, key, Some(socket.id));
         let on_other_nodes = async {
-            if self.directory.is_on_other_nodes(app, peer_id) {
-                let request = NodeRequest::SaveSilentConnections(app, peer_id.clone(), key);
-                self.nodes.request(request).await;
+            if !self.directory.is_on_other_nodes(app, peer_id) {
+                return None;
             }
+
+            let request = NodeRequest::SaveSilentConnections(app, peer_id.clone(), key);
+            let mut repliers = Vec::new();
+            for reply in self.nodes.collect_replies(request).await {
+                repliers.extend(ProcessTag::try_from(reply).ok());
+            }
+            Some(repliers)
         };
-        join(on_this_node, on_other_nodes).await;
+        let ((), repliers) = join(on_this_node, on_other_nodes).await;
+
+        // The checkpoint is used up even if there is a newer position, so that it cannot move a
+        // later subscription back.
+        let checkpoint = self
+            .checkpoints
+            .take_abandoned(key, repliers.as_deref())
+            .await?;
 
         let now = self.context.environment.now();
         let keys = position_keys(key);
-        self.context.store.take_position(keys, now).await
+        let saved = self.context.store.take_position(keys, now).await?;
+        Ok(saved.or(checkpoint.map(|seq| TakenPosition {
+            seq,
+            follows_planned_close: false,
+        })))
     }
 
     /// Stores a taken position again, because the subscription that took it could not start.
@@ -213,6 +254,9 @@ impl ResumePositions {
                 seq,
                 expires_at: now.plus_ms(CLOSED_TTL_MS),
             });
+
+            // The node may exit before its checkpoints are next written.
+            rows.push(self.checkpoints.removal(socket.id, point.key));
 
             // A silent client may have lost its network, and may need longer to come back.
             if !has_answered {

@@ -44,6 +44,9 @@ pub(super) trait PeerHandle: Send + Sync {
     /// messages should include their sender's metadata. Otherwise, returns `None`.
     fn match_patterns(&self, channel: &str) -> Option<bool>;
 
+    /// Returns the names of the subscriptions that cannot fetch a lost message from the store.
+    fn subscriptions_without_recovery(&self) -> Vec<String>;
+
     /// Returns how far the subscription with this key has been sent, if the connection has it.
     fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition>;
 }

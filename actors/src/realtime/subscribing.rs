@@ -324,7 +324,7 @@ impl ChannelSubscriber<'_> {
             let plan = room.enter(has_joined.then_some(member), stored, replay);
             if let Some(entry) = entry {
                 let start = plan.map(|plan| plan.resume_after);
-                let resume_point = resume_key.map(|key| ResumePoint::new(key, start));
+                let resume_point = resume_key.map(|key| self.resume_point(key, start));
                 let membership =
                     self.membership(&room, member_id, request, group_worker, resume_point);
                 entry.target = SubscriptionTarget::Room(membership);
@@ -380,6 +380,10 @@ impl ChannelSubscriber<'_> {
         let socket = self.peer.socket();
         (!request.has_start_in_frame)
             .then(|| subscription_key(socket, &request.name, request.options.from))
+    }
+
+    fn resume_point(&self, key: SubscriptionKey, start: Option<u64>) -> Arc<ResumePoint> {
+        self.services.positions.new_point(&*self.peer, key, start)
     }
 
     /// Takes the position that is saved under `resume_key`, and combines it with the request's
@@ -542,7 +546,7 @@ impl ChannelSubscriber<'_> {
 
         let last_seq = replay.map_err(|_| Problem::BackendError)?.stream_start();
         let position = BridgedStreamPosition {
-            resume_point: resume_key.map(|key| ResumePoint::new(key, last_seq)),
+            resume_point: resume_key.map(|key| self.resume_point(key, last_seq)),
             last_seq,
         };
         self.bridge()?

@@ -120,6 +120,25 @@ impl SubscriptionTable {
             .collect()
     }
 
+    /// Returns the names of the subscriptions that cannot fetch a lost message from the store.
+    pub fn names_without_recovery(&self, has_history: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut names = Vec::new();
+        for entry in &self.entries {
+            let can_recover = match &entry.target {
+                SubscriptionTarget::Pending => continue,
+                SubscriptionTarget::Pattern(_) => false,
+                SubscriptionTarget::Room(membership) if membership.group.is_some() => {
+                    entry.group_worker().is_some()
+                }
+                SubscriptionTarget::Room(membership) => has_history(&membership.room.channel),
+            };
+            if !can_recover {
+                names.push(entry.name.to_string());
+            }
+        }
+        names
+    }
+
     /// Decides whether a message on `channel` should be delivered through a pattern subscription.
     /// Returns `None` if no pattern matches, or if an ordinary subscription already delivers the
     /// message. Otherwise, the returned flag says whether to include the sender's metadata.

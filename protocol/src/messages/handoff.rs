@@ -70,10 +70,8 @@ impl HandoffResponse {
     /// # Errors
     /// Fails if the reason is too long or contains control characters.
     pub fn decline(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
-        match MessageVerdict::rejected(reason, limits)? {
-            MessageVerdict::Rejected(reason) => Ok(Self::Decline(reason)),
-            MessageVerdict::Acknowledged => Ok(Self::Decline(None)),
-        }
+        let verdict = MessageVerdict::rejected(reason, limits)?;
+        Ok(Self::Decline(verdict.reason().map(str::to_owned)))
     }
 }
 

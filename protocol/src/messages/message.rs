@@ -78,6 +78,9 @@ impl MessageStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageVerdict {
     Acknowledged,
+    /// Acknowledged by the server for a client that has received the message, but cannot say whether
+    /// it has processed it.
+    ReceivedOnly,
     /// With an optional reason.
     Rejected(Option<String>),
 }
@@ -87,17 +90,17 @@ impl MessageVerdict {
     #[must_use]
     pub const fn status(&self) -> MessageStatus {
         match self {
-            Self::Acknowledged => MessageStatus::Acknowledged,
+            Self::Acknowledged | Self::ReceivedOnly => MessageStatus::Acknowledged,
             Self::Rejected(_) => MessageStatus::Rejected,
         }
     }
 
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
-        if let Self::Rejected(reason) = self {
-            reason.as_deref()
-        } else {
-            None
+        match self {
+            Self::Acknowledged => None,
+            Self::ReceivedOnly => Some("received_only"),
+            Self::Rejected(reason) => reason.as_deref(),
         }
     }
 
@@ -140,7 +143,7 @@ pub struct AgentMessage {
     /// The sender's signature, verbatim.
     pub signature: Option<String>,
     pub status: MessageStatus,
-    /// Why it was rejected.
+    /// Why it was rejected, or `received_only` if the acknowledgement confirms only its receipt.
     pub reason: Option<String>,
     /// Redeliveries caused by a missing acknowledgement.
     pub retries: u32,
@@ -273,7 +276,7 @@ pub struct MessageView<'a> {
     pub dedup_key: Option<&'a str>,
     pub signature: Option<&'a str>,
     pub status: MessageStatus,
-    /// Why it was rejected.
+    /// Why it was rejected, or `received_only` if the acknowledgement confirms only its receipt.
     pub reason: Option<&'a str>,
     pub retry_count: u32,
     pub delivered_at: Option<Timestamp>,
@@ -288,7 +291,7 @@ pub struct MessageView<'a> {
 pub struct SettledMessage<'a> {
     pub id: MessageId,
     pub status: MessageStatus,
-    /// Why it was rejected.
+    /// Why it was rejected, or `received_only` if the acknowledgement confirms only its receipt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'a str>,
     pub retry_count: u32,

@@ -114,7 +114,12 @@ pub const SERVER_FRAMES: &[FrameEntry] = &[
     frame(
         "presence",
         "The first frame lists the channel's other peers. Later frames report joins and leaves.",
-        r#"{"type":"object","required":["type","channel","joined","left"],"properties":{"type":{"const":"presence"},"channel":{"type":"string"},"joined":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}},"left":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}}}}"#,
+        r#"{"type":"object","required":["type","channel","joined","left"],"properties":{"type":{"const":"presence"},"channel":{"type":"string"},"truncated":{"type":"boolean","description":"True if the first frame omits the metadata, and possibly some peers, because of its size."},"joined":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}},"left":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}}}}"#,
+    ),
+    frame(
+        "gap",
+        "Messages between the nodes may have been lost, including direct messages. The connection stays open.",
+        r#"{"type":"object","required":["type","channels"],"properties":{"type":{"const":"gap"},"channels":{"type":"array","items":{"type":"string"},"description":"The subscriptions that may have missed messages. All others have missed nothing."}}}"#,
     ),
     frame(
         "going_away",

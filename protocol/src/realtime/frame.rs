@@ -121,6 +121,13 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
     format!(r#"{{"type":"going_away","retryAfterMs":{retry_after_ms}}}"#).into_bytes()
 }
 
+/// Encodes the notice that direct messages, and messages of these subscriptions, may have been lost.
+#[must_use]
+pub fn gap(channels: &[String]) -> Vec<u8> {
+    let channels = Json::from_value(&channels);
+    format!(r#"{{"type":"gap","channels":{}}}"#, channels.as_str()).into_bytes()
+}
+
 /// A channel message or a direct message, together with its sender and other metadata. Messages are
 /// stored and sent between nodes in this form. The serialized field names must not change, because
 /// earlier releases use them. `#[serde(rename)]` preserves those names.

@@ -50,6 +50,8 @@ struct EncodedPeerList {
     entries: Bytes,
     /// The offset at which each entry ends, after its comma.
     ends: Vec<usize>,
+    /// Whether the metadata, and possibly some peers, were left out.
+    is_truncated: bool,
 }
 
 /// A presence diff.
@@ -215,7 +217,11 @@ impl ChannelPresence {
         let position = self
             .peers
             .binary_search_by(|(peer_id, _)| peer_id.as_str().cmp(own_peer_id));
-        let EncodedPeerList { entries, ends } = &**self
+        let EncodedPeerList {
+            entries,
+            ends,
+            is_truncated,
+        } = &**self
             .snapshot
             .get_or_insert_with(|| Box::new(EncodedPeerList::encode(&self.peers)));
         let own_range = match position {
@@ -235,7 +241,11 @@ impl ChannelPresence {
         }
 
         parts.insert(0, frame_prefix(channel).into());
-        parts.push(Bytes::from_static(b"],\"left\":[]}"));
+        parts.push(Bytes::from_static(if *is_truncated {
+            br#"],"left":[],"truncated":true}"#
+        } else {
+            br#"],"left":[]}"#
+        }));
         parts.retain(|part| !part.is_empty());
         if self.peers.len() < CACHED_SNAPSHOT_PEERS_MIN {
             self.snapshot = None;
@@ -272,6 +282,7 @@ impl EncodedPeerList {
         Self {
             entries: entries.into(),
             ends,
+            is_truncated: !includes_metadata,
         }
     }
 }

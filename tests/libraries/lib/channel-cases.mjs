@@ -33,6 +33,12 @@ async function startSubscriber(market, member, channel, options) {
     events: (count) => until(`${count} events`, () => events().length >= count && events()),
     untilPrinted: (pattern) => program.says(pattern),
     failure: async () => (await program.succeeds()).lines.at(-1).result.error,
+    /** Sends a short frame as if it came from the node. The subscription's connection is the newest one. */
+    inject(frame) {
+      const text = Buffer.from(JSON.stringify(frame));
+      const [toSubscriber] = [...proxy.pairs].at(-1);
+      toSubscriber.write(Buffer.concat([Buffer.from([0x81, text.length]), text]));
+    },
     async outage(work) {
       proxy.passes = () => false;
       proxy.cut();
@@ -157,9 +163,44 @@ export const CENTRAL_CHANNEL_CASES = {
       ["message_repeated"],
     );
   },
+
+  async "a gap frame from the node becomes a gap"(market) {
+    const { member } = await boundMember(market);
+    const subscriber = await startSubscriber(market, member, "live/a", { gaps: true });
+    subscriber.inject({ type: "gap", channels: ["live/a"] });
+    assert.deepEqual(summaries(await subscriber.events(1)), ["gap no_history"]);
+  },
 };
 
 export const CHANNEL_CASES = {
+  async "a crash during a message gives its task a warning, unless the channel has history"(market) {
+    const warningsAfterCrash = async (instruction) => {
+      const { member } = await boundMember(market);
+      const proxy = await Proxy.before(market.server);
+      market.t.after(() => proxy.end());
+      let hasBegun = false;
+      proxy.passes = (data) => {
+        hasBegun ||= /POST \/v1\/(peers|channels)\//.test(data);
+        return !hasBegun;
+      };
+      const first = await member.start({ handlers: [PLAN] }, { MUSTER_URL: proxy.url }).says(/Serving/);
+
+      const task = await member.submit(instruction);
+      await until("the step has begun", () => hasBegun);
+      await first.kill();
+      await member.worker(PLAN);
+      await resultOf(task);
+      return (await member.get(`/tasks/${task.id}`)).warnings?.map(({ code }) => code);
+    };
+
+    const codes = await Promise.all([
+      warningsAfterCrash(["send_to_peer", "page", "hello"]),
+      warningsAfterCrash(["publish", "live/a", "hello"]),
+      warningsAfterCrash(["publish", "kept/a", "hello"]),
+    ]);
+    assert.deepEqual(codes, [["message_repeated"], ["message_repeated"], undefined]);
+  },
+
   async "without history, a lost connection ends a subscription with an error"(market) {
     const { member, publish } = await boundMember(market);
     const subscriber = await startSubscriber(market, member, "live/a", {});

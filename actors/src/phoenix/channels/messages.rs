@@ -39,6 +39,8 @@ pub struct MessagesChannel {
 struct VerdictPayload {
     message_id: MessageId,
     reason: Option<String>,
+    #[serde(default)]
+    received_only: bool,
 }
 
 impl MessagesChannel {
@@ -85,7 +87,7 @@ impl MessagesChannel {
             socket, payload, ..
         } = push;
         let messages = &socket.core.messages;
-        let verdict = match event_name {
+        let is_rejection = match event_name {
             event::SEND_MESSAGE => {
                 let request: MessageRequest = parse_object(payload.json()?.as_str())?;
                 let response = |receipt: &MessageReceipt| Json::from_value(receipt);
@@ -93,15 +95,22 @@ impl MessagesChannel {
                 messages.send(&socket.principal, request, None, reply).await;
                 return Ok(PushReply::Later);
             }
-            event::ACKNOWLEDGE => MessageVerdict::Acknowledged,
-            event::REJECT => MessageVerdict::Rejected(None),
+            event::ACKNOWLEDGE => false,
+            event::REJECT => true,
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
 
-        let VerdictPayload { message_id, reason } = parse_object(payload.json()?.as_str())?;
-        let verdict = match verdict {
-            MessageVerdict::Acknowledged => MessageVerdict::Acknowledged,
-            MessageVerdict::Rejected(_) => MessageVerdict::rejected(reason, &socket.core.limits)?,
+        let VerdictPayload {
+            message_id,
+            reason,
+            received_only,
+        } = parse_object(payload.json()?.as_str())?;
+        let verdict = if is_rejection {
+            MessageVerdict::rejected(reason, &socket.core.limits)?
+        } else if received_only {
+            MessageVerdict::ReceivedOnly
+        } else {
+            MessageVerdict::Acknowledged
         };
         let reply = push.reply_later(status_payload);
         messages

@@ -61,6 +61,12 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
+    /// Returns the unexpired positions that are saved under a key, lowest first.
+    async fn positions_under(
+        &self,
+        key: SubscriptionKey,
+        now: Timestamp,
+    ) -> StoreResult<Vec<SavedPosition>>;
     /// Takes a saved position from which a subscription can resume.
     ///
     /// A client may have had several connections, and each may have saved its own position. This

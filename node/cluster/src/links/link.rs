@@ -34,6 +34,9 @@ use super::peer::{
     ArrivalTransport, DirectConnectionState, LinkMessage, OpenSession, RemoteNode, RemoteNodeState,
 };
 
+/// The only reason for a node to go down that loses no messages.
+const SAID_GOODBYE: &str = "the node announced that it is shutting down";
+
 /// Returns an empty frame, for sending to a process with which this node has no session yet.
 fn sessionless_frame() -> OutgoingFrame {
     OutgoingFrame {
@@ -198,7 +201,7 @@ impl LinkActor {
         match self.nodes.record_liveness(&report, now_ms) {
             Ok(changes) => {
                 let why = if header.goodbye {
-                    "the node announced that it is shutting down"
+                    SAID_GOODBYE
                 } else {
                     "the node has restarted"
                 };
@@ -360,7 +363,10 @@ impl LinkActor {
                 }
 
                 drop(state);
-                self.nodes.raise(ClusterEvent::Down(key));
+                self.nodes.raise(ClusterEvent::Down(key.clone()));
+                if why != SAID_GOODBYE {
+                    self.nodes.raise(ClusterEvent::Lost(key));
+                }
             }
         }
     }

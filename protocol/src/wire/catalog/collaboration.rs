@@ -127,7 +127,7 @@ pub(super) const MESSAGES: TopicEntry = TopicEntry {
         client_request(
             event::ACKNOWLEDGE,
             "Acknowledges a message, so that it is not delivered again. The request is idempotent.",
-            r#"{"type":"object","required":["message_id"],"properties":{"message_id":{"type":"string","format":"uuid"}}}"#,
+            r#"{"type":"object","required":["message_id"],"properties":{"message_id":{"type":"string","format":"uuid"},"received_only":{"type":"boolean","description":"Tells the sender that the message has arrived, but may not have been processed."}}}"#,
             MESSAGE_STATUS,
         ),
         client_request(

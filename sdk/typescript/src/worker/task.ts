@@ -520,16 +520,16 @@ export interface WorkerTask<Input = Json> {
    * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
    * access, run `muster app bind`.
    *
-   * If the worker crashes during `task.publish`, subscribers may receive the data twice. So they may after a lost
-   * response, which gives the task the warning `message_repeated`. To prevent duplicates, enable history on the channel.
+   * After a worker crash or a lost response, subscribers may receive the data twice. The task then gets the
+   * warning `message_repeated`. To prevent duplicates, enable history on the channel.
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
    * Sends a direct message to one peer of the realtime channels, such as `task.peer`. The step fails with the code
    * `peer_not_found` if the peer is not connected, unless it is an agent.
    *
-   * If the worker crashes during this step, a connected peer may receive the data twice, with the same `requestId`.
-   * So it may after a lost response, which gives the task the warning `message_repeated`.
+   * After a worker crash or a lost response, a connected peer may receive the data twice, with the same `requestId`.
+   * The task then gets the warning `message_repeated`.
    */
   sendToPeer: (peerId: string | null, data: unknown) => Promise<void>;
   /** Returns the peers that are subscribed to a realtime channel. A replay returns the same list. */

@@ -65,6 +65,8 @@ impl ClusterEventReceiver for Printer {
         let line = match event {
             ClusterEvent::Up(key) => json!({ "event": "up", "node": key.to_string() }),
             ClusterEvent::Down(key) => json!({ "event": "down", "node": key.to_string() }),
+            // The `Down` event just before has already been printed.
+            ClusterEvent::Lost(_) => return,
             ClusterEvent::Reset(key) => json!({ "event": "reset", "node": key.to_string() }),
             ClusterEvent::Message(key, message) => {
                 let NodeMessage::Publish {

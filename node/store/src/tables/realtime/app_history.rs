@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, StoreResult, TakenPosition,
+    AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, StoreResult, SubscriptionKey,
+    TakenPosition,
 };
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::AppId;
@@ -445,6 +446,17 @@ impl AppHistoryStore for SqlStore {
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
         self.write(transaction!(
             |sql| app_positions::save(sql, &positions).await
+        ))
+        .await
+    }
+
+    async fn positions_under(
+        &self,
+        key: SubscriptionKey,
+        now: Timestamp,
+    ) -> StoreResult<Vec<SavedPosition>> {
+        self.read(transaction!(
+            |sql| app_positions::under_key(sql, key, now).await
         ))
         .await
     }

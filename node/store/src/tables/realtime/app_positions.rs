@@ -2,7 +2,7 @@
 //! ended, so that the client can resume there. A position is a message's sequence number.
 //! Several connections of one client can have a position under the same key.
 
-use muster_actors::ports::store::{PositionKeys, SavedPosition, TakenPosition};
+use muster_actors::ports::store::{PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
 use muster_protocol::base::time::Timestamp;
 
 use crate::sql::{Sql, SqlFailure, values};
@@ -22,6 +22,27 @@ pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), SqlF
         ON CONFLICT (key, connection) DO UPDATE SET seq = excluded.seq, ends_at = excluded.ends_at";
     sql.execute_for_each(insert, &rows).await?;
     Ok(())
+}
+
+/// Returns the unexpired positions that are saved under a key, lowest first.
+pub async fn under_key(
+    sql: &Sql<'_>,
+    key: SubscriptionKey,
+    now: Timestamp,
+) -> Result<Vec<SavedPosition>, SqlFailure> {
+    let query = "SELECT key, connection, seq, ends_at FROM app_positions
+        WHERE key = ?1 AND ends_at > ?2 ORDER BY seq";
+    sql.many(query, &values![key.to_vec(), now], |row| {
+        let key: Vec<u8> = row.take()?;
+        let connection: Vec<u8> = row.take()?;
+        Ok(SavedPosition {
+            key: key.try_into().unwrap_or_default(),
+            connection: u64::from_be_bytes(connection.try_into().unwrap_or_default()),
+            seq: row.take()?,
+            expires_at: row.take()?,
+        })
+    })
+    .await
 }
 
 pub struct PositionRow {

@@ -18,7 +18,7 @@ _GAP_CAUSES: dict[GapReason, str] = {
         "a group or a pattern"
     ),
     "expired": "the channel's history no longer has them",
-    "direct": "its connection was lost, and direct messages are not stored",
+    "direct": "a connection was lost, and direct messages are not stored",
 }
 _ESCAPED_CHARACTER = re.compile(r"\\.")
 
@@ -83,6 +83,10 @@ class Resumption:
                 self.has_subscribed = True
                 if reason:
                     return [self._gap(reason)]
+            case "gap" if frame["channels"]:
+                return [self._gap("no_history")]
+            case "gap" if self._options.direct:
+                return [self._gap("direct")]
             case "message":
                 return self._on_message(frame)
             case "direct" if self._options.direct:

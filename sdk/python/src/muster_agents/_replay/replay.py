@@ -686,6 +686,7 @@ class Replay:
             scope.state["former_ids"] = former_ids
         if "idempotency_key" in state:
             scope.state["idempotency_key"] = state["idempotency_key"]
+            scope.was_interrupted = status == "running"
 
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]

@@ -58,7 +58,10 @@ async def _post_message(api: Api, path: str, body: Object, on_doubt: OnDoubt) ->
     return cast(Object, await api.request("POST", path, body))
 
 
-async def publish(api: Api, channel: str, data: Any, key: str, on_doubt: OnDoubt) -> Publication:
+async def publish(
+    api: Api, channel: str, data: Any, key: str, on_doubt: OnDoubt, may_have_been_sent: bool = False
+) -> Publication:
+    """`may_have_been_sent` says that an interrupted try has already used this key."""
     path = _path("channels", channel, "publish")
     async with _explaining_rejection(api):
         try:
@@ -67,6 +70,8 @@ async def publish(api: Api, channel: str, data: Any, key: str, on_doubt: OnDoubt
             if error.code != "not_enabled":
                 raise
             # Only a channel that stores its history supports idempotency keys.
+            if may_have_been_sent and on_doubt:
+                on_doubt()
             response = await _post_message(api, path, {"data": data}, on_doubt)
     return {"seq": response.get("seq")}
 

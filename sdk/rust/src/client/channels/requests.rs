@@ -9,7 +9,7 @@ use crate::client::transport::api::{Api, DELIVERY_UNKNOWN, percent_encoded, rand
 use crate::client::transport::responses::{parse_id, parse_response};
 use crate::error::{Error, Result};
 
-/// Is called with the error `delivery_unknown` if a message may have arrived, and the server would
+/// Is called with the request's error if a message may have arrived, and the server would
 /// not recognize a duplicate. If it returns `Ok`, the message is sent again.
 pub type OnDoubt<'a> = &'a (dyn Fn(Error) -> Result + Sync);
 
@@ -70,18 +70,23 @@ async fn post_message(api: &Api, path: &str, body: &Value, on_doubt: OnDoubt<'_>
     }
 }
 
+/// `may_have_been_sent` says that an interrupted try has already used this key.
 pub async fn publish(
     api: &Api,
     channel: &str,
     data: &Value,
     key: &str,
     on_doubt: OnDoubt<'_>,
+    may_have_been_sent: bool,
 ) -> Result<Publication> {
     let path = format!("/v1/channels/{}/publish", percent_encoded(channel));
     let body = json!({ "data": data, "idempotencyKey": key });
     let response = match api.post(&path, &body).await {
         // Only a channel with history accepts an idempotency key.
         Err(error) if error.code() == Some("not_enabled") => {
+            if may_have_been_sent {
+                on_doubt(error)?;
+            }
             post_message(api, &path, &json!({ "data": data }), on_doubt).await
         }
         response => response,
@@ -127,7 +132,7 @@ impl Client {
     /// causes an error with the code `delivery_unknown`, because a retry could repeat the message.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result<Publication> {
         let data = serde_json::to_value(data)?;
-        publish(&self.api, channel, &data, &random_key(), &Err).await
+        publish(&self.api, channel, &data, &random_key(), &Err, false).await
     }
 
     /// Sends a direct message to a peer, such as the sender of a channel's message.

@@ -35,6 +35,7 @@ pub struct ServerFrame {
     seq: Option<u64>,
     recovered: Option<bool>,
     channel: String,
+    channels: Vec<String>,
     from: String,
     /// The metadata and the data are parsed separately, so that an unreadable value does not hide
     /// the frame's `seq`.
@@ -150,6 +151,8 @@ impl Resumption {
                 self.has_subscribed = true;
                 reason.map(|reason| self.gap(reason)).into_iter().collect()
             }
+            "gap" if !frame.channels.is_empty() => vec![self.gap(GapReason::NoHistory)],
+            "gap" if self.options.direct => vec![self.gap(GapReason::Direct)],
             "message" => self.on_message(frame),
             "direct" if self.options.direct => vec![self.on_direct(frame)],
             "presence" if self.options.presence => self.on_presence(frame),
@@ -265,7 +268,7 @@ impl Resumption {
                  subscribe without a group or a pattern"
             }
             GapReason::Expired => "the channel's history no longer has them",
-            GapReason::Direct => "its connection was lost, and direct messages are not stored",
+            GapReason::Direct => "a connection was lost, and direct messages are not stored",
             GapReason::Unreadable => "a message has JSON that this library cannot represent",
         };
         let channel = &self.options.channel;

@@ -141,16 +141,17 @@ impl Task {
     /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns
     /// the channel.
     ///
-    /// If the channel does not store history, a worker crash can cause the data to be published
-    /// twice. So can a lost response, which gives the task the warning `message_repeated`.
+    /// If the channel does not store history, a worker crash or a lost response can cause the data to
+    /// be published twice. The task then gets the warning `message_repeated`.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("publish to {channel}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
         let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let publishing = async {
+            let is_repeat = self.was_step_interrupted()?;
             let key = self.idempotency_key().await?;
-            requests::publish(&self.0.api, channel, &data, &key, &warn).await?;
+            requests::publish(&self.0.api, channel, &data, &key, &warn, is_repeat).await?;
             Ok(())
         };
         request_step(self, step, publishing).await
@@ -159,18 +160,29 @@ impl Task {
     /// Sends a direct message to a peer of the realtime channels, such as [`Self::peer`]. The error
     /// has the code `peer_not_found` if the peer is not connected.
     ///
-    /// After a worker crash or a lost response, a connected peer can receive the data twice. A lost
-    /// response gives the task the warning `message_repeated`.
+    /// After a worker crash or a lost response, a connected peer can receive the data twice. The task
+    /// then gets the warning `message_repeated`.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("send to peer {peer}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
         let warn = |_| self.0.warn(&Warning::message_repeated(&name));
         let sending = async {
+            if self.was_step_interrupted()? {
+                self.0.warn(&Warning::message_repeated(&name))?;
+            }
             let key = self.idempotency_key().await?;
             requests::send_to_peer(&self.0.api, peer, &data, &key, &warn, Some(self.id())).await
         };
         request_step(self, step, sending).await
+    }
+
+    /// Returns whether an earlier attempt began the current step, and recorded no outcome.
+    fn was_step_interrupted(&self) -> Result<bool> {
+        let scope = self.0.scope()?;
+        Ok(self
+            .0
+            .change(|state| state.replay.scope_mut(&scope).was_interrupted))
     }
 
     /// Returns the peers that are subscribed to a realtime channel. The request is recorded as a

@@ -206,6 +206,8 @@ pub struct Scope {
     pub failures: u32,
     pub former_ids: Vec<String>,
     pub idempotency_key: Option<String>,
+    /// Whether an earlier attempt obtained the step's idempotency key, and recorded no outcome.
+    pub was_interrupted: bool,
 }
 
 impl Scope {

@@ -77,12 +77,14 @@ async function postMessage<T>(api: Api, path: string, body: object, onDoubt: OnD
   return request(api, path, body);
 }
 
+/** `mayHaveBeenSent` says that an interrupted try has already used this key. */
 export async function publishData(
   api: Api,
   channel: string,
   data: unknown,
   idempotencyKey: string,
   onDoubt?: OnDoubt,
+  mayHaveBeenSent = false,
 ): Promise<Publication> {
   const path = realtimePath("channels", channel, "publish");
   try {
@@ -93,6 +95,7 @@ export async function publishData(
   }
 
   // A channel without history rejects an idempotency key, so the server cannot recognize a repeated request.
+  if (mayHaveBeenSent) await onDoubt?.();
   const { seq } = await postMessage<{ seq?: number }>(api, path, { data: data ?? null }, onDoubt);
   return { seq: seq ?? null };
 }

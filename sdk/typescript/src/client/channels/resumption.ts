@@ -13,6 +13,7 @@ export interface ServerFrame {
   requestId?: string;
   peerId?: string;
   channel?: string;
+  channels?: string[];
   from?: string;
   fromMetadata?: Fields;
   data?: unknown;
@@ -27,7 +28,7 @@ export interface ServerFrame {
 const GAP_CAUSES: Record<ChannelGap["reason"], string> = {
   no_history: "Muster stores no messages for this subscription. To resume, enable history with `muster app namespace`",
   expired: "the channel's history no longer has them",
-  direct: "direct messages are not stored while a subscription reconnects",
+  direct: "a connection was lost, and direct messages are not stored",
 };
 
 /** Returns whether the name contains an asterisk that is not escaped. */
@@ -68,6 +69,8 @@ export class Resumption {
     const { from = "", fromMetadata: metadata = {}, data } = frame;
     if (frame.type === "welcome") this.#ownPeerId = frame.peerId;
     if (frame.type === "ack") return this.#subscribed(frame);
+    if (frame.type === "gap" && frame.channels?.length) return [this.#gap("no_history")];
+    if (frame.type === "gap" && this.#options.direct) return [this.#gap("direct")];
     if (frame.type === "presence" && this.#options.presence) return this.#updatePeers(frame);
     if (frame.type === "direct" && this.#options.direct) return [{ type: "direct", from, metadata, data }];
     if (frame.type !== "message") return [];

@@ -42,7 +42,9 @@ export async function publish(attempt: Attempt, channel: string, rawValue: unkno
   const data = checkedJson("the data to publish", rawValue) ?? null;
   const name = `publish to ${channel}`;
   await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
-    await publishData(attempt.api, channel, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name));
+    const { wasInterrupted } = attempt.scope();
+    const key = await idempotencyKey(attempt);
+    await publishData(attempt.api, channel, data, key, warnOfRepeat(attempt, name), wasInterrupted);
   });
 }
 
@@ -53,9 +55,11 @@ export async function sendToPeer(attempt: Attempt, peerId: string | null, rawVal
 
   const data = checkedJson("the data to send", rawValue) ?? null;
   const name = `send to peer ${peerId}`;
-  await requestStep(attempt, { name, about: data, isEffect: true }, async () =>
-    sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), warnOfRepeat(attempt, name), attempt.task.id),
-  );
+  await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
+    const onDoubt = warnOfRepeat(attempt, name);
+    if (attempt.scope().wasInterrupted) await onDoubt();
+    await sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), onDoubt, attempt.task.id);
+  });
 }
 
 export function peers(attempt: Attempt, channel: string): Promise<Peer[]> {

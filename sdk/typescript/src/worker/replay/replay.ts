@@ -639,6 +639,7 @@ export class Replay {
     const formerIds = [...(state.former_ids ?? []), ...(!continuesRecord && record.question ? [record.question] : [])];
     if (formerIds.length > 0) scope.state.former_ids = formerIds;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
+    scope.wasInterrupted = status === "running" && state.idempotency_key !== undefined;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
   }
 
