@@ -8,6 +8,7 @@ interchangeable if their arguments are equal.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt, node_output
@@ -26,6 +27,13 @@ from .meters import exempt_from_budget
 from .steps import Step
 
 T = TypeVar("T")
+
+# Sends a realtime message. The argument says whether an interrupted try may already have sent it.
+_Send = Callable[[bool], Awaitable[None]]
+# Sends the current LangGraph node's message with this key, unless an earlier run of the node has sent it.
+node_send: ContextVar[Callable[[str, _Send], Awaitable[None]] | None] = ContextVar(
+    "muster_node_send", default=None
+)
 
 
 def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str, ...]:
@@ -102,9 +110,12 @@ def _warning_of_repeat(attempt: Attempt, step_name: str) -> Callable[[], None]:
     return warn
 
 
-def _was_step_interrupted(attempt: Attempt) -> bool:
+async def _send_message(attempt: Attempt, key: str, send: _Send) -> None:
     # Inside a LangGraph node, the request is not a step, so the scope's record says nothing about it.
-    return not node_output.get() and attempt.scope().was_interrupted
+    if node_output.get() and (send_once := node_send.get()):
+        await send_once(key, send)
+    else:
+        await send(attempt.scope().was_interrupted)
 
 
 async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
@@ -114,7 +125,11 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
     async def post() -> None:
         key = await request_key(attempt, channel, data)
         on_doubt = _warning_of_repeat(attempt, name)
-        await realtime.publish(attempt.api, channel, data, key, on_doubt, _was_step_interrupted(attempt))
+
+        async def send(may_have_been_sent: bool) -> None:
+            await realtime.publish(attempt.api, channel, data, key, on_doubt, may_have_been_sent)
+
+        await _send_message(attempt, key, send)
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 
@@ -126,9 +141,13 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
     async def post() -> None:
         key = await request_key(attempt, peer, data)
         on_doubt = _warning_of_repeat(attempt, name)
-        if _was_step_interrupted(attempt):
-            on_doubt()
-        await realtime.send_to_peer(attempt.api, peer, data, key, on_doubt, attempt.task["id"])
+
+        async def send(may_have_been_sent: bool) -> None:
+            if may_have_been_sent:
+                on_doubt()
+            await realtime.send_to_peer(attempt.api, peer, data, key, on_doubt, attempt.task["id"])
+
+        await _send_message(attempt, key, send)
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 

@@ -137,7 +137,7 @@ class Replay:
         ):
             parent.step_try.has_delayed_operation = True
         if parent.step_try:
-            parent.step_try.end_start()
+            parent.step_try.end_stretch()
         self.working.discard(parent)
         parent.open_children.add(scope)
         self.working.add(scope)
@@ -274,6 +274,8 @@ class Replay:
 
         parent.open_children.remove(scope)
         parent.last_order = scope.order or parent.last_order
+        if parent.step_try and not parent.open_children:
+            parent.step_try.begin_stretch()
         scope.order = None
         self.working.discard(scope)
         self._waiting.pop(scope, None)
@@ -690,6 +692,8 @@ class Replay:
 
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
+        if "node_marks" in state:
+            scope.state["node_marks"] = state["node_marks"]
         if continues_record and "corrected" in state:
             scope.state["corrected"] = state["corrected"]
 

@@ -80,6 +80,15 @@ def step_restarted(name: str, *, stops: bool) -> WorkerWarning:
     )
 
 
+def finished_node_repeated(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_restarted",
+        f"The node '{name}' had finished, but runs again, because the attempt ended while another node's "
+        "response was streaming.",
+        "Check the node's effects for duplicates, and pass `task.idempotency_key()` to the services that it calls.",
+    )
+
+
 def timeout_restarted(name: str) -> WorkerWarning:
     return WorkerWarning(
         "option_ignored",
@@ -373,6 +382,15 @@ def context_change_uncertain(subject: str, label: str) -> WorkerWarning:
         "items from its first run, because a parallel call recorded that list.",
         "Let parallel calls change different values, or run them one at a time.",
         stops=True,
+    )
+
+
+def context_change_contested(subject: str, label: str) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"The replay repeats a change to `{label}` that {subject} seems to have made. But the handler's own code "
+        "ran at the same time. If that code made the change, the replay may make it twice.",
+        "Give code that runs beside an agent no access to the values that the agent's tools change.",
     )
 
 

@@ -32,6 +32,7 @@ from .._shared.threads import result_of
 from ._context import NodeContexts
 from ._journal import Journal, Node
 from ._limits import counters_in
+from ._marks import NodeMarks
 from ._memory import Graph
 from ._replies import ModelFailures, finish_reason_of
 from ._usage import GraphUsage, ModelRequest
@@ -94,8 +95,15 @@ class Callbacks(BaseCallbackHandler):
     raise_error = True
 
     def __init__(
-        self, graph: Graph, journal: Journal, view: View, usage: GraphUsage, contexts: NodeContexts
+        self,
+        graph: Graph,
+        journal: Journal,
+        view: View,
+        usage: GraphUsage,
+        contexts: NodeContexts,
+        marks: NodeMarks,
     ) -> None:
+        self._marks = marks
         self._graph = graph
         self._contexts = contexts
         self._journal = journal
@@ -238,6 +246,7 @@ class Callbacks(BaseCallbackHandler):
             # as new output.
             self._view.mark_known(state)
 
+        self._marks.warn_if_repeated(id, name)
         stored = self._journal.start_node(node)
         if name != START:
             self._contexts.begin(id, name, parent.node.id if parent.node else None)

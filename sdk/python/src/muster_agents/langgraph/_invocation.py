@@ -25,6 +25,7 @@ from langgraph.types import Command
 
 from .._attempt.attempt import node_key, node_output, node_started
 from .._operations.background import node_count_request
+from .._operations.messaging import node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared import warnings
@@ -36,6 +37,7 @@ from ._callbacks import Callbacks, node_id_in
 from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
 from ._limits import COUNTERS, UsedLimits
+from ._marks import NodeMarks
 from ._memory import Graph, Memory
 from ._next_nodes import check_loading_subgraph, check_next_nodes
 from ._records import Row, StepResult, Stop
@@ -80,6 +82,7 @@ class Invocation:
         self._limits = UsedLimits()
         self._changed = Notifier()
         self._usage = GraphUsage(run.task._attempt, self._changed)
+        self._marks = NodeMarks(run.task._attempt)
         self._journal: Journal | None = None
         self._callbacks: Callbacks | None = None
         self._running: asyncio.Task[None] | None = None
@@ -201,13 +204,15 @@ class Invocation:
         corrected output, and then asks to be retried. The retry only writes what was saved, and repeats no
         model request.
         """
-        state = self._run.task._attempt.scope().state
+        scope = self._run.task._attempt.scope()
+        state = scope.state
         if "corrected" in state:
             parts, result = json.loads(state.pop("corrected"))
             for part in parts:
                 await self._run.task.part(part)
         else:
-            recorded, needs_correction = await self._stream_entries()
+            with self._marks.stored_in(scope):
+                recorded, needs_correction = await self._stream_entries()
             result = self._step_result(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
@@ -274,24 +279,29 @@ class Invocation:
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
+        self._marks.load()
         loop = asyncio.get_running_loop()
         self._journal = Journal(
-            self._run.view, self._run.inbox, lambda: loop.call_soon_threadsafe(self._changed.notify)
+            self._run.view,
+            self._run.inbox,
+            on_change=lambda: loop.call_soon_threadsafe(self._changed.notify),
+            on_deferred_node=lambda id: loop.call_soon_threadsafe(self._marks.note_finished, id),
         )
         self._callbacks = Callbacks(
-            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts
+            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts, self._marks
         )
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
         return self._journal
 
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
-        # A node can use the task to write output, read steering messages, get an idempotency key or start a
-        # child. Route those calls to this invocation.
+        # A node can use the task to write output, read steering messages, get an idempotency key, start a child
+        # or send a message. Route those calls to this invocation.
         node_output.set(lambda part: journal.write(_calling_node(), part))
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
+        node_send.set(lambda key, send: self._marks.send_once(_calling_node(), key, send))
         node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
@@ -330,6 +340,7 @@ class Invocation:
         if self._callbacks and self._running:
             self._callbacks.is_closed = True
             self._running.cancel()
+            self._marks.close()
             await asyncio.wait([self._running])
             await self._usage.await_reports()
 

@@ -113,7 +113,15 @@ class JournalEntry:
 
 
 class Journal:
-    def __init__(self, view: View, inbox: SteeringInbox, on_change: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        view: View,
+        inbox: SteeringInbox,
+        on_change: Callable[[], object],
+        on_deferred_node: Callable[[str], object],
+    ) -> None:
+        """`on_deferred_node` gets the id of each finished node whose writes must wait for a model's reply."""
+        self._on_deferred_node = on_deferred_node
         self._inbox = inbox
         self._view = view
         self._on_change = on_change
@@ -397,6 +405,8 @@ class Journal:
             entry.output.extend(self._view.writes_output(writes))
         entry.output.texts[node.id] = None
         entry.rows.append(row)
+        if self._streaming is not None:
+            self._on_deferred_node(node.id)
         self._add(entry)
 
     def _may_stream(self, node: Node) -> bool:
