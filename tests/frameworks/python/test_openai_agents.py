@@ -166,6 +166,29 @@ def test_an_unanswered_message_goes_with_the_turn_that_a_guardrail_rejects(compa
     ]
 
 
+@pytest.mark.parametrize("options", [{}, {"memory": None}])
+def test_a_caught_rejection_hides_the_message_from_other_agents_unless_one_answers_it(comparison, options):
+    def screen(_context, _agent, items):
+        return GuardrailFunctionOutput(None, True)
+
+    support = Agent("support", input_guardrails=[agents.input_guardrail(screen)])
+    world = ResponsesWorld(Pattern("", lambda _: say("Yes."), None, None))
+
+    async def handler(task):
+        if task.text != "last":
+            with contextlib.suppress(agents.InputGuardrailTripwireTriggered):
+                await run(task, support, run_config=config(world))
+        if not task.text.startswith("secret"):
+            await run(task, Agent("sales"), run_config=config(world), **options)
+
+    name, worker = uuid.uuid4().hex, Worker()
+    worker.task(name)(handler)
+    comparison.server.serve(worker)
+    for message in ["secret 1", "passed on", "secret 2", "last"]:
+        assert not comparison.server.run(name, message, conversation=name).warnings
+    assert [text for role, text in said(world.requests[-1]) if role == "user"] == ["passed on", "last"]
+
+
 def test_a_hook_may_change_its_own_fields(converse):
     @dataclasses.dataclass
     class Noting(agents.AgentHooks):

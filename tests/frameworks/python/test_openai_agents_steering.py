@@ -58,3 +58,26 @@ def test_an_input_guardrail_keeps_a_message_from_this_turn_and_the_next(comparis
     chat.replies = [say("Done.")]
     chat.send("two")
     assert chat.prompts == [["user: one"], ["user: two"]]
+
+
+@pytest.mark.parametrize("place", ["handoff", "config", "mapper"])
+def test_a_handoffs_filter_can_remove_a_message(comparison, place):
+    def other_items(items):
+        return [it for it in items if "tabs" not in str(it)]
+
+    def without_tabs(data):
+        return data.clone(input_history=tuple(other_items(data.input_history)))
+
+    def hand_over(world, task, look, _pay):
+        second = handoff(Agent("second"), input_filter=without_tabs if place == "handoff" else None)
+        run_config = config(world)
+        run_config.handoff_input_filter = without_tabs if place == "config" else None
+        run_config.nest_handoff_history = place == "mapper"
+        run_config.handoff_history_mapper = other_items
+        agent = Agent("first", tools=[function_tool(look)], handoffs=[second])
+        return run(task, agent, steering=True, run_config=run_config)
+
+    chat = SteeredChat(comparison, hand_over, [call("look"), call("transfer_to_second"), say("Done.")])
+    chat.send("one")
+    chat.send("two")
+    assert ["tabs" in str(prompt) for prompt in chat.prompts] == [False, True, False, False]

@@ -27,7 +27,6 @@ from agents import (
 from openai import OpenAIError
 
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.context.steps import running_agent
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
@@ -105,11 +104,7 @@ async def run(
     chosen_approver = approver or current_approver.get()
     recorder = Recorder(steps, chosen_approver, config, steering=steering)
     try:
-        with (
-            metering(task._attempt, cost),
-            approving(chosen_approver, was_ignored=not approver),
-            running_agent(task._attempt),
-        ):
+        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not approver):
             return await _run_with_memory(
                 recorder, agent, input, Memory(task, memory, agent), use_last_agent, options
             )
@@ -160,6 +155,8 @@ async def _run_with_memory(
     except _FATAL_ERRORS as error:
         if isinstance(error, InputGuardrailTripwireTriggered):
             memory.save_without_message()
+            if not recorder.steps.is_inside_step:
+                await memory.share_rejection()
         make_fatal(error)
         raise
     except (ModelBehaviorError, ModelRefusalError) as error:
@@ -170,6 +167,8 @@ async def _run_with_memory(
         raise
 
     await recorder.view.show_end(result)
+    if not recorder.steps.is_inside_step:
+        memory.withdraw_rejection()
     memory.save(
         result,
         recorder.items_of(result),

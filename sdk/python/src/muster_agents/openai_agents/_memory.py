@@ -25,6 +25,10 @@ from .._shared.values import Object, as_text
 from .._worker.task import Task
 from ._unsupported import reachable_agents
 
+# The name of the state that lists the completed turns whose message an input guardrail has rejected. All agents
+# share it. A turn that the guardrail's error has failed needs no entry.
+_REJECTED_TURNS = "openai_agents.rejected"
+
 
 class _State(SavedState, total=False):
     items: list[Any]  # The conversation, from `to_input_list()`.
@@ -50,6 +54,8 @@ class Memory:
         self._sent_count = 0
         # The turns since the saved items, including this turn.
         self._turns: list[Turn] = []
+        # The ids in the state `_REJECTED_TURNS`, once it has been read.
+        self._rejected_ids: list[str] | None = None
         # Decides which files the model accepts.
         self._accepts_file: Callable[[File], bool] = File.suits_openai
 
@@ -93,7 +99,26 @@ class Memory:
             self._task._attempt, self._files.attachments, after=self._state.get("upto")
         )
         self._accepts_file = suits
-        return [*await self._unsent(), *self._items_of(_without_rejected(self._task, self._turns))]
+        if any(turn["status"] == "completed" for turn in self._turns[:-1]):
+            await self._read_rejected_ids()
+        turns = _without_rejected(self._task, self._turns, self._rejected_ids or [])
+        return [*await self._unsent(), *self._items_of(turns)]
+
+    async def _read_rejected_ids(self) -> list[str]:
+        if self._rejected_ids is None:
+            self._rejected_ids = (await self._task.state(_REJECTED_TURNS)).get("turns", [])
+        return self._rejected_ids
+
+    async def share_rejection(self) -> None:
+        """Hides the turn's message from every agent in later turns. Call this only outside steps."""
+        # A guardrail that has checked the handler's own input says nothing about the turn's message.
+        if self._turns and self._task._attempt.task.get("conversation_id"):
+            self._task.keep({"turns": [*await self._read_rejected_ids(), self._task.id]}, _REJECTED_TURNS)
+
+    def withdraw_rejection(self) -> None:
+        """Call this when the agent has answered. The handler may have passed it what another agent rejected."""
+        if self._turns:
+            self._task._attempt.states.pop(_REJECTED_TURNS, None)
 
     async def _unsent(self) -> list[Any]:
         await self._files.load(self._state)
@@ -122,7 +147,8 @@ class Memory:
         This matters if the handler catches the guardrail's error and completes the turn.
         """
         if self._saved:
-            added = self._items_of(_without_rejected(self._task, self._turns, is_last_rejected=True))
+            rejected_ids = [*(self._rejected_ids or []), self._task.id]
+            added = self._items_of(_without_rejected(self._task, self._turns, rejected_ids))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
                 added.pop()
             self._save_items({**self._state, "upto": self._task.id}, [*self._items, *added], self._saved)
@@ -145,17 +171,17 @@ class Memory:
         return [item for exchange in exchanges for item in _exchange_items(exchange)]
 
 
-def _without_rejected(task: Task, turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
+def _without_rejected(task: Task, turns: list[Turn], rejected_ids: list[str]) -> list[Turn]:
     """Removes the messages that an input guardrail rejected, and the unanswered messages before them.
 
     The guardrail checked all of those messages together, so any of them could make it reject later turns too.
     """
     result_turns: list[Turn] = []
-    is_rejected = is_last_rejected
+    is_rejected = False
     for turn in reversed(turns):
-        is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
-        is_own_turn = turn["id"] == task.id
-        if is_rejected and not _was_rejected(turn) and not is_own_turn:
+        was_rejected = _was_rejected(turn) or turn["id"] in rejected_ids
+        is_rejected = was_rejected or (is_rejected and _is_unanswered(turn))
+        if is_rejected and not was_rejected and turn["id"] != task.id:
             task._attempt.warn(warnings.unanswered_message_hidden())
         result_turns.append(without_message(turn) if is_rejected else turn)
     return result_turns[::-1]

@@ -241,6 +241,8 @@ class Recorder:
             return self._recorded_agent(target)
 
         handoff = dataclasses.replace(original, on_invoke_handoff=invoke)
+        if self._steering:
+            handoff.input_filter = self._steering.showing_messages_to(original.input_filter)
         if target:
             handoff._agent_ref = weakref.ref(self._recorded_agent(target))
         return handoff
