@@ -1,6 +1,7 @@
 // What `muster-agents/ai-sdk` does beyond a native run: with failures, other turns, a real page, types and the examples.
 
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { cp, mkdir, mkdtemp, rm, symlink } from "node:fs/promises";
@@ -187,7 +188,7 @@ test("a replay does not repeat the handler's own edit of a large variable or a b
   assert.deepEqual(codesOf(world), Array(4).fill(["run_state_changed"]));
 });
 
-test("a replay does not repeat the handler's own edit of a context as a tool's", async () => {
+test("a replay warns if it repeats an edit of a context that may be the handler's own", async () => {
   async function turn(world, _, task) {
     const context = { notes: [], items: [] };
     const started = Promise.withResolvers();
@@ -201,7 +202,7 @@ test("a replay does not repeat the handler's own edit of a context as a tool's",
     const running = world.run(agentWith(world, tools, { toolsContext: { add: context } }));
 
     await Promise.race([started.promise, running]);
-    context.notes.push("jam");
+    if (task.attempt === 1) context.notes.push("jam");
     edited.resolve();
     await running;
     await task.approve("Pay?");
@@ -210,6 +211,26 @@ test("a replay does not repeat the handler's own edit of a context as a tool's",
   const world = await comparison.onMuster({ turns: ["one"], script: calling("add"), turn });
   assert.deepEqual(world.results, [{ notes: ["jam"], items: ["tea"] }]);
   assert.deepEqual(codesOf(world), [["run_state_changed"]]);
+});
+
+test("a replay restores a tool's edits in a callback of an older connection, and before a bound function", async () => {
+  async function turn(world, _, task) {
+    const context = { replies: [], items: [] };
+    const connection = new AsyncResource("connection");
+    const tools = { add: acting(world, "add", { execute: addThrough(connection) }) };
+    await world.run(agentWith(world, tools, { toolsContext: { add: context } }));
+    await task.approve("Pay?");
+    return context;
+  }
+  const addThrough =
+    (connection) =>
+    async (_input, { context }) => {
+      context.items.push("tea");
+      AsyncResource.bind(() => {})();
+      return connection.runInAsyncScope(() => context.replies.push("ok"));
+    };
+  const world = await comparison.onMuster({ turns: ["one"], script: calling("add"), turn });
+  assert.deepEqual(world.results, [{ replies: ["ok"], items: ["tea"] }]);
 });
 
 test("a replay restores a subclass of Map without calling its `get`", async () => {

@@ -3,7 +3,6 @@
 Each check gets `call_tools`, an `async (world, task, context, tools)` that runs the tools in parallel with a framework.
 """
 
-import argparse
 import array
 import asyncio
 import io
@@ -11,16 +10,16 @@ import queue
 import random
 import sqlite3
 import threading
+import time
 import uuid
 from collections import ChainMap
 
 from comparison import Pattern
 from scripted_model import Reply, say
+from sqlalchemy import Integer, StaticPool, create_engine, insert
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 from muster_agents import TaskFailed
-
-# The events with which a task's tool and handler wait for each other. Data of a module is not tracked.
-SIGNALS = {}
 
 
 class Item:
@@ -201,68 +200,120 @@ def check_edits_of_the_handler_beside_a_tool(comparison, call_tools):
     assert "`variable rows`" in messages_of(outcome) and "`variable log`" in messages_of(outcome)
 
 
-def edit_beside_a_thread(call_tools, tool_item=None, handler_item=None, in_context=False):
-    """Returns a handler that may append to a list while a tool, which may append too, is in a thread."""
+def add_in_a_thread(context):
+    context["items"].append("tea")
+    time.sleep(0.05)
 
-    async def handler(world, task):
-        items = []
-        loop = asyncio.get_running_loop()
-        has_begun, has_edited = SIGNALS[task.id] = (asyncio.Event(), threading.Event())
 
-        def work(target):
-            if tool_item:
-                target.append(tool_item)
-            has_begun, has_edited = SIGNALS[task.id]
-            loop.call_soon_threadsafe(has_begun.set)
-            has_edited.wait(60)
-
-        async def use_variable(_):
-            await asyncio.gather(asyncio.to_thread(work, items))
-
-        async def use_context(context):
-            await asyncio.to_thread(work, context["items"])
-
-        tool = use_context if in_context else use_variable
-        agent = asyncio.create_task(call_tools(world, task, {"items": items} if in_context else {}, [tool]))
-        await (has_begun.wait() if task.attempt == 1 else agent)
-        if handler_item:
-            items.append(handler_item)
-        has_edited.set()
-        await agent
-        await task.approve("Pay?")
-        return [task.attempt, items]
-
-    return handler
+async def add_slowly(context):
+    await asyncio.to_thread(add_in_a_thread, context)
 
 
 def check_edits_of_the_handler_beside_a_thread(comparison, call_tools):
-    for in_context in (False, True):
-        handler = edit_beside_a_thread(call_tools, handler_item="jam", in_context=in_context)
-        assert outcome_when_strict(comparison, handler).result == [2, ["jam"]]
+    async def handler(world, task):
+        items = []
 
-    handler = edit_beside_a_thread(call_tools, tool_item="tea", handler_item="jam")
-    assert outcome_when_strict(comparison, handler).code == "strict_stop"
+        async def wait_for_edit(context):
+            async def wait():
+                context["items"].append("tea")
+                await until(lambda: "jam" in context["items"])
+
+            await asyncio.gather(wait())
+
+        agent = asyncio.create_task(call_tools(world, task, {"items": items}, [wait_for_edit]))
+        await until(lambda: items)
+        items.append("jam")
+        await agent
+        await task.approve("Pay?")
+        return items[0]
+
+    outcome = outcome_when_strict(comparison, handler)
+    assert outcome.result == "tea"
+    assert "may make it twice" in messages_of(outcome)
 
 
-def check_handler_that_only_waits_beside_a_thread(comparison, call_tools):
-    outcome = outcome_of(comparison, edit_beside_a_thread(call_tools, tool_item="tea"))
-    assert outcome.result == [2, ["tea"]]
+async def beat():
+    for _ in range(60_000):
+        await asyncio.sleep(0.001)
+
+
+def check_heartbeat_beside_a_thread(comparison, call_tools):
+    async def handler(world, task):
+        context = {"items": []}
+        heartbeat = asyncio.create_task(beat())
+        try:
+            await call_tools(world, task, context, [add_slowly])
+        finally:
+            heartbeat.cancel()
+        await task.approve("Pay?")
+        return [task.attempt, context["items"], "call_soon" in vars(asyncio.get_running_loop())]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"], False]
+    assert "run_state_changed" not in codes_of(outcome)
+
+
+def check_parallel_agents_with_threads(comparison, call_tools):
+    async def add_too(context):
+        await add_slowly(context)
+
+    async def handler(world, task):
+        contexts = [{"items": []}, {"items": []}]
+        await asyncio.gather(
+            call_tools(world, task, contexts[0], [add_slowly]),
+            call_tools(world, task, contexts[1], [add_too]),
+        )
+        await task.approve("Pay?")
+        return [task.attempt, contexts]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, [{"items": ["tea"]}] * 2]
     assert "run_state_changed" not in codes_of(outcome)
 
 
 def check_objects_of_a_library(comparison, call_tools):
+    async def roll(context):
+        async with context["limit"]:
+            context["rolls"].put(context["dice"].random())
+
     async def handler(world, task):
-        dice = random.Random(1)
-
-        async def roll(context):
-            context["rolls"].put(dice.random() + context["unused"].size)
-
-        context = {"rolls": queue.Queue(), "unused": argparse.Namespace(size=1)}
+        context = {"rolls": queue.Queue(), "dice": random.Random(1), "limit": asyncio.Semaphore()}
         await call_tools(world, task, context, [roll])
         await task.approve("Pay?")
 
     messages = messages_of(outcome_when_strict(comparison, handler))
-    assert "`variable dice`" in messages and "rolls`" in messages and "unused" not in messages
+    assert "rolls`" in messages and "dice" not in messages and "limit`" not in messages
+
+
+def check_uncommitted_rows(comparison, call_tools):
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = mapped_column(Integer, primary_key=True)
+
+    def open_session():
+        engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
+        Base.metadata.create_all(engine)
+        return Session(engine)
+
+    async def order(context):
+        for name in ("added", "flushed", "committed"):
+            context[name].add(Order())
+        context["flushed"].flush()
+        context["committed"].commit()
+        context["inserted"].execute(insert(Order))
+        context["queried"].query(Order).all()
+
+    names = ["added", "flushed", "inserted", "committed", "queried"]
+
+    async def handler(world, task):
+        await call_tools(world, task, {name: open_session() for name in names}, [order])
+        await task.approve("Pay?")
+
+    messages = messages_of(outcome_when_strict(comparison, handler))
+    assert [name for name in names if f"{name}`" in messages] == ["added", "flushed", "inserted"]
 
 
 def outcome_when_strict(comparison, handler):
@@ -473,7 +524,9 @@ CHECKS = [
     check_buffers_in_a_context,
     check_edits_of_the_handler_beside_a_tool,
     check_edits_of_the_handler_beside_a_thread,
-    check_handler_that_only_waits_beside_a_thread,
+    check_heartbeat_beside_a_thread,
+    check_parallel_agents_with_threads,
+    check_uncommitted_rows,
     check_objects_of_a_library,
     check_cache_of_a_library,
     check_data_that_is_too_large_to_track,

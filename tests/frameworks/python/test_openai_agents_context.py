@@ -192,7 +192,8 @@ async def call_tools(world, task, context, tools):
 
         return function_tool(call, name_override=function.__name__)
 
-    await run(task, Agent("a", tools=list(map(as_tool, tools))), context=context, run_config=config(world))
+    agent = Agent(tools[0].__name__, tools=list(map(as_tool, tools)))
+    await run(task, agent, context=context, run_config=config(world))
 
 
 @pytest.mark.parametrize("check", CHECKS)

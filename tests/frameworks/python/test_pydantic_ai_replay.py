@@ -98,7 +98,8 @@ async def call_tools(world, task, context, tools):
 
         return Tool(call, name=function.__name__)
 
-    await run(task, Agent(model(world), tools=list(map(as_tool, tools))), deps=context)
+    agent = Agent(model(world), name=tools[0].__name__, tools=list(map(as_tool, tools)))
+    await run(task, agent, deps=context)
 
 
 @pytest.mark.parametrize("check", CHECKS)

@@ -22,7 +22,6 @@ from langgraph.types import Command
 
 from .._attempt.attempt import node_output
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.context.handler_code import watching_handler
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._operations.meters import exempt_from_budget
 from .._shared import warnings
@@ -120,11 +119,7 @@ async def run(
 
     token = _graph_approver.set(chosen_approver)
     try:
-        with (
-            metering(task._attempt, cost),
-            approving(chosen_approver, was_ignored=not to),
-            watching_handler(task._attempt, contexts),
-        ):
+        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not to):
             result, state = await _run_to_end(graph_run, ... if input is None else input, questions)
     except Exception as error:
         await graph_run.memory.release_after_error(error)

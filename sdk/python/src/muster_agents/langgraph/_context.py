@@ -11,7 +11,6 @@ from langchain_core.runnables import RunnableConfig
 
 from .._attempt.attempt import Attempt
 from .._frameworks.context.changes import Root
-from .._frameworks.context.members import Inspector
 from .._frameworks.context.steps import restore
 from .._frameworks.context.tracker import Call, RecordedChanges, Tracker
 from .._frameworks.context.variables import HandlerVariables
@@ -29,29 +28,19 @@ class NodeContexts:
         # Graphs commonly share these objects between tasks, so a replay does not insist on their first values.
         values = {**config.get("configurable", {}), "context": options.get("context")}
         self._roots = {name: Root(value, "warn") for name, value in values.items()}
-        self._roots |= HandlerVariables(attempt.stop.handler, self._tracker.inspector).used_by(graph.nodes)
+        self._variables = HandlerVariables(attempt.stop.handler, self._tracker.inspector)
+        self._roots |= self._variables.used_by(graph.nodes)
         self._is_tracking = self._tracker.tracks(self._roots)
         self._running: dict[str, Call] = {}
         # The changes that wait for their node's writes. A node that LangGraph has retried has several.
         self._unwritten: dict[str, list[RecordedChanges]] = {}
-
-    @property
-    def inspector(self) -> Inspector:
-        return self._tracker.inspector
-
-    def before_handler_code(self) -> None:
-        with self._lock:
-            self._tracker.before_handler_code()
-
-    def after_handler_code(self) -> None:
-        with self._lock:
-            self._tracker.after_handler_code()
 
     def begin(self, id: str, name: str, parent_id: str | None) -> None:
         if not self._is_tracking:
             return
         with self._lock:
             call = Call(id, f"the node {name!r}", self._roots, self._running.get(parent_id or ""))
+            call.find_contested_objects = self._variables.watch_handler()
             self._running[id] = call
             self._tracker.begin(call)
 

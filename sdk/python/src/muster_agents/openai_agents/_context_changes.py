@@ -25,7 +25,7 @@ def in_older_format(changes: list[tracked.Change]) -> list[Change]:
     for change in changes:
         # An older release cannot store instances of plain classes, so decoding them fails here.
         with suppress(Fatal):
-            if change["is_data"] and "loss" not in change:
+            if change["is_data"]:
                 converted.append(_convert(change))
     return converted
 

@@ -30,7 +30,7 @@ from pydantic_ai.exceptions import (
 )
 
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.context.steps import begin_tracking, running_agent
+from .._frameworks.context.steps import begin_tracking
 from .._frameworks.memories import SavedMemory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
@@ -153,7 +153,6 @@ async def run(
             metering(task._attempt, cost),
             approving(chosen_approver, was_ignored=not approver),
             watching_delegates(task._attempt),
-            running_agent(task._attempt),
             counted_by_steps(options) as run_options,
         ):
             result = await agent.run(**run_options)

@@ -44,8 +44,8 @@ export interface Change {
   /** If there is no `update`, the reason for that, and the path to the changed object. */
   loss?: string;
   ownerPath?: (string | number)[];
-  /** Whether the loss may be no change of the call's, so that its warning does not stop a strict worker. */
-  isDoubtful?: boolean;
+  /** Whether `update` may include an edit by the handler, which a replay then makes a second time. */
+  isContested?: boolean;
 }
 
 export interface Update {

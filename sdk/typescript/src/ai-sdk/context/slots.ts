@@ -27,9 +27,8 @@ export class Slot {
   readonly includedCalls = new Set<string>();
   /** Whether the value may have been edited while no call was executing, as it is by the handler's own code. */
   hasUnknownAuthor = false;
-  /** Whether the value was certainly edited while no call was executing, and whether at any other time. */
+  /** Whether an edit was seen to come from outside the calls. A call may still have caused it through a callback. */
   hasOutsideEdit = false;
-  hasOtherEdit = false;
   #latest: unknown;
   #pending: PendingEdit[] = [];
 

@@ -5,11 +5,12 @@
 
 import { AsyncLocalStorage, createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import type { Attempt } from "../../worker/attempt/attempt.js";
+import { type Attempt, currentContext } from "../../worker/attempt/attempt.js";
 import { VARIABLES_UNSEEN } from "../../worker/attempt/warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import { isFinished, type StepRecord } from "../../worker/replay/records.js";
 import type { Scope } from "../../worker/replay/scope.js";
+import { currentRun } from "../run.js";
 import { type Change, type Roots, VARIABLE } from "./changes.js";
 import { isClient } from "./members.js";
 import { type Call, type RecordedChanges, Tracker } from "./tracker.js";
@@ -43,15 +44,23 @@ const observer = createHook({
     if (creator) creators.set(resource, creator);
   },
   before() {
-    executingCall()?.tracker.lookQuickly(undefined);
+    executingCall()?.tracker.lookIfParallel(undefined);
+    trackerOfExecutingHandler()?.lookAroundHandler(false);
   },
   after() {
     const executing = executingCall();
-    executing?.tracker.lookQuickly(executing.call);
+    executing?.tracker.lookIfParallel(executing.call);
+    trackerOfExecutingHandler()?.lookAroundHandler(true);
   },
 });
 
 const executingCall = (): TrackedCall | undefined => creators.get(executionAsyncResource());
+
+/** All code of an attempt that is outside its agents counts as the handler's. */
+function trackerOfExecutingHandler(): Tracker | undefined {
+  const attempt = currentContext.getStore()?.attempt;
+  return attempt && !currentRun.getStore() ? states.get(attempt)?.tracker : undefined;
+}
 
 const assignmentTo = (name: string): Change => ({
   label: VARIABLE + name,

@@ -123,9 +123,20 @@ export class Tracker {
     this.#running.add(call);
   }
 
-  /** Looks for edits where that is affordable. Even a single call needs this, because the handler may run beside it. */
-  lookQuickly(active: Call | undefined): void {
-    this.#look(active, true);
+  /** Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable. */
+  lookIfParallel(active: Call | undefined): void {
+    if (this.#looksAroundCalls()) this.#look(active, true, !active);
+  }
+
+  /** Call this before and after each piece of the handler's code. It costs nothing while the handler only waits. */
+  lookAroundHandler(hasRun: boolean): void {
+    if (this.#running.size > 0 && !this.#looksAroundCalls()) this.#look(undefined, true, hasRun);
+  }
+
+  #looksAroundCalls(): boolean {
+    // The handler's other code runs in parallel too, and may edit its variables.
+    const rootNames = [...this.#running].flatMap(({ roots }) => Object.keys(roots));
+    return this.#innermostCalls().length > 1 || rootNames.some((name) => name.startsWith(VARIABLE));
   }
 
   /** Returns the call's changes. `lastOrder` is the `order` of the task's latest record. */
@@ -158,13 +169,14 @@ export class Tracker {
       const reason = change.update
         ? this.#restoreUpdate(call, change, decodeUpdate(change.update), rank)
         : this.#reasonForLoss(call, change);
+      if (!reason && change.isContested) warnings.push(contextChangeContested(call.name, change.label));
       if (!reason) continue;
       this.#markInstanceIncomplete(call, change);
 
       const warning = contextNotRestored(call.name, change.label, reason);
       const isNeeded = change.update ? change.isData : !change.isOptional;
       if (isNeeded) throw new ReplayDiverged(`${warning.message} ${warning.remedy}`);
-      warnings.push(change.isDoubtful ? contextMaybeNotRestored(call.name, change.label) : warning);
+      warnings.push(warning);
     }
     if (untrackedRoots) warnings.push(tooLargeToTrack(untrackedRoots));
 
@@ -178,7 +190,7 @@ export class Tracker {
   }
 
   /** Attributes the edits since the last look. `active` is the call whose code has run since then, if that is known. */
-  #look(active: Call | undefined, isQuick = false): void {
+  #look(active: Call | undefined, isQuick = false, isOutside = false): void {
     const edits = this.#snapshot.takeEdits(isQuick);
     if (edits.length === 0) return;
 
@@ -190,8 +202,7 @@ export class Tracker {
       const slot = this.#slotFor(edit, authors);
       slot.add(edit, keys);
       slot.hasUnknownAuthor ||= !active || edit.isLate;
-      if (!active && !edit.isLate) slot.hasOutsideEdit = true;
-      else slot.hasOtherEdit = true;
+      slot.hasOutsideEdit ||= isOutside && !edit.isLate;
     }
   }
 
@@ -332,7 +343,7 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
     const isFlag = hasNewClient && !target.isData && typeof slot.settled === "boolean";
     if (isFlag || isClient(slot.settled)) continue;
 
-    const isUncertain = slot.hasOutsideEdit || (slot.hasUnknownAuthor && isVariable(route));
+    const isUncertain = slot.hasUnknownAuthor && isVariable(route);
     const encoded = isBesideCredential ? undefined : encodeUpdate(slot, route);
     const update = isUncertain ? undefined : encoded;
     let loss = slot.owner instanceof PrivateFields ? PRIVATE_ASSIGNMENT : UNSTORABLE;
@@ -341,10 +352,9 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
     changes.push({
       label: labelOf(target),
       isData: target.isData,
-      isOptional: !update && (isBesideCredential || isUncertain || isOptional(route, target)),
-      // A replay runs the handler's code again. If no other code has changed the value, it comes out right.
-      ...(slot.hasOutsideEdit && !slot.hasOtherEdit && { isDoubtful: true }),
+      isOptional: !update && (isBesideCredential || isOptional(route, target)),
       includes: [...slot.includedCalls],
+      ...(update && slot.hasOutsideEdit && { isContested: true }),
       ...(update ? { update } : { loss, ownerPath: route.path.map(storableKey) }),
     });
   }
@@ -397,10 +407,13 @@ const contextChangeUncertain = (step: string, label: string): Warning => ({
   stops: true,
 });
 
-const contextMaybeNotRestored = (step: string, label: string): Warning => ({
+/** This warning does not stop a strict worker, because the change may well be the step's own. */
+const contextChangeContested = (step: string, label: string): Warning => ({
   code: "run_state_changed",
-  message: `The replay does not restore \`${label}\`, which code that is not a step changed during the step '${step}'.`,
-  remedy: "If the replay needs that change and does not run that code again, make the change in the tool itself.",
+  message:
+    `The replay repeats a change to \`${label}\` that other code made during the step '${step}'. If that code runs ` +
+    "again, the replay may make the change twice.",
+  remedy: "Make the change in the tool itself, or after run() has returned.",
 });
 
 /** This warning does not stop a strict worker, because most tools only read data of this size. */

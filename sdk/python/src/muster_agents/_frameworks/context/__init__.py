@@ -4,7 +4,9 @@ The *context* is what a framework passes to every tool, such as pydantic-ai's `d
 context and skips the finished tools, so their changes would be missing.
 
     members     which objects are tracked, and how they are read and written
-    opaque      reads buffers and the objects of libraries
+    opaque      reads buffers and the containers of libraries
+    summaries   notices changes to queues, events and database sessions
+    paused_code finds out whether the handler has run during a call
     variables   finds the handler's variables that a tool uses, which are tracked like a context
     credentials recognizes the values that must not be recorded
     snapshot    finds the edits since it last looked
@@ -12,5 +14,4 @@ context and skips the finished tools, so their changes would be missing.
     changes     the recorded form of a change, and the paths that lead to it
     tracker     attributes edits to calls, and restores recorded changes
     steps       connects the tracker to a step
-    handler_code tells the tracker when the handler runs beside a call
 """

@@ -55,6 +55,8 @@ class Change(TypedDict, total=False):
     loss: str
     # Whether the loss may be no real change, so that its warning does not stop a strict worker.
     is_doubtful: bool
+    # Whether the stored value may include an edit by the handler, which a replay then makes a second time.
+    is_contested: bool
     # The calls that may run again, although the value may include their edits.
     includes: list[str]
 

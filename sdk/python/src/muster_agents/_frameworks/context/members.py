@@ -1,8 +1,8 @@
 """Decides which objects in a context are tracked, and reads and writes their members.
 
 *Data* means dicts, lists, sets, tuples, and the public fields of dataclasses and models. The attributes of the
-application's own objects are tracked too. A library's object, such as a NumPy array, is only tracked as a
-whole, and not at all if it holds a connection.
+application's own objects are tracked too. A library's objects are not, because they hold connections and
+other internals. The exception is a container, such as a NumPy array, which is tracked as a whole.
 """
 
 import dataclasses

@@ -1,20 +1,18 @@
-"""Reads the objects whose items are not Python objects, or whose attributes belong to a library.
+"""Reads the containers whose items are not Python objects, or whose attributes belong to a library.
 
 A *buffer* is a `bytearray`, an `array.array` or a NumPy array of numbers. A replay can write its bytes back. Any
-other object, such as a data frame, is only compared by a checksum of its pickle. The pickle is not stored,
+other container, such as a data frame, is only compared by a checksum of its pickle. The pickle is not stored,
 because loading one from the server could run any code.
 """
 
 import array
-import asyncio
 import functools
 import io
 import pickle
-import queue
-import threading
-import types
 import zlib
 from typing import Any, NamedTuple
+
+from .summaries import has_summary, summary_of
 
 STATE = "<opaque state>"
 """The key of the only member of an opaque container. That member is its bytes, or else a `Checksum`."""
@@ -24,20 +22,6 @@ READ_BYTES_MAX = 16 * 1024 * 1024
 # Each step that changes a buffer stores the whole buffer.
 _STORED_BYTES_MAX = 256 * 1024
 _DATA_PACKAGES = ("numpy", "pandas")
-# The objects of these packages are the bookkeeping of an agent framework, an ORM or the interpreter. Pickling a
-# response of `requests` would download its body.
-_UNREAD_PACKAGES = (
-    "muster_agents",
-    "agents",
-    "pydantic_ai",
-    "langgraph",
-    "sqlalchemy",
-    "django",
-    "requests",
-    "builtins",
-    "logging",
-    "typing",
-)
 # The usual size of one value in a data frame.
 _CELL_BYTES = 8
 
@@ -68,16 +52,8 @@ class _ChecksumFile:
         self.checksum = zlib.crc32(content, self.checksum)
 
 
-@functools.lru_cache(maxsize=1024)
 def is_opaque_class(cls: type) -> bool:
-    if is_container_class(cls):
-        return True
-    if cls.__module__.partition(".")[0] in _UNREAD_PACKAGES or cls.__name__ == "memmap":
-        return False
-    # A class with a hash of its own stands for a value that never changes, such as a date.
-    has_own_hash = any(vars(base).get("__hash__") for base in cls.__mro__[:-1])
-    is_code = issubclass(cls, types.ModuleType) or any("__call__" in vars(base) for base in cls.__mro__)
-    return not has_own_hash and not is_code
+    return is_container_class(cls) or has_summary(cls)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -108,16 +84,14 @@ def _package_of(value: Any) -> str:
 
 def state_of(container: Any, bytes_max: int) -> bytes | Checksum | None:
     """Returns None if the container cannot be pickled, which means that it is a client, such as that of Redis."""
+    cls: type = type(container)
+    if has_summary(cls):
+        return None if (summary := summary_of(container)) is None else Checksum(summary, 0)
+
     # A file's pickle includes its position, which merely reading the file changes.
     if isinstance(container, io.StringIO | io.BytesIO):
         content = None if container.closed else container.getvalue()
         return Checksum(None, 0) if len(content or "") > bytes_max else _checksum_of(content, bytes_max)
-
-    # These cannot be pickled, but a handler that waits for them depends on what a tool has done to them.
-    if isinstance(container, asyncio.Event | threading.Event):
-        return Checksum(int(container.is_set()), 0)
-    if isinstance(container, asyncio.Queue | queue.Queue | queue.SimpleQueue):
-        return Checksum(container.qsize(), 0)
 
     # Pickling may begin with a copy of all the data, so the limit is checked first.
     if _known_bytes(container) > bytes_max:

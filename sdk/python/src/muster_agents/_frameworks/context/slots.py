@@ -42,9 +42,8 @@ class Slot:
     has_unrecorded_author: bool = False
     # Whether the value may have been edited while no call was executing, as it is by the handler's own code.
     has_unknown_author: bool = False
-    # Whether the value was edited while the handler's own code was executing, and whether at any other time.
-    has_handler_edit: bool = False
-    has_other_edit: bool = False
+    # Whether an edit was merely found during a call, instead of being seen to come from the call's coroutine.
+    has_presumed_author: bool = False
 
     def add(self, edit: Edit, authors: Set[str]) -> None:
         self.latest = edit.after

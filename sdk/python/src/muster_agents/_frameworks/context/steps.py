@@ -4,7 +4,7 @@ import asyncio
 import json
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -15,7 +15,6 @@ from ..._replay.records import is_finished, state_of
 from ..._replay.scope import Scope
 from ..._shared.errors import ReplayDiverged
 from .changes import Change, Roots
-from .handler_code import watching_handler
 from .tracker import Call, RecordedChanges, Tracker
 from .variables import HandlerVariables
 
@@ -47,11 +46,6 @@ def begin_tracking(attempt: Attempt) -> None:
     if attempt not in _states:
         _states[attempt] = _AttemptState()
     _handler_variables.set(HandlerVariables(attempt.stop.handler, _states[attempt].tracker.inspector))
-
-
-def running_agent(attempt: Attempt) -> AbstractContextManager[None]:
-    """An adapter puts this around the agent's run, so that the handler's edits are not taken for a tool's."""
-    return watching_handler(attempt, _states[attempt].tracker)
 
 
 def variables_used_by(code: Any) -> Roots:
@@ -118,6 +112,8 @@ class TrackedStep:
             await self._attempt.changed.until(lambda: self._attempt.replay.may_commit(scope))
             return result
 
+        if variables := _handler_variables.get(None):
+            call.find_contested_objects = variables.watch_handler()
         tracker.begin(call, self._state.active)
         token = _current_call.set(call)
         has_failed = True
@@ -159,11 +155,7 @@ class TrackedStep:
 
     def take_lost_data(self) -> list[Change]:
         """Removes and returns the changes to data that cannot be stored. The caller must fail the step for them."""
-        lost = [
-            change
-            for change in self.changes
-            if "loss" in change and change["is_data"] and not change["is_optional"]
-        ]
+        lost = [change for change in self.changes if "loss" in change and change["is_data"]]
         if lost:
             state = self._attempt.scope().state
             others = [change for change in self.changes if change not in lost]

@@ -7,7 +7,7 @@ several agents may share a context. This module does no I/O.
 import itertools
 import json
 import types
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
@@ -18,7 +18,7 @@ from ..._shared.errors import Fatal, ReplayDiverged
 from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
 from .credentials import has_certain_credential, has_credential
 from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
-from .opaque import STATE, is_buffer, may_be_cache
+from .opaque import STATE, Checksum, is_buffer, may_be_cache
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
@@ -58,6 +58,8 @@ class Call:
     is_unobserved: bool = True
     # The values that the call has changed, directly or through the calls inside it. The dict is an ordered set.
     addresses: dict[_Address, None] = field(default_factory=dict)
+    # Returns the `id()` of each object that the handler's own code may have changed since the call began.
+    find_contested_objects: Callable[[], Container[int]] = frozenset
     # What the task must be told when the call has ended.
     found_warnings: list[warnings.WorkerWarning] = field(default_factory=list)
 
@@ -111,20 +113,16 @@ class Tracker:
 
     def look_if_parallel(self, active: Call | None) -> None:
         """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
-        # The handler's other code runs in parallel too, and may edit its variables.
-        has_variables = any(name.startswith(VARIABLE) for call in self._running for name in call.roots)
+        # The handler's other code runs in parallel too, and may edit its variables. A quick look skips opaque ones.
+        has_variables = any(
+            name.startswith(VARIABLE) and STATE not in (self._snapshot.members_of(root.value) or {})
+            for call in self._running
+            for name, root in call.roots.items()
+        )
         if has_variables or len(self._innermost_calls()) > 1:
             self.look(active, is_quick=True)
 
-    def before_handler_code(self) -> None:
-        self.look(is_quick=True)
-
-    def after_handler_code(self) -> None:
-        self.look(is_quick=True, is_after_handler=True)
-
-    def look(
-        self, active: Call | None = None, is_quick: bool = False, is_after_handler: bool = False
-    ) -> None:
+    def look(self, active: Call | None = None, is_quick: bool = False) -> None:
         """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
         if not (edits := self._snapshot.take_edits(is_quick)):
             return
@@ -138,10 +136,7 @@ class Tracker:
             slot = self._slot_for(edit, edit_authors)
             slot.add(edit, {author.key for author in edit_authors})
             slot.has_unknown_author |= is_author_unknown
-            if is_after_handler and not edit.is_late:
-                slot.has_handler_edit = True
-            else:
-                slot.has_other_edit = True
+            slot.has_presumed_author |= not is_quick or active is None or edit.is_late
             slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
@@ -199,6 +194,7 @@ class Tracker:
             if any(self._is_credential(route, slot) for slot in slots_by_owner[id(route.value)])
         }
 
+        contested_ids = call.find_contested_objects()
         changes_by_root: dict[str, list[Change]] = {}
         for route in routes:
             slots = slots_by_owner[id(route.value)]
@@ -207,7 +203,10 @@ class Tracker:
                     self._check_repeated_change(call, slot, route)
                 self._check_stored_credential(call, slot, route)
             root_changes = changes_by_root.setdefault(route.path[0], [])
-            root_changes += self._changes_at(route, slots, _group_of(route) in groups_with_credential)
+            is_contested = _is_among(contested_ids, route, call.roots)
+            root_changes += self._changes_at(
+                route, slots, _group_of(route) in groups_with_credential, is_contested
+            )
 
         changes: list[Change] = []
         for name, root_changes in changes_by_root.items():
@@ -265,7 +264,7 @@ class Tracker:
     def _check_stored_credential(self, call: Call, slot: Slot, route: Route) -> None:
         """Reports a credential in a context's data. It is stored, because later tools may depend on it."""
         target = route.to(slot.key, None, self._inspector)
-        if not target.is_data or slot.has_unrecorded_author or slot.has_handler_edit:
+        if not target.is_data or slot.has_unrecorded_author:
             return
         if has_certain_credential(target.path, slot.appended_items() or slot.settled, self._inspector):
             call.found_warnings.append(warnings.credential_stored(call.subject, target.label))
@@ -292,20 +291,19 @@ class Tracker:
         slots = ((key, self._slots.get((id(owner), key))) for key in members)
         return members | {key: slot.settled for key, slot in slots if slot}
 
-    def _changes_at(self, route: Route, slots: list[Slot], is_beside_credential: bool) -> list[Change]:
+    def _changes_at(
+        self, route: Route, slots: list[Slot], is_beside_credential: bool, is_contested: bool
+    ) -> list[Change]:
         changes: list[tuple[Slot, Change]] = []
         has_new_resource = False
         for slot in slots:
+            # For example, the call has added a row to a session and then committed it.
+            if isinstance(slot.settled, Checksum) and slot.settled == slot.first:
+                continue
+
             target = route.to(slot.key, None, self._inspector)
             change: Change = {"label": target.label, "is_data": target.is_data}
-            if slot.has_handler_edit:
-                # A replay runs the handler's code again. If no other code has changed the value, it comes out right.
-                change |= {
-                    "loss": _UNCERTAIN_AUTHOR,
-                    "is_optional": True,
-                    "is_doubtful": not slot.has_other_edit,
-                }
-            elif slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
+            if slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
                 change |= {"loss": _UNCERTAIN_AUTHOR, "is_optional": True}
             elif is_beside_credential and not target.is_data:
                 change |= {"loss": _CREDENTIAL, "is_optional": True}
@@ -322,6 +320,8 @@ class Tracker:
                 change["path"] = self._encoded_path(route)
                 if slot.key == STATE and may_be_cache(slot.owner):
                     change["is_doubtful"] = True
+            elif is_contested and slot.has_presumed_author:
+                change["is_contested"] = True
             if slot.included_calls:
                 change["includes"] = sorted(slot.included_calls)
             changes.append((slot, change))
@@ -351,6 +351,8 @@ class Tracker:
                 if is_needed:
                     raise ReplayDiverged(f"{warning.message} {warning.remedy}")
                 found_warnings.append(warning)
+            elif change.get("is_contested"):
+                found_warnings.append(warnings.context_change_contested(call.subject, change["label"]))
 
         outer_calls = call.lineage[1:]
         for edit in self._snapshot.take_edits():
@@ -418,6 +420,20 @@ def _is_optional(owner: Route, target: Route) -> bool:
         return True
     # An object that holds a connection is a client.
     return target.is_private or target.is_variable or is_resource(owner.value)
+
+
+def _is_among(ids: Container[int], route: Route, roots: Roots) -> bool:
+    """The root counts too, because the search that has found the ids may have stopped inside it."""
+    root = roots[route.path[0]].value
+    # A frame shows the value in a cell, but not the cell itself.
+    is_assignable = isinstance(root, types.CellType) and id(_content_of(root)) in ids
+    return is_assignable or id(root) in ids or id(route.value) in ids
+
+
+def _content_of(cell: types.CellType) -> Any:
+    with suppress(ValueError):
+        return cell.cell_contents
+    return MISSING
 
 
 def _group_of(route: Route) -> int | None:

@@ -13,14 +13,15 @@ import inspect
 import sys
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from types import CellType, CodeType, FrameType, FunctionType, ModuleType
+from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from .changes import VARIABLE, Root, Roots
 from .members import Inspector, length_of
 from .opaque import is_container_class, is_opaque_class
+from .paused_code import PausedCode, module_of, variables_in
 
 # The most references that a search for a tool's functions, or for shared objects, follows.
 _REFERENCES_MAX = 10_000
@@ -41,8 +42,9 @@ class HandlerVariables:
     """Create this while the application's code is on the stack."""
 
     def __init__(self, handler: "asyncio.Task[Any] | None", inspector: Inspector) -> None:
+        self._handler = handler
         self._inspector = inspector
-        frames = dict.fromkeys([*_calling_frames(), *reversed(paused_frames(handler))])
+        frames = dict.fromkeys([*_calling_frames(), *reversed(_paused_frames(handler))])
         # The innermost frame comes first.
         self._frames = [frame for frame in frames if inspector.is_application_module(module_of(frame))]
         # Holding a searched object keeps Python from reusing its id.
@@ -53,6 +55,16 @@ class HandlerVariables:
         if id(code) not in self._roots_by_code:
             self._roots_by_code[id(code)] = (code, self._find_roots(code))
         return self._roots_by_code[id(code)][1]
+
+    def watch_handler(self) -> Callable[[], Container[int]]:
+        """Returns a function that finds the `id()` of each object that the handler may have changed since now."""
+        paused_code = PausedCode(self._handler, self._frames, self._inspector)
+
+        def find_objects() -> Container[int]:
+            values = variables_in(paused_code.resumed_frames())
+            return _Reach(values, self._contents_of_variable, _REFERENCES_MAX).by_id
+
+        return find_objects
 
     def _find_roots(self, code: Any) -> Roots:
         if not any(map(self._has_candidates, self._frames)):
@@ -99,7 +111,7 @@ class HandlerVariables:
 
     def _contents_of_shared(self, value: Any) -> list[Any]:
         cls: type = type(value)
-        # The internals of a library's clients would use up the search's limit.
+        # The items of a shared queue may still belong to one attempt.
         is_searched = (
             is_container_class(cls)
             or issubclass(cls, _COLLECTIONS)
@@ -107,9 +119,9 @@ class HandlerVariables:
         )
         return gc.get_referents(value) if is_searched else []
 
-
-def module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", ""))
+    def _contents_of_variable(self, value: Any) -> list[Any]:
+        is_code = type(value) in (FunctionType, MethodType, CellType, functools.partial)
+        return _contents_of_code(value) if is_code else self._contents_of_shared(value)
 
 
 def _calling_frames() -> Iterator[FrameType]:
@@ -120,8 +132,8 @@ def _calling_frames() -> Iterator[FrameType]:
             yield frame
 
 
-def paused_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
-    """Returns the frames of an asyncio task that is waiting, as the handler does in `gather`."""
+def _paused_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
+    """Returns the frames of the handler if it waits for another asyncio task, as it does in `gather`."""
     frames = []
     coroutine: Any = task.get_coro() if task else None
     while frame := getattr(coroutine, "cr_frame", None):
