@@ -133,6 +133,26 @@ describe("events", () => {
     assert.doesNotMatch(JSON.stringify([turns, await chunksOf(fleet, turn)]), /private/);
   });
 
+  test("warn their task if a client repeats a key with another body, even after the task has ended", async () => {
+    const { fleet, worker, claimed, send, untaken, urlOf } = await working();
+    const claim = await claimed();
+    const { task } = claim;
+    const codes = async () => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
+    const url = await urlOf(task, "shipped");
+    for (const body of ["try 1", "try 2"]) assert.equal(await post(url, body, { "webhook-id": "1" }), 200);
+    await send(task, "paid", { a: 1, b: 2 }, "k");
+    await send(task, "paid", { b: 2, a: 1 }, "k");
+    await send(task, "noted", "x".repeat(3_000), "k");
+    await send(task, "noted", "x".repeat(3_000), "k");
+    assert.deepEqual(await codes(), []);
+
+    assert.equal((await send(task, "paid", { a: 1, b: 3 }, "k")).data.existed, true);
+    assert.deepEqual([await codes(), (await untaken(task)).length], [["event_ignored"], 1]);
+    await act(worker, "complete", claim);
+    assert.equal((await send(task, "noted", "x", "k")).data.existed, true);
+    assert.deepEqual(await codes(), ["event_ignored", "event_ignored"]);
+  });
+
   test("reach the caller's tasks with some tags, their children and failed ones, once for each key", async () => {
     const [{ fleet, worker, claimed, untaken, send }, other] = [await working(), await working()];
     const tags = { order: "7" };

@@ -344,6 +344,25 @@ describe("schedules", () => {
     assert.deepEqual(await warningsOf(fleet, third), ["budget_not_inherited"]);
   });
 
+  test("a worker is warned if it replaces a pending reminder with another one, except in a debounce", async () => {
+    const { fleet, schedules } = await chatting();
+    const worker = await fleet.worker();
+    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
+    const { task } = await worker.next();
+    const remind = (name, input, timing) =>
+      fleet.ok(
+        worker.agent,
+        `PUT /${task.id}/schedules/${name}`,
+        schedules.body({ after_ms: DAY_MS, ...timing, task: { input } }),
+      );
+
+    for (const input of ["a", "b"]) await remind("debounce", input, { latest_ms: 2 * DAY_MS });
+    for (const after_ms of [DAY_MS, 2 * DAY_MS]) await remind("reminder", "invoice", { after_ms });
+    assert.deepEqual(await warningsOf(fleet, task), []);
+    await remind("reminder", "dentist");
+    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced"]);
+  });
+
   test("a task that bypasses the queues is warned too, and can still complete", async () => {
     const fleet = await world.fleet();
     const [provider, recipient] = [await fleet.agent(), await fleet.agent()];

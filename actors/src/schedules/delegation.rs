@@ -12,10 +12,11 @@
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::schedules::request::ScheduleRequest;
-use muster_protocol::schedules::schedule::schedule_id;
+use muster_protocol::schedules::schedule::{Schedule, schedule_id};
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::record::TaskRequest;
@@ -80,6 +81,30 @@ impl Delegation {
     }
 }
 
+/// Describes the runs that a declaration has removed, if a handler that uses a fixed name for its
+/// schedules may not expect that.
+fn describe_lost_runs(replaced: &Schedule, declared: &ScheduleView) -> Option<&'static str> {
+    replaced.next_time?;
+    let earlier = &replaced.definition;
+
+    // An end user's conversations share the names of schedules.
+    if earlier.conversation != declared.conversation {
+        return Some("a schedule of another conversation, whose remaining runs will not happen");
+    }
+
+    // A schedule that keeps its input is only moved, and a debounce is meant to drop earlier inputs.
+    let is_debounce = earlier.latest_at.is_some() || declared.latest_at.is_some();
+    let has_other_input = input_of(&earlier.task) != input_of(&declared.task);
+    if !earlier.timing.repeats() && !is_debounce && has_other_input {
+        return Some("a one-time schedule with another input, whose run will not happen");
+    }
+    None
+}
+
+fn input_of(task: &Json) -> Option<serde_json::Value> {
+    task.parse::<TaskRequest>().ok()?.input?.parse().ok()
+}
+
 impl Schedules {
     /// Declares a schedule for the end user of a worker's task. Its runs take place in the task's
     /// conversation, unless the request says otherwise.
@@ -96,19 +121,12 @@ impl Schedules {
         let replaced = if_found(self.get(id).await)?;
         let declared = Box::pin(self.declare(delegation.declarer(), name, request)).await?;
 
-        // An end user's conversations share the names of schedules. A handler that uses a fixed
-        // name may not expect to remove the reminder of another conversation.
         if let Some(replaced) = replaced
-            && replaced.next_time.is_some()
-            && replaced.definition.conversation != declared.conversation
+            && let Some(lost_runs) = describe_lost_runs(&replaced, &declared)
         {
-            let message = format!(
-                "The schedule '{}' has replaced a schedule of another conversation, whose remaining runs \
-                 will not happen.",
-                declared.name
-            );
-            let remedy = "To keep both, put the conversation's name into the schedule's name. To move a \
-                 schedule, delete it first.";
+            let message = format!("The schedule '{}' has replaced {lost_runs}.", declared.name);
+            let remedy = "To keep both, give each schedule its own name. To replace a schedule on \
+                 purpose, delete it first. For a debounce, pass `latest`.";
             self.warn(delegation, "schedule_replaced", message, remedy)
                 .await?;
         }

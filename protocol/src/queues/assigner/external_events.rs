@@ -27,11 +27,14 @@ impl Assigner<'_> {
         let task = job.task().ok_or(ErrorCode::NotFound)?;
         let provider = task.provider;
 
-        let arrival =
-            self.inboxes
-                .entry(task_id)
-                .or_default()
-                .add(event, task, &self.batch.limits)?;
+        let inbox = self.inboxes.entry(task_id).or_default();
+        let arrival = inbox.add(event, task, &self.batch.limits)?;
+
+        // The sender still gets success, because it may only have repeated the event with a new
+        // timestamp.
+        if matches!(arrival, EventArrival::Repeated(_)) && inbox.has_other_body(event) {
+            job.warn_of_ignored_event(&event.name, self.batch.now);
+        }
 
         if matches!(arrival, EventArrival::New(_)) {
             job.apply_signal(

@@ -23,6 +23,9 @@ pub struct EventInbox {
     /// Maps idempotency keys to the numbers of stored events. Contains only the keys that this
     /// transaction's new events use.
     pub numbers_by_key: HashMap<EventKey, u32>,
+    /// The bodies of those events in `numbers_by_key` that a client has sent. Callbacks are omitted,
+    /// because a service may change a body when it repeats a delivery.
+    pub client_bodies_by_key: HashMap<EventKey, Vec<u8>>,
     /// Maps event names to the number of the newest event with that name. The store loads only the
     /// names that a worker asks to wait for in this transaction.
     pub last_number_by_name: HashMap<String, u32>,
@@ -90,6 +93,21 @@ impl EventInbox {
         self.last_number_by_name
             .insert(event.name.clone(), self.last_number);
         Ok(EventArrival::New(self.last_number))
+    }
+
+    /// Returns whether a client has already sent an event with this key, but with another body.
+    #[must_use]
+    pub fn has_other_body(&self, event: &NewEvent) -> bool {
+        let Some(stored_body) = event
+            .key
+            .and_then(|key| self.client_bodies_by_key.get(&key))
+        else {
+            return false;
+        };
+
+        // A sender that serializes its event again may change the order of the fields.
+        let parse = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).ok();
+        *stored_body != event.body && parse(stored_body) != parse(&event.body)
     }
 
     /// Looks for an awaited event that has arrived, but that the worker has not seen yet. Returns

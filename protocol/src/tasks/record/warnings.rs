@@ -48,6 +48,8 @@ pub const KNOWN_CODES: &[&str] = &[
     "descendant_not_cancelled",
     "dispute_waived",
     "error_not_restored",
+    "event_ignored",
+    "error_text_shared",
     "event_unread",
     "handler_restarted",
     "handoff_overlaps",
@@ -86,6 +88,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "store_restored",
     "summary_unusable",
     "task_restarted",
+    "tool_repeated",
     "undo_not_run",
     "usage_missing",
 ];
@@ -143,6 +146,20 @@ impl NewWarning {
         Self {
             code: "question_for_other_owner".into(),
             message: LossyString(to_short_line(&message)),
+            remedy: LossyString(remedy.into()),
+        }
+    }
+
+    /// Returns the warning for a seller whose buyer can read a text that was not written for it.
+    #[must_use]
+    pub fn error_text_shared() -> Self {
+        let message = "The task's client has another owner, and can read the message of an error \
+                       that the handler did not write for it.";
+        let remedy = "Check the message for secrets. Catch such errors, also inside steps, and raise \
+                      `Fatal` or `Retry` with a message that the client may read.";
+        Self {
+            code: "error_text_shared".into(),
+            message: LossyString(message.into()),
             remedy: LossyString(remedy.into()),
         }
     }
@@ -259,6 +276,11 @@ impl TaskWarning {
     #[must_use]
     pub fn is_from_server(&self, code: &str) -> bool {
         self.author.is_none() && self.code == code
+    }
+
+    #[must_use]
+    pub fn code(&self) -> &str {
+        &self.code
     }
 
     /// Returns the warning's label in the metric. Workers choose their codes, but cannot add series.

@@ -11,6 +11,14 @@ use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
 use crate::tasks::record::{Side, TaskStatus};
 
+/// The task that had an idempotency key before a new task has reused the key.
+#[derive(Clone, Copy, Debug)]
+pub enum FormerKeyHolder {
+    /// This task is so old that its key has expired.
+    Old(TaskId),
+    Erased,
+}
+
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
     /// the warning, or has no queue record.
@@ -36,19 +44,25 @@ impl Job {
         self.warn_at_creation(warning);
     }
 
-    /// Warns a new task that the task `earlier` had the same idempotency key, which has expired.
+    /// Warns a new task that an earlier task had the same idempotency key, which is no longer in force.
     /// The client may reuse its keys on purpose, but it may also have repeated its request late.
-    pub fn warn_of_expired_key(&mut self, earlier: TaskId) {
+    pub fn warn_of_expired_key(&mut self, earlier: FormerKeyHolder) {
         let Some(task) = self.task() else {
             return;
         };
 
-        let warning = TaskWarning::from_server(
-            "key_expired",
-            format!(
-                "The task {earlier} had the same idempotency key. That key expired after 24 hours, so \
+        let message = match earlier {
+            FormerKeyHolder::Old(id) => format!(
+                "The task {id} had the same idempotency key. That key expired after 24 hours, so \
                  this is a second task."
             ),
+            FormerKeyHolder::Erased => {
+                "A task that has been deleted had the same idempotency key, so this is a second task.".to_owned()
+            }
+        };
+        let warning = TaskWarning::from_server(
+            "key_expired",
+            message,
             "If you repeated the request, cancel this task. Otherwise, give each task its own key.",
             task.created_at,
         );
@@ -88,6 +102,20 @@ impl Job {
         (self.state.has_external_events || is_retry)
             && self.state.status() == TaskStatus::Completed
             && self.has_just_ended()
+    }
+
+    /// Warns of an event that counts as a duplicate, although its body differs.
+    pub fn warn_of_ignored_event(&mut self, name: &str, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "event_ignored",
+            format!(
+                "An event '{name}' was ignored because an earlier event has the same key, although \
+                 their bodies differ."
+            ),
+            "If the event was a new one, send it again with a key of its own.",
+            now,
+        );
+        self.warn(warning, now);
     }
 
     /// Warns a completed task of an event that arrived after its handler had stopped waiting for it.

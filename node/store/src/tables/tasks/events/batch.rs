@@ -30,10 +30,12 @@ pub async fn read_inboxes(
     let mut inboxes: HashMap<TaskId, EventInbox> = HashMap::new();
     let mut recipients = Vec::new();
     let mut idempotency_keys = Vec::new();
+    let mut body_bytes_max = 0;
     for (task, event) in &batch.events {
         if let JobEvent::ExternalEvent(new_event) = event {
             recipients.push(*task);
             idempotency_keys.extend(new_event.key);
+            body_bytes_max = body_bytes_max.max(new_event.body.len());
         } else if let Some(awaited) = event.awaited_events() {
             let newest = newest_by_name(sql, *task, awaited).await?;
             inboxes
@@ -48,9 +50,13 @@ pub async fn read_inboxes(
         return Ok(inboxes);
     }
 
+    // A stored body that is far longer than the new one is not the same JSON in another layout.
+    // Cutting it keeps a small event from loading a large one for each task.
+    let compared_bytes = 4 * body_bytes_max + 1024;
     let params = [
         Value::ids(recipients.iter().copied()),
         Value::Ids(idempotency_keys),
+        compared_bytes.into(),
     ];
     let last_number_query = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
     let last_numbers: Vec<(TaskId, u32)> = sql
@@ -63,15 +69,26 @@ pub async fn read_inboxes(
         inboxes.entry(task).or_default().last_number = last_number;
     }
 
-    let keys_query = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
-    let used_keys: Vec<(TaskId, EventKey, u32)> = sql.many(keys_query, &params, read).await?;
-    for (task, key, number) in used_keys {
-        inboxes
-            .entry(task)
-            .or_default()
-            .numbers_by_key
-            .insert(key, number);
+    let keys_query =
+        "SELECT task, key, number, CASE WHEN headers IS NULL THEN substr(body, 1, ?3) END FROM task_events
+        WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
+    let used_keys: Vec<(TaskId, EventKey, u32, Vec<u8>)> = sql
+        .many(keys_query, &params, |row| {
+            Ok((
+                row.take()?,
+                row.take()?,
+                row.take()?,
+                row.cell()?.bytes().to_vec(),
+            ))
+        })
+        .await?;
+    for (task, key, number, client_body) in used_keys {
+        let inbox = inboxes.entry(task).or_default();
+        inbox.numbers_by_key.insert(key, number);
+        // Null is read as empty, and a client's JSON is never empty.
+        if !client_body.is_empty() {
+            inbox.client_bodies_by_key.insert(key, client_body);
+        }
     }
 
     // An event for an ended task is meant for that task's retry, if there is one.
