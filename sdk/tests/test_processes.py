@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import unittest
+from unittest import mock
 
 from muster_agents import run_process
 
@@ -33,6 +34,12 @@ class Processes(unittest.IsolatedAsyncioTestCase):
                 worker.kill()
                 connection.settimeout(30)
                 self.assertEqual(connection.recv(1), b"")
+
+    async def test_a_system_that_cannot_guard_commands_is_logged_once(self):
+        with mock.patch("shutil.which", return_value=None), self.assertLogs("muster_agents") as logs:
+            await run_process("true")
+            await run_process("true")
+        self.assertEqual(["if its worker is killed" in line for line in logs.output], [True])
 
     async def test_a_background_process_does_not_hold_the_call(self):
         done = await asyncio.wait_for(run_process("sh", "-c", "sleep 60 & echo $!"), 30)

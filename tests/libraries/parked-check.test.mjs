@@ -114,7 +114,8 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.deepEqual(Object.fromEntries(found), Object.fromEntries(cases.map(({ name, finds }) => [name, finds])));
       assert.equal(counts.diverges, cases.filter(({ finds }) => finds[0] === "diverges").length);
       assert.ok(worker.err.includes(STEP_RAN));
-      assert.equal(check.err.trim(), OUTSIDE_RAN);
+      assert.match(check.err, /steps named 'looped' to their records by position/);
+      assert.equal(check.err.replaceAll(/.* to their records by position.*/g, "").trim(), OUTSIDE_RAN);
       assert.deepEqual(await states(), before);
 
       await project.worker(settings);

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { until } from "../harness/server.mjs";
 import { BEGAN, begin, ONE_SLOT, openGate, step } from "./lib/long-running.mjs";
-import { failureOf, onNode, textOf } from "./lib/project.mjs";
+import { failureOf, onNode, textOf, warningsOf } from "./lib/project.mjs";
 
 const onThread = (...script) => ["onThread", script];
 
@@ -29,6 +29,22 @@ describe("threads in a Rust worker", { concurrency: 3 }, () => {
     assert.match((await failureOf(spawning)).message, /run_blocking/);
     const panicking = await project.submit([step("shell", onThread(["exit"]))], { tries_max: 1 });
     assert.match((await failureOf(panicking)).details.last_error.message, /the tool gave up/);
+  });
+
+  test("an undo waits and warns if its step's request has timed out, but not after another error", async (t) => {
+    const project = await withWorker(t, { undos: { charge: [] } });
+    async function warningsAfter(message) {
+      const task = await project.submit([["stepWith", { name: "charge", undo: "script" }, [["fatal", message]]]]);
+      await failureOf(task);
+      await until("the undo has ended", async () => {
+        const { cleanups } = await project.get(`/tasks/${task.id}/cleanups`);
+        return cleanups[0].task_status === "completed";
+      });
+      return warningsOf(task);
+    }
+
+    assert.deepEqual(await warningsAfter("the card was declined"), []);
+    assert.deepEqual(await warningsAfter("error sending request: operation timed out"), ["cleanup_started_early"]);
   });
 
   test("a thread that outlives its step cannot write into the answer", async (t) => {

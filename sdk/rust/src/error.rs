@@ -22,6 +22,14 @@ pub(crate) const ERROR_BYTES_MAX: usize = 16 * 1024;
 /// An error keeps at most this many of its sources, because a chain of sources can be circular.
 const CAUSES_MAX: usize = 32;
 const STRICT_STOP: &str = "strict_stop";
+/// How the standard library, Tokio and common HTTP and gRPC clients describe a timeout.
+const TIMEOUT_PHRASES: [&str; 5] = [
+    "timed out",
+    "timedout",
+    "timeout",
+    "deadline has elapsed",
+    "deadline exceeded",
+];
 
 /// The fields of [`Error::details`] that the library itself acts on.
 #[derive(Default, Deserialize)]
@@ -298,6 +306,18 @@ impl Error {
     /// Returns whether this error is `original`, or wraps `original` as one of its causes.
     pub(crate) fn stems_from(&self, original: &Self) -> bool {
         self == original || self.causes.contains(&original.message)
+    }
+
+    /// Returns whether a client seems to have given up waiting for a response. Only the messages of
+    /// an error's causes are kept, and each client has its own wording.
+    pub(crate) fn is_client_timeout(&self) -> bool {
+        // Such an error comes from Muster or from another task, and not from the handler's request.
+        if self.code.is_some() && !self.has_own_code {
+            return false;
+        }
+
+        let text = format!("{} {self:#}", self.code().unwrap_or_default()).to_lowercase();
+        TIMEOUT_PHRASES.iter().any(|phrase| text.contains(phrase))
     }
 
     pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {

@@ -36,6 +36,7 @@ export const CHECK_CASES = {
     finds: ["ok"],
   },
   "a caught error": { script: [["try", [step("a", write("half"), ["throw", "no"])]], approve()], finds: ["ok"] },
+  "a loop without ids": { script: [step("looped"), step("looped"), approve()], finds: ["ok"] },
   "steering messages": { script: [step("a"), ["pending"], approve()], finds: ["ok"] },
   "a finished child, and an open one": { script: [call(write("x")), call(["ask", "Well?"])], finds: ["ok"] },
   "a started child": { script: [step("a", ["start", [["value", 1]]]), approve()], finds: ["ok"] },

@@ -115,9 +115,28 @@ export const WARNING_CASES = {
     assert.deepEqual(await warningsWhenParked(afterInnerStep), ["step_restarted"]);
     const afterBlockingCall = step("outer", ["block", 80], noting("draft"), sleep);
     assert.deepEqual(await warningsWhenParked(afterBlockingCall), ["step_restarted"]);
+    const afterLaterCall = step("outer", noting("draft"), ["block", 80], sleep);
+    assert.deepEqual(await warningsWhenParked(afterLaterCall), ["step_restarted"]);
+    const afterSlowInnerStep = step("outer", step("draft", ["block", 80]), sleep);
+    assert.deepEqual(await warningsWhenParked(afterSlowInnerStep), []);
     const timed = ["stepWith", { name: "outer", timeoutMs: 60_000 }, [noting("mail"), sleep]];
     assert.deepEqual(await warningsWhenParked(timed), ["option_ignored"]);
     await assertStopped(await project.submit([step("mail", ["pause", 5], sleep)]), "step_restarted");
+  },
+
+  async "a replay that tells steps apart only by their order is logged once, and stops no task"(projects) {
+    const project = await projects.fresh();
+    const worker = await project.worker(STRICT);
+    const withId = (id) => ["stepWith", { name: "keyed", id }, []];
+    const script = [step("single"), withId("a"), withId("b"), step("looped"), step("looped"), step("looped")];
+    for (let round = 0; round < 2; round++) {
+      const task = await project.submit([...script, ["first", [["retry", 0]]]]);
+      await task.result();
+      assert.deepEqual(await warningsOf(task), []);
+    }
+
+    await worker.says(/by position/);
+    assert.deepEqual((worker.out + worker.err).match(/steps named '\w+'/g), ["steps named 'looped'"]);
   },
 
   async "a strict worker stops before a renamed step repeats its work"(projects) {

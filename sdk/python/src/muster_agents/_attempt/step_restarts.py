@@ -3,8 +3,8 @@
 A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 whether the step's function had an effect before the wait. It only sees whether the function awaited something else
 before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
-task itself, for example from `acquire`, so it is only reported. So is a slow start, which is the only sign of a
-blocking call.
+task itself, for example from `acquire`, so it is only reported. So is a slow stretch of code before or between
+operations, which is the only sign of a blocking call.
 """
 
 import time
@@ -29,7 +29,7 @@ def watch_for_other_work(attempt: Attempt) -> None:
     if not context or not (step_try := context.scope.step_try):
         return
     step_try.is_awaited = True
-    step_try.started_at = time.monotonic()
+    step_try.stretch_began_at = time.monotonic()
 
     def note_other_work() -> None:
         step_try.has_awaited_other_work = not step_try.has_used_task
@@ -50,17 +50,19 @@ def running_agent() -> Iterator[None]:
     """Use this while an adapter runs an AI agent. Its requests and tools are steps, so a restart repeats none."""
     context = current_context.get()
     step_try = context.scope.step_try if context else None
-    if not step_try:
+    if not context or not step_try:
         yield
         return
 
     # Creating an agent and its model's client is slow, but has no effect.
-    step_try.started_at = None
+    step_try.stretch_began_at = None
     step_try.running_agent_count += 1
     try:
         yield
     finally:
         step_try.running_agent_count -= 1
+        if not context.scope.open_children:
+            step_try.begin_stretch()
 
 
 def warn_of_restarts(attempt: Attempt) -> None:
@@ -82,6 +84,6 @@ def _warn_of_restart(attempt: Attempt, scope: Scope, step_try: StepTry) -> None:
         return
 
     has_inner_step = any(record["kind"] == "step" for record in attempt.replay.records.children_of(scope.key))
-    was_delayed = step_try.has_delayed_operation or step_try.has_slow_start
+    was_delayed = step_try.has_delayed_operation or step_try.has_slow_stretch
     if step_try.has_awaited_other_work or was_delayed or not has_inner_step:
         attempt.warn(warnings.step_restarted(name, stops=step_try.has_awaited_other_work))

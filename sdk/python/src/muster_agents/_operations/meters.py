@@ -103,7 +103,7 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     _warn_of_missing_amounts(attempt, amounts)
     scope = _current_scope(attempt)
     if scope and scope.step_try:
-        scope.step_try.end_start()
+        scope.step_try.end_stretch()
     parkable_scope = None if scope and _follows_other_work(attempt, scope) else _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
@@ -198,7 +198,7 @@ def _would_pay_again(scope: Scope) -> bool:
 
 def _would_repeat_work(scope: Scope) -> bool:
     step_try = scope.step_try
-    has_worked = bool(step_try and (step_try.has_awaited_other_work or step_try.has_slow_start))
+    has_worked = bool(step_try and (step_try.has_awaited_other_work or step_try.has_slow_stretch))
     return has_worked or _would_pay_again(scope)
 
 

@@ -33,6 +33,7 @@ from .._shared.values import Duration, milliseconds
 from .._typed.task_type import Typed, resolve
 from .handover import block_if_draining
 from .meters import check_budget
+from .order_notices import log_if_order_matters
 from .race_waits import await_turn_for_step, await_turn_for_timer, await_turn_to_win
 from .started_children import continue_children_in
 from .undos import register_undo
@@ -140,6 +141,9 @@ class StepRun:
         attempt = self.attempt
         attempt.is_strict |= self.step.undo is not None
         async with attempt.operation(operation, within) as (scope, record):
+            if self.application_call:
+                log_if_order_matters(attempt.task["id"], scope)
+
             # A retry of the task may skip this step, but still needs the background children that the step
             # started. A finished step is always skipped. A withdrawn step is one that the handler cancelled
             # earlier. It is skipped if the handler cancels it again.

@@ -71,6 +71,12 @@ class RecordMatcher:
             for digest, records in self._by_digest.items()
             if all("captured" in state_of(record) for record in records)
         }
+        # How many steps of this attempt have looked like a completed record that has only a partial digest.
+        self._lookalike_counts = {
+            _appearance(record["digest"], state_of(record).get("captured")): 0
+            for record in recorded
+            if record.get("status") == "completed" and record.get("digest", "").startswith(PARTIAL_PREFIX)
+        }
 
     @property
     def is_decided(self) -> bool:
@@ -105,6 +111,14 @@ class RecordMatcher:
         if self._digest_counts[digest] > 1:
             state["repeated"] = True
         return state
+
+    def count_lookalike(self, digest: str, captured: Captured | None) -> int:
+        """Counts a step that looks like a completed record. From the second on, only their order decides."""
+        appearance = _appearance(digest, captured)
+        if appearance not in self._lookalike_counts:
+            return 0
+        self._lookalike_counts[appearance] += 1
+        return self._lookalike_counts[appearance]
 
     def key_by_position(self, position: int) -> str:
         key = f"{self._stem}#{position}"
@@ -273,6 +287,10 @@ class RecordMatcher:
     def _use(self, key: str) -> str:
         self._used_keys.add(key)
         return key
+
+
+def _appearance(digest: str, captured: Captured | None) -> tuple[str, frozenset[tuple[str, str]]]:
+    return digest, frozenset((captured or {}).items())
 
 
 def _ambiguous_steps_error(name: str, problem: str) -> ReplayDiverged:

@@ -18,8 +18,8 @@ from .record_matching import RecordMatcher
 from .recorded_path import RecordedPath
 from .records import Kind, RecordState
 
-# A step's function that runs for longer than this before its first operation has probably made a blocking request.
-_QUICK_START_SECONDS_MAX = 0.05
+# A step's function that runs for longer than this without an operation has probably made a blocking request.
+_QUICK_STRETCH_SECONDS_MAX = 0.05
 
 
 @dataclass(frozen=True)
@@ -89,16 +89,22 @@ class StepTry:
     has_delayed_operation: bool = False
     # The number of AI agents that an adapter is running in this step. A framework awaits between its operations.
     running_agent_count: int = 0
-    # When the function began. It is None once the function has begun an operation, `acquire` or an AI agent.
-    started_at: float | None = field(default_factory=time.monotonic)
-    # True if the function took long to get that far.
-    has_slow_start: bool = False
+    # When the function began its current *stretch*, which is the code before an operation or between two
+    # operations. It is None once the function has begun an operation, `acquire` or an AI agent.
+    stretch_began_at: float | None = field(default_factory=time.monotonic)
+    # True if the function took long for any stretch.
+    has_slow_stretch: bool = False
 
-    def end_start(self) -> None:
+    def begin_stretch(self) -> None:
+        """Call this when the function has no open operation any more."""
+        if not self.running_agent_count:
+            self.stretch_began_at = time.monotonic()
+
+    def end_stretch(self) -> None:
         """Call this when the function begins an operation or `acquire`."""
-        if self.started_at is not None:
-            self.has_slow_start = time.monotonic() - self.started_at > _QUICK_START_SECONDS_MAX
-            self.started_at = None
+        if self.stretch_began_at is not None:
+            self.has_slow_stretch |= time.monotonic() - self.stretch_began_at > _QUICK_STRETCH_SECONDS_MAX
+            self.stretch_began_at = None
 
 
 class Scope:

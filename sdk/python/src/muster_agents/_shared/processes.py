@@ -1,6 +1,8 @@
 """Runs a subprocess that ends when its caller is cancelled, or when the worker dies."""
 
 import asyncio
+import functools
+import logging
 import os
 import shutil
 import signal
@@ -56,8 +58,8 @@ async def run_process(
     Call this function inside a step or a tool. The options have the same meaning as in `subprocess.run`.
 
     If the task is stopped or the step times out, the program and its process group receive SIGTERM. SIGKILL follows
-    at most two seconds later. If the worker is killed, the process group is killed too, provided that `sh` is
-    installed. On Windows, only the program itself is terminated, and it survives a killed worker.
+    at most two seconds later. If the worker is killed, the process group is killed too, except on Windows or
+    without `sh`, where the first call logs a warning. On Windows, only the program itself is terminated.
 
     If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
@@ -87,6 +89,7 @@ async def _orphan_guard() -> AsyncIterator[Callable[[int], object]]:
     """
     shell = None if sys.platform == "win32" else shutil.which("sh", path=os.defpath)
     if shell is None:
+        _log_missing_guard()
         yield lambda _: None
         return
 
@@ -101,6 +104,15 @@ async def _orphan_guard() -> AsyncIterator[Callable[[int], object]]:
         with suppress(ProcessLookupError):
             guard.kill()
         await guard.wait()
+
+
+@functools.cache
+def _log_missing_guard() -> None:
+    """The cache makes this function log only once."""
+    logging.getLogger("muster_agents").warning(
+        "On Windows, or without `sh`, a command of run_process keeps running if its worker is killed, and may "
+        "overlap with its repeat. Run the worker in a container, or as a service that stops leftover processes."
+    )
 
 
 async def _wait_for_exit(program: str, process: asyncio.SubprocessTransport, output: _OutputCollector) -> int:

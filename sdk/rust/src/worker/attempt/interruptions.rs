@@ -169,4 +169,4 @@ impl Drop for AwaitedThread<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -9,6 +9,7 @@ pub mod interruptions;
 pub mod language;
 pub mod outcomes;
 pub mod signing;
+pub mod stalls;
 pub mod state;
 pub mod step_restarts;
 pub mod stop_reason;

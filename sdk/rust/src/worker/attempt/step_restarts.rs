@@ -4,7 +4,8 @@
 //! library cannot see whether the step's function had an effect before the wait. It only sees
 //! whether the function awaited something else before it first used the task. That is probably a
 //! request, so a strict worker stops. A later delay may come from the task itself, for example from
-//! `acquire`, so it is only reported. So is a slow start, which is the only sign of a blocking call.
+//! `acquire`, so it is only reported. So is a slow stretch of code before or between operations,
+//! which is the only sign of a blocking call.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -26,7 +27,7 @@ pub async fn watch_for_other_work<F: Future>(
 ) -> F::Output {
     attempt.state.lock().replay.scope_mut(key).step_try = Some(StepTry {
         has_timeout,
-        started_at: Some(Instant::now()),
+        stretch_began_at: Some(Instant::now()),
         ..StepTry::default()
     });
 
@@ -67,7 +68,7 @@ pub fn restart_warnings(state: &AttemptState) -> Vec<Warning> {
         let mut inner_records = replay.records.inside(key);
         let has_inner_step = inner_records.any(|record| record.kind == RecordKind::Step);
         let stops = step_try.has_awaited_other_work;
-        let was_delayed = step_try.has_delayed_operation || step_try.has_slow_start;
+        let was_delayed = step_try.has_delayed_operation || step_try.has_slow_stretch;
         let may_repeat_work = stops || was_delayed || !has_inner_step;
         if scope.idempotency_key.is_none() && may_repeat_work {
             warnings.push(Warning::step_restarted(name, stops));

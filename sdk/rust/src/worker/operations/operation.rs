@@ -61,7 +61,7 @@ impl Operation {
             let outer = state.replay.scope_mut(parent);
             if let Some(step_try) = &mut outer.step_try {
                 step_try.has_delayed_operation |= is_in_handler && !is_anchored && outer.open == 0;
-                step_try.end_start();
+                step_try.end_stretch();
             }
 
             let key = state.replay.enter(parent, identity, is_anchored)?;

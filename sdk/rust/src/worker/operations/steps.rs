@@ -16,12 +16,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::error::Elapsed;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::children::background::continue_children_in;
 use super::going_on::{before_failing, before_next_try, before_return};
 use super::handover::pause_if_draining;
 use super::operation::Operation;
+use super::order_notices::log_if_order_matters;
 use super::race_order::{RaceAction, await_race_order};
 use super::timers::{extend_deadline, extend_inherited_deadline, wait_until};
 use super::undo::register_undo;
@@ -147,7 +148,8 @@ impl Step {
     /// If the task is stopped while the step runs, the step may finish, and the undo gets its
     /// result. A [timeout](Self::timeout), a lost race or `select!` still drops the step at once.
     /// If the task ends within the next minute, the undo runs with the warning
-    /// `cleanup_started_early`.
+    /// `cleanup_started_early`. It also does if the step's error or one of its causes mentions a
+    /// timeout.
     ///
     /// ```no_run
     /// # use muster_agents::worker::{Step, Task};
@@ -283,6 +285,10 @@ impl Step {
         }
 
         let operation = Operation::begin(attempt, self.identity()).await?;
+        if self.runs_user_code && self.id.is_none() {
+            log_if_order_matters(&operation, &self.name);
+        }
+
         let outcome = async {
             if operation.is_finished() {
                 warn_if_effect_changed(&operation, &self.earlier_digests)?;
@@ -354,14 +360,25 @@ impl Step {
         from_json(&self.name, operation.end(outcome).await?)
     }
 
-    /// Keeps the result of a step that has an undo. If the task ends before the step's record is
-    /// stored, the worker can then still pass the result to the undo.
+    /// Keeps what the undo must know about a try of its step.
     fn keep_for_undo(&self, operation: &Operation, outcome: &Result<Value>) {
-        if self.undo.is_some()
-            && let Ok(value) = outcome
-        {
-            let results = &mut operation.attempt.state.lock().unstored_results;
-            results.insert(operation.key.clone(), value.clone());
+        if self.undo.is_none() {
+            return;
+        }
+
+        let state = &mut *operation.attempt.state.lock();
+        match outcome {
+            // If the task ends before the step's record is stored, the worker can still pass the
+            // result to the undo.
+            Ok(value) => {
+                let results = &mut state.unstored_results;
+                results.insert(operation.key.clone(), value.clone());
+            }
+            // The request may still take effect, so the undo must not start at once.
+            Err(error) if error.is_client_timeout() => {
+                state.interruptions.last_cut = Some(Instant::now());
+            }
+            Err(_) => {}
         }
     }
 

@@ -67,7 +67,7 @@ pub(crate) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
         let is_anchored = state.anchored_polls > 0;
         let scope = state.replay.scope_mut(&key);
         if let Some(step_try) = &mut scope.step_try {
-            step_try.end_start();
+            step_try.end_stretch();
             // The step has awaited something else since its last operation.
             follows_other_work = scope.last_order > 0 && !is_anchored;
         }
@@ -125,7 +125,8 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     };
     let has_worked = |key: &String| {
         let step_try = replay.scope(key).step_try.as_ref();
-        step_try.is_some_and(|step_try| step_try.has_awaited_other_work || step_try.has_slow_start)
+        step_try
+            .is_some_and(|step_try| step_try.has_awaited_other_work || step_try.has_slow_stretch)
     };
 
     let mut path = replay.scope(key).path.iter();

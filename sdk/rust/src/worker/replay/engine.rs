@@ -292,6 +292,7 @@ impl Replay {
         let parent = self.scope_mut(&parent_key);
         parent.open = parent.open.saturating_sub(1);
         parent.last_order = scope.order.unwrap_or(parent.last_order);
+        parent.begin_stretch();
         if let Some(matcher) = parent.matchers.get_mut(&scope.identity.name) {
             matcher.end();
         }

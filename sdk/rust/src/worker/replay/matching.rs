@@ -246,6 +246,11 @@ impl RecordMatcher {
         Ok(self.key_by_position())
     }
 
+    /// Returns whether several operations have begun, and an earlier attempt has completed one.
+    pub fn relies_on_order(&self) -> bool {
+        self.count > 1 && !self.completed.is_empty()
+    }
+
     fn first_untaken(&mut self, digest: &str) -> Option<u32> {
         let alike = self.by_digest.get_mut(digest)?;
         std::iter::from_fn(|| alike.pop_front()).find(|number| !self.taken.contains(number))

@@ -120,9 +120,9 @@ pub struct UsageReports {
     pub counts: HashMap<String, u32>,
 }
 
-/// A step's function that runs for longer than this before its first operation has probably made a
+/// A step's function that runs for longer than this without an operation has probably made a
 /// blocking request.
-const QUICK_START_MAX: Duration = Duration::from_millis(50);
+const QUICK_STRETCH_MAX: Duration = Duration::from_millis(50);
 
 /// What is known of the user's code in the current try of a step. See `attempt::step_restarts`.
 #[derive(Default)]
@@ -132,17 +132,18 @@ pub struct StepTry {
     pub has_awaited_other_work: bool,
     /// True if the function awaited something else just before any of its operations.
     pub has_delayed_operation: bool,
-    /// When the function began. It is `None` once the function has begun an operation or `acquire`.
-    pub started_at: Option<Instant>,
-    /// True if the function took long to get that far.
-    pub has_slow_start: bool,
+    /// When the function began its current *stretch*, which is the code before an operation or
+    /// between two operations. It is `None` once the function has begun an operation or `acquire`.
+    pub stretch_began_at: Option<Instant>,
+    /// True if the function took long for any stretch.
+    pub has_slow_stretch: bool,
 }
 
 impl StepTry {
     /// Call this when the function begins an operation or `acquire`.
-    pub fn end_start(&mut self) {
-        if let Some(started_at) = self.started_at.take() {
-            self.has_slow_start = started_at.elapsed() > QUICK_START_MAX;
+    pub fn end_stretch(&mut self) {
+        if let Some(stretch_began_at) = self.stretch_began_at.take() {
+            self.has_slow_stretch |= stretch_began_at.elapsed() > QUICK_STRETCH_MAX;
         }
     }
 }
@@ -211,6 +212,15 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// Call this when an operation inside this scope has ended. See [`StepTry`].
+    pub fn begin_stretch(&mut self) {
+        if self.open == 0
+            && let Some(step_try) = &mut self.step_try
+        {
+            step_try.stretch_began_at = Some(Instant::now());
+        }
+    }
+
     pub fn is_root(&self) -> bool {
         self.path.len() == 1
     }

@@ -20,10 +20,10 @@ use super::process::WorkerProcess;
 use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
 use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::stalls::StallWatch;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::step_restarts::restart_warnings;
 use crate::worker::attempt::stop_reason::StopReason;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
 };
@@ -52,9 +52,6 @@ const CAPACITY_POLL_MS: u64 = 5_000;
 /// away if its worker is silent for the task's `quiet_ms`. This interval is well below the lowest
 /// allowed `quiet_ms`.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
-/// Renewals keep a hung handler's claim alive, so the task gets a warning if a handler without a
-/// timeout has had nothing else to send for this long.
-const NO_PROGRESS_AFTER: Duration = Duration::from_secs(3_600);
 /// When a task gives up its worker slot so that its child can run, the task sleeps for a while.
 /// Otherwise it would take the slot back before the child could start. The sleep is this long,
 /// multiplied by the number of attempts.
@@ -348,7 +345,7 @@ impl Supervisor<'_> {
     /// server rejects a request.
     async fn send_chunks(&self) -> Result {
         let attempt = self.attempt;
-        let mut progress_at = Instant::now();
+        let mut stall = StallWatch::new(Instant::now());
         loop {
             let next = timeout(
                 RENEW_AFTER,
@@ -361,10 +358,8 @@ impl Supervisor<'_> {
                 replay.outbox.take()
             });
 
-            if next.is_some() || attempt.state.lock().replay.is_waiting() {
-                progress_at = Instant::now();
-            } else if self.handler_timeout.is_none() && progress_at.elapsed() > NO_PROGRESS_AFTER {
-                attempt.warn(&Warning::no_progress())?;
+            if self.handler_timeout.is_none() {
+                stall.check_progress(attempt, next.is_some(), Instant::now())?;
             }
 
             let (action, fields) = next.unwrap_or_else(|| ("renew", json!({})));

@@ -3,10 +3,10 @@
 // A parked task is replayed, so a step that encloses the wait runs again from its first line. The library cannot see
 // whether the step's function had an effect before the wait. It only sees whether the function awaited something else
 // before it first used the task. That is probably a request, so a strict worker stops. A later delay may come from the
-// task itself, for example from `acquire`, so it is only reported. So is a slow start, which is the only sign of a
-// blocking call.
+// task itself, for example from `acquire`, so it is only reported. So is a slow stretch of code before or between
+// operations, which is the only sign of a blocking call.
 
-import type { Scope, StepTry } from "../replay/scope.js";
+import { beginStretch, type Scope, type StepTry } from "../replay/scope.js";
 import { type Attempt, currentContext } from "./attempt.js";
 import { stepRestarted, timeoutRestarted } from "./warnings.js";
 
@@ -18,8 +18,8 @@ export function watchCurrentStep(hasTimeout = false): StepTry {
     hasAwaitedOtherWork: false,
     hasDelayedOperation: false,
     runningAgentCount: 0,
-    startedAt: performance.now(),
-    hasSlowStart: false,
+    stretchBeganAt: performance.now(),
+    hasSlowStretch: false,
   };
   const context = currentContext.getStore();
   if (context) context.scope.stepTry = stepTry;
@@ -33,16 +33,18 @@ export function watchForOtherWork(stepTry: StepTry): void {
 
 /** Runs an adapter's AI agent. Its requests and tools are steps, so a restart repeats none of them. */
 export async function runningAgent<Result>(work: () => Promise<Result>): Promise<Result> {
-  const stepTry = currentContext.getStore()?.scope.stepTry;
-  if (!stepTry) return work();
+  const scope = currentContext.getStore()?.scope;
+  const stepTry = scope?.stepTry;
+  if (!scope || !stepTry) return work();
 
   // Creating an agent and its model's client is slow, but has no effect.
-  stepTry.startedAt = undefined;
+  stepTry.stretchBeganAt = undefined;
   stepTry.runningAgentCount += 1;
   try {
     return await work();
   } finally {
     stepTry.runningAgentCount -= 1;
+    beginStretch(scope);
   }
 }
 
@@ -56,12 +58,12 @@ export function warnOfRestarts(attempt: Attempt, outer: Scope = attempt.replay.r
 }
 
 function warnOfRestart(attempt: Attempt, scope: Scope, stepTry: StepTry): void {
-  const { hasTimeout, hasAwaitedOtherWork, hasDelayedOperation, hasSlowStart } = stepTry;
+  const { hasTimeout, hasAwaitedOtherWork, hasDelayedOperation, hasSlowStretch } = stepTry;
   if (hasTimeout) attempt.warn(timeoutRestarted(scope.label));
   if (scope.state.idempotency_key) return;
 
   const hasInnerStep = attempt.replay.records.inside(scope.key).some(({ kind }) => kind === "step");
-  if (hasAwaitedOtherWork || hasDelayedOperation || hasSlowStart || !hasInnerStep) {
+  if (hasAwaitedOtherWork || hasDelayedOperation || hasSlowStretch || !hasInnerStep) {
     attempt.warn(stepRestarted(scope.label, hasAwaitedOtherWork));
   }
 }

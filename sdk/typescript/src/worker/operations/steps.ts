@@ -30,6 +30,7 @@ import {
   TimedOut,
 } from "../errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
+import { logIfOrderMatters } from "./order-notices.js";
 import { checkBudget } from "./usage.js";
 import { isFinished, type StepRecord } from "../replay/records.js";
 import { orderBranch, orderStep, orderTimer } from "./race-waits.js";
@@ -240,8 +241,9 @@ export function runOnce(
   options: RunOptions,
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
+    const { handlerArguments } = options;
+    if (handlerArguments) logIfOrderMatters(attempt, scope);
     if (isFinished(record)) {
-      const { handlerArguments } = options;
       if (handlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record, handlerArguments);
       return replayOutcome(attempt, scope, record);
     }

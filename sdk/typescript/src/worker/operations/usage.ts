@@ -15,7 +15,7 @@ import type { Attempt } from "../attempt/attempt.js";
 import { amountMissing } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { Interrupted } from "../errors.js";
-import { endStart, type Scope, type UsageReports } from "../replay/scope.js";
+import { endStretch, type Scope, type UsageReports } from "../replay/scope.js";
 import { waitUntil } from "./waits.js";
 
 /**
@@ -63,7 +63,7 @@ export async function useFromApplication(attempt: Attempt, amounts: UsedAmounts)
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
   warnOfMissingAmounts(attempt, amounts);
-  endStart(scope);
+  endStretch(scope);
   const parkableScope = followsOtherWork(attempt, scope) ? undefined : scopeIfParkable(scope);
   const report = buildReport(attempt, scope, amounts, true);
   if (report) await waitForCapacity(attempt, parkableScope, report);
@@ -103,7 +103,7 @@ function wouldRepeatUsage(scope: Scope): boolean {
 }
 
 const wouldRepeatWork = (scope: Scope): boolean =>
-  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true || scope.stepTry?.hasSlowStart === true;
+  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true || scope.stepTry?.hasSlowStretch === true;
 
 /** Whether a step's function has awaited something else since its last operation ended. */
 const followsOtherWork = (attempt: Attempt, { stepTry, lastOrder }: Scope): boolean =>

@@ -39,6 +39,7 @@ export class RecordMatcher {
   readonly #hasOverlapped: boolean;
   readonly #recordsByKey: Map<string, StepRecord>;
   readonly #byDigest = new Map<string, StepRecord[]>();
+  readonly #completedPartialDigests = new Set<string>();
   readonly #takenKeys = new Set<string>();
   /**
    * A match is only a guess if the operation differs from the record in its arguments or its position. This set holds
@@ -64,6 +65,9 @@ export class RecordMatcher {
     for (const record of recorded) {
       this.#highestNumber = Math.max(this.#highestNumber, Number(record.key.slice(keyPrefix.length + 1)) || 0);
       if (!record.digest) continue;
+      if (record.status === "completed" && record.digest.startsWith(PARTIAL)) {
+        this.#completedPartialDigests.add(record.digest);
+      }
 
       const sameDigest = this.#byDigest.get(record.digest) ?? [];
       sameDigest.push(record);
@@ -105,6 +109,11 @@ export class RecordMatcher {
       ...(this.#isUnordered && { unordered: true }),
       ...(Number(this.#countByDigest.get(digest)) > 1 && { repeated: true }),
     };
+  }
+
+  /** Whether several steps have begun that only their order tells apart, and an earlier attempt has completed one. */
+  reliesOnOrder(digest: string): boolean {
+    return Number(this.#countByDigest.get(digest)) > 1 && this.#completedPartialDigests.has(digest);
   }
 
   keyByPosition(position: number): string {

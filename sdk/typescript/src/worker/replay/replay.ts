@@ -36,7 +36,7 @@ import {
   STARTED_CHILD_PREFIX,
   type StepRecord,
 } from "./records.js";
-import { endStart, nameOnPath, type Operation, Scope, type Wait } from "./scope.js";
+import { beginStretch, endStretch, nameOnPath, type Operation, Scope, type Wait } from "./scope.js";
 
 /** A record omits the step's output if the output would make it too large for a request. */
 const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
@@ -106,7 +106,7 @@ export class Replay {
     scope.began = this.records.lastOrder;
     const isDelayed = !isStartDeterministic && parent.open.size === 0;
     if (isDelayed && parent.stepTry?.runningAgentCount === 0) parent.stepTry.hasDelayedOperation = true;
-    endStart(parent);
+    endStretch(parent);
     this.working.delete(parent);
     parent.open.add(scope);
     this.working.add(scope);
@@ -230,6 +230,7 @@ export class Replay {
     if (!parent?.open.delete(scope)) return;
 
     parent.lastOrder = scope.order ?? parent.lastOrder;
+    beginStretch(parent);
     this.setOrder(scope, undefined);
     this.working.delete(scope);
     this.#waiting.delete(scope);

@@ -97,20 +97,28 @@ export interface StepTry {
   hasDelayedOperation: boolean;
   /** The number of AI agents that an adapter is running in this step. A framework awaits between its operations. */
   runningAgentCount: number;
-  /** When the function began. It is `undefined` once the function has begun an operation, `acquire` or an AI agent. */
-  startedAt: number | undefined;
-  /** True if the function took long to get that far. */
-  hasSlowStart: boolean;
+  /**
+   * When the function began its current *stretch*, which is the code before an operation or between two operations. It
+   * is `undefined` once the function has begun an operation, `acquire` or an AI agent.
+   */
+  stretchBeganAt: number | undefined;
+  /** True if the function took long for any stretch. */
+  hasSlowStretch: boolean;
 }
 
-/** A step's function that runs for longer than this before its first operation has probably made a blocking request. */
-const QUICK_START_MS_MAX = 50;
+/** A step's function that runs for longer than this without an operation has probably made a blocking request. */
+const QUICK_STRETCH_MS_MAX = 50;
+
+/** Call this when an operation or an AI agent inside a step has ended. */
+export function beginStretch({ stepTry, open }: Scope): void {
+  if (stepTry?.runningAgentCount === 0 && open.size === 0) stepTry.stretchBeganAt = performance.now();
+}
 
 /** Call this when the function of a step begins an operation or `acquire`. */
-export function endStart({ stepTry }: Scope): void {
-  if (stepTry?.startedAt === undefined) return;
-  stepTry.hasSlowStart = performance.now() - stepTry.startedAt > QUICK_START_MS_MAX;
-  stepTry.startedAt = undefined;
+export function endStretch({ stepTry }: Scope): void {
+  if (stepTry?.stretchBeganAt === undefined) return;
+  stepTry.hasSlowStretch ||= performance.now() - stepTry.stretchBeganAt > QUICK_STRETCH_MS_MAX;
+  stepTry.stretchBeganAt = undefined;
 }
 
 export class Scope {

@@ -18,7 +18,7 @@ use crate::worker::attempt::stop_reason::StopReason;
 use crate::worker::replay::records::RecordKind;
 use crate::worker::replay::scope::OperationIdentity;
 
-fn new_attempt() -> Attempt {
+pub fn new_attempt() -> Attempt {
     let api = Api::new("http://127.0.0.1:1", "key", "MUSTER_KEY").unwrap();
     let services = WorkerServices {
         channel: Arc::new(Channel::new(api, "a", "work")),
@@ -33,7 +33,7 @@ fn new_attempt() -> Attempt {
     Attempt::new(services, assignment.task, task_json, assignment.options)
 }
 
-fn begin(attempt: &Attempt, parent: &str, name: &str) -> String {
+pub fn begin(attempt: &Attempt, parent: &str, name: &str) -> String {
     let identity = OperationIdentity::new(RecordKind::Step, format!("step:{name}"), name, None);
     let replay = &mut attempt.state.lock().replay;
     replay.enter(parent, identity, true).unwrap()

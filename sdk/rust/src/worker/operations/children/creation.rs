@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::client::transport::api::task_path;
 use crate::client::transport::responses::parse_response;
@@ -21,8 +21,8 @@ use crate::json::{into_record, or_default, view};
 use crate::worker::attempt::children::{ChildRequest, ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::outcomes::CreatedChild;
+use crate::worker::attempt::stalls::StallWatch;
 use crate::worker::attempt::state::AttemptState;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::scope::Wait;
 
 const BATCH_MAX: usize = 100;
@@ -43,9 +43,6 @@ const WATCH_MS: u64 = 2_500;
 /// The delay is short because a parent that polls in a loop is replayed often. With the usual
 /// delay, that parent would spend most of its time in the worker slot that its children need.
 const FIRST_WATCH_MS: u64 = 100;
-/// A parent that can be parked leaves its slot at once. One that stays for this long may be waiting
-/// for ever.
-const BLOCKED_MS_MAX: u64 = 300_000;
 /// How often to try again to create a child whose price exceeded the budget. This applies only
 /// while the parent stays on its worker.
 const BUDGET_POLL: Duration = Duration::from_secs(5);
@@ -352,15 +349,9 @@ pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + 
         sleep(Duration::from_millis(WATCH_MS)).await;
     }
 
-    let mut last_unblocked_ms = attempt.now_ms();
+    let mut stall = StallWatch::new(Instant::now());
     loop {
-        let blocks_child = attempt.state.lock().blocks_child();
-        if !blocks_child {
-            last_unblocked_ms = attempt.now_ms();
-        } else if attempt.now_ms() > last_unblocked_ms + BLOCKED_MS_MAX {
-            // This warning does not stop a strict attempt, so it causes no error.
-            let _ = attempt.warn(&Warning::child_blocked());
-        }
+        stall.check_children(attempt, Instant::now());
 
         if !attempt.state.lock().awaited_children().is_empty() {
             match attempt
