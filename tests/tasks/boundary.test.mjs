@@ -109,6 +109,26 @@ describe("between a buyer and a seller", () => {
     });
   }
 
+  test("a seller is warned when the buyer receives an error message that was not written for it", async () => {
+    const error = (type, more) => ({ type, message: "no", details: { traceback: "line 7", ...more } });
+    for (const [failure, isWarned] of [
+      [{ error: error("KeyError"), retry: true }, true],
+      [{ error: error("KeyError"), retry: true, exhausted: true }, true],
+      [{ error: error("tries_exhausted"), retry: false }, true],
+      [{ error: error("Fatal", { user_message: "Sold out." }), retry: false }, true],
+      [{ error: error("Fatal", { user_message: "no" }), retry: false }, false],
+      [{ error: error("OutOfStock"), retry: false }, false],
+      [{ error: error("Retry"), retry: true }, false],
+      [{ error: { type: "busy", message: "no" }, retry: true }, false],
+    ]) {
+      const { worker, claim, atSeller } = await purchase({ tries_max: 1 });
+      await act(worker, "fail", claim, failure);
+      const { warnings = [] } = await atSeller(claim);
+      const seen = warnings.map(({ code, message }) => [code, /another owner/.test(message)]);
+      assert.deepEqual(seen, isWarned ? [["error_text_shared", true]] : [], JSON.stringify(failure));
+    }
+  });
+
   test("a hiring fails without its traceback, and one that the seller makes is hidden like any child", async () => {
     const { buyer, seller, worker, task } = await purchase();
     const supplier = await buyer.agent({ owner: await world.server.user() });
@@ -207,6 +227,19 @@ describe("between a buyer and a seller", () => {
     await act(worker, "complete", claim);
     await buyer.ok(buyer.client, `POST /${task.id}/cancel`, { descendants: true });
     assert.equal((await atSeller(bookkeeping)).status, "in_progress");
+  });
+
+  test("deleting a conversation names the sellers that keep children", async () => {
+    const order = (buyer, target) =>
+      rest.ok("POST", "/conversations/chat/turns", buyer.client, { ...target, message: "Hello" });
+    const { buyer, worker, claim, childOf } = await purchase({ order });
+    await childOf(claim);
+    await act(worker, "complete", claim);
+
+    assert.deepEqual(await rest.ok("DELETE", "/conversations/chat", buyer.client), {
+      removed: true,
+      remaining_with_sellers: [worker.agent.id],
+    });
   });
 
   const ERASURES = {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { describe, test } from "node:test";
-import { cookieOf } from "../harness/admin.mjs";
+import { cookieOf, list } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { Chat, DAY_MS, act } from "../harness/conversations.mjs";
@@ -243,6 +243,16 @@ describe("warnings about work that changes hands or never ends", () => {
     const retry = await buyer.ok(buyer.client, `POST /${task.id}/retry`);
     await claimAs(seller);
     assert.equal(codesOf(await buyer.show(retry)), "records_shared");
+
+    const alertedTasks = async ({ owner }) =>
+      (await list(world.server, owner, "alerts"))
+        .filter(({ type }) => type === "records_shared")
+        .flatMap(({ task_ids }) => task_ids);
+    await world.advance(10_000);
+    await until("the last author is alerted", async () => (await alertedTasks(rival)).length > 0);
+    assert.deepEqual(await Promise.all([seller, rival, buyer].map(alertedTasks)), [[task.id], [retry.id], []]);
+    await world.advance(DAY_MS + 10_000);
+    await until("the alert ends", async () => (await alertedTasks(seller)).length === 0);
   });
 
   test("a message's new task is warned of a removed handler's steps, and a strict worker stops", async () => {

@@ -250,7 +250,7 @@ impl Admin {
                 capability: queue.map(|queue| queue.capability.clone()),
                 version: queue.and_then(|queue| queue.version),
                 channel_ids: disputes.newest_channels(),
-                task_ids: disputes.newest_tasks(),
+                task_ids: self.core.alerts.listed_tasks(&subject, kind),
                 node: (subject == AlertSubject::Node)
                     .then(|| self.core.cluster.me().name.to_string()),
             };

@@ -7,3 +7,4 @@ pub(crate) mod disputes;
 pub mod global_stats;
 pub(crate) mod message_chains;
 mod owed_tasks;
+pub(crate) mod shared_records;

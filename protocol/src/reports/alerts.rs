@@ -106,6 +106,8 @@ text_forms! {
         FailingSchedules = "failing_schedules",
         /// An agent's handlers continue a very long chain of messages.
         MessageChain = "message_chain",
+        /// An agent's step records have passed to another owner's worker.
+        RecordsShared = "records_shared",
         /// A node is dropping metrics because its analytics store is lagging or unavailable.
         FiguresDropped = "figures_dropped",
         /// Tasks wait in a queue, and no worker takes them.
@@ -153,6 +155,9 @@ impl AlertKind {
             }
             Self::MessageChain => {
                 "The agent's handlers are continuing a very long chain of messages. Check that they do not reply in a loop."
+            }
+            Self::RecordsShared => {
+                "Tasks from a shared queue have passed to another owner with the agent's step records. Replace any secret in those records."
             }
             Self::FiguresDropped => {
                 "The analytics store is unavailable or slow, so some analytics data is being lost."

@@ -36,6 +36,7 @@ use crate::tasks::record::questions::{
     AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::tool_lease::ToolRun;
 use crate::tasks::record::warnings::{NewWarning, TaskWarning};
 use crate::tasks::record::{TaskMessage, TaskOutcome};
 use crate::tasks::refunds::{PaymentAction, Refund};
@@ -235,10 +236,27 @@ pub enum Signal {
 }
 
 impl WorkerAction {
-    /// Makes a seller's failure also store the whole error for the seller's side.
+    /// Makes a seller's failure also store the whole error for the seller's side. Warns the seller if
+    /// the buyer receives a message that was not written for it.
     #[must_use]
     pub fn with_private_error(self, error: PrivateError) -> Self {
+        let is_plain_failure = matches!(
+            self,
+            Self::GiveUp(_)
+                | Self::Fail {
+                    retry: Some(true),
+                    retry_in_ms: None,
+                    ..
+                }
+        );
+        let mut warnings = Vec::new();
+        if error.has_internal_message(is_plain_failure) {
+            warnings.push(NewWarning::error_text_shared());
+        }
+
         Self::Wait(Box::new(WaitRequest {
+            warnings,
+            worker_owner: error.seller.owner,
             private_error: Some(Box::new(error)),
             ..WaitRequest::new(self)
         }))
@@ -369,8 +387,8 @@ pub enum JobEvent {
     Payment(Box<PaymentAction>),
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
-    /// The client's device with this id asks to run the task's client-side tools.
-    LeaseTools(String),
+    /// The client's device with this id asks to run one of the task's client-side tools.
+    LeaseTools(String, ToolRun),
     /// The client sends a text message to a turn, or to a task with open questions.
     Message(Box<TaskMessage>, AnswerPermissions, Box<SenderSettings>),
     /// The worker creates a child task, which is stored in the same transaction.

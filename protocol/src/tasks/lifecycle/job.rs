@@ -30,12 +30,13 @@ use std::sync::Arc;
 use serde::Deserialize;
 use smol_str::SmolStr;
 
+pub use self::warnings::FormerKeyHolder;
 use super::era::{DoubtfulFailover, EraEntry, possible_loss_warning};
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, WorkerAction};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AppId, ConversationId, TaskId};
+use crate::base::ids::{AgentId, AppId, ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::money::ledger::LedgerEntry;
@@ -142,6 +143,8 @@ pub struct Job {
     pub has_changed_worker: bool,
     /// Set if the new claim's agent receives step records that another agent may have written.
     pub takeover: Option<Takeover>,
+    /// The agent whose step records the new claim has passed to another owner.
+    pub shared_records_author: Option<AgentId>,
     /// Set if the stored attempt's claim was taken from its worker, or given back.
     pub interruption: Option<Interruption>,
     /// The database failover in which the task may have lost commits. See [`Self::enter_era`].
@@ -180,6 +183,7 @@ impl Job {
             is_accepted_handoff: false,
             has_changed_worker: false,
             takeover: None,
+            shared_records_author: None,
             interruption: None,
             failover: None,
         }
@@ -353,6 +357,9 @@ impl Job {
             None,
         ));
         record.attempt = self.state.attempt;
+        if task.status == TaskStatus::InProgress {
+            record.unclaimed_attempt = Some(record.attempt);
+        }
         record.handoff = self.is_accepted_handoff.then_some(HandoffStage::Accepted);
         record.replay = self
             .state
@@ -613,6 +620,7 @@ impl Job {
         };
         let liveness_before = claim_liveness(&self.state);
         let attempt_before = self.stored_attempt();
+        let attempt_number_before = self.state.attempt;
 
         // Mix in the job's id, so that jobs which fail in the same transaction are retried at
         // different times.
@@ -623,6 +631,15 @@ impl Job {
         self.has_claim_liveness_changed |= liveness_before != claim_liveness(&self.state);
         if let Some(before) = attempt_before {
             self.note_interruption(before, event, result.is_ok(), &effects);
+        }
+
+        // A worker's call begins an attempt only if the worker has no claim.
+        if matches!(event, JobEvent::WorkerCall(..) | JobEvent::AddChild { .. })
+            && self.state.attempt > attempt_number_before
+            && let JobSubject::Task(task) = &mut self.subject
+            && let Some(record) = &mut task.queue
+        {
+            record.unclaimed_attempt = Some(self.state.attempt);
         }
 
         self.store_warnings(&mut effects);

@@ -86,7 +86,47 @@ pub struct PrivateError {
     pub error: Json,
 }
 
+/// The fields of a library's error that show for whom its message was written.
+#[derive(Deserialize)]
+struct LibraryError {
+    r#type: String,
+    message: String,
+    details: LibraryErrorDetails,
+}
+
+#[derive(Deserialize)]
+struct LibraryErrorDetails {
+    traceback: Option<String>,
+    user_message: Option<String>,
+    #[serde(default)]
+    client_fault: bool,
+}
+
 impl PrivateError {
+    /// Returns whether the error's message, which the buyer receives, was probably not written for
+    /// the buyer. `is_plain_failure` says that the handler has neither ruled out another try nor
+    /// chosen its time, as happens with an uncaught exception.
+    #[must_use]
+    pub fn has_internal_message(&self, is_plain_failure: bool) -> bool {
+        let Ok(error) = self.error.parse::<LibraryError>() else {
+            return false;
+        };
+        // A worker without a library composes its errors for the client.
+        if error.details.traceback.is_none() {
+            return false;
+        }
+        if let Some(user_message) = error.details.user_message {
+            return user_message != error.message;
+        }
+
+        match error.r#type.as_str() {
+            "Fatal" | "Retry" | "RetryLater" => false,
+            // The handler has passed on a child's error, which quotes the child's exception.
+            "tries_exhausted" => true,
+            _ => is_plain_failure && !error.details.client_fault,
+        }
+    }
+
     /// Returns the seller's version of the error with which the task has ended. Returns `None` if the
     /// task has ended for another reason than this error.
     #[must_use]

@@ -26,7 +26,7 @@ pub(super) async fn warn_of_shared_records(
         if let Some(previous_agent) = previous_agent
             && have_different_owners(sql, previous_agent, task.provider).await?
         {
-            job.warn_of_shared_records(now);
+            job.warn_of_shared_records(previous_agent, now);
         }
     }
     Ok(())

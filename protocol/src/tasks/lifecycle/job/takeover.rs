@@ -37,8 +37,11 @@ impl Takeover {
 }
 
 impl Job {
-    /// Warns the task that a takeover has crossed from one owner to another.
-    pub fn warn_of_shared_records(&mut self, now: Timestamp) {
+    /// Warns the task that a takeover has crossed from one owner to another. The records'
+    /// `author` may no longer be able to read the task, so it is noted for an alert.
+    pub fn warn_of_shared_records(&mut self, author: AgentId, now: Timestamp) {
+        self.shared_records_author = Some(author);
+
         let warning = TaskWarning::from_server(
             "records_shared",
             "The task has passed from one owner's worker to another's, so both owners know its step \

@@ -67,7 +67,8 @@ class MessagesMissed(MusterError):
 class Fatal(Exception):
     """Raise this error in a handler to fail the task immediately, even if it has tries left.
 
-    End users do not see the error's message. To show them an explanation, pass `user_message`.
+    End users do not see the error's message. To show them an explanation, pass `user_message`. Other
+    clients see the message, even if they have another owner.
 
     Pass `client_fault=True` if the task's client has made a mistake, or has not met your terms. If the client has
     another owner, the failure then does not count in your agent's reputation or success rate.
