@@ -108,18 +108,26 @@ describe("usage", () => {
     const [first, second] = [await sell(), await sell()];
 
     await buyer.fleet.ok(buyer.fleet.client, `DELETE /${first.id}`);
-    const total = { at: null, value: null, incomplete: true };
-    assert.deepEqual(await sums(seller.fleet.owner, {}), [{ ...total, amounts: { cost: "1" } }]);
-    assert.equal((await sums({ token: world.server.adminToken }, {}))[0].incomplete, true);
-    assert.deepEqual(await sums(buyer.fleet.owner, {}), []);
-    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: seller.fleet.owner.token };
-    assert.match((await muster(["usage"], { env })).stderr, /may be too low/);
+    const totals = async (who, params) => {
+      const url = `${world.server.url}/api/v1/usage?${new URLSearchParams(params)}`;
+      const response = await fetch(url, { headers: { authorization: `Bearer ${who.token}` } });
+      const { data, incomplete } = await response.json();
+      return [data, incomplete];
+    };
+    assert.deepEqual(await totals(seller.fleet.owner), [[{ at: null, value: null, amounts: { cost: "1" } }], true]);
+    assert.equal((await totals({ token: world.server.adminToken }))[1], true);
+    assert.deepEqual(await totals(buyer.fleet.owner), [[], undefined]);
 
     await buyer.fleet.ok(buyer.fleet.client, `DELETE /${second.id}`);
-    assert.deepEqual(await sums(seller.fleet.owner, {}), [{ ...total, amounts: {} }]);
-    assert.deepEqual(await sums(seller.fleet.owner, { before: "2d" }), []);
+    assert.deepEqual(await totals(seller.fleet.owner), [[], true]);
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: seller.fleet.owner.token };
+    assert.match((await muster(["usage"], { env })).stderr, /may be too low/);
+    const headers = { cookie: await cookieOf(world.server, seller.fleet.owner.token) };
+    assert.match((await world.server.request("GET", "/console/usage", { headers })).text, /may be too low/);
+
+    assert.deepEqual(await totals(seller.fleet.owner, { before: "2d" }), [[], undefined]);
     await world.advance(120_000);
-    assert.deepEqual(await sums(seller.fleet.owner, { since: "1m" }), []);
+    assert.deepEqual(await totals(seller.fleet.owner, { since: "1m" }), [[], undefined]);
   });
 
   test("is added up exactly over several pages, for an owner, a tag and the operator", async () => {
@@ -271,15 +279,24 @@ describe("usage", () => {
   });
 
   test("is not limited by a rule for running tasks without a claim, which the task reports", async () => {
-    const { fleet, rules } = await working();
+    const { fleet, rules, worker } = await working();
     const provider = await fleet.agent();
-    const task = await fleet.ok(fleet.client, "POST", { provider_agent_id: provider.id, capability: fleet.capability });
-    await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
-    const codes = async () => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
-    assert.deepEqual(await codes(), []);
+    const order = ({ id }, terms) =>
+      fleet.ok(fleet.client, "POST", { provider_agent_id: id, capability: fleet.capability, ...terms });
+    const tasks = [];
+    for (const terms of [{}, { deadline_ms: 60_000 }, { lease_ms: 60_000 }]) {
+      const task = await order(provider, terms);
+      await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
+      tasks.push(task);
+    }
+    tasks.push(await order(worker.agent, { deadline_ms: 60_000 }));
+    await worker.next();
+    const codesOf = async (task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code).join();
+    assert.deepEqual(await Promise.all(tasks.map(codesOf)), ["", "", "", ""]);
 
     await rules.set("paused", { running: 0 });
-    assert.deepEqual(await codes(), ["rule_not_enforced"]);
+    const code = "rule_not_enforced";
+    assert.deepEqual(await Promise.all(tasks.map(codesOf)), [code, code, code, ""]);
   });
 
   test("of a tree waits until its client raises the budget, which also closes a question", async () => {

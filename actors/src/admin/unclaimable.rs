@@ -63,6 +63,23 @@ impl Default for OnlineAgentsCache {
     }
 }
 
+fn has_unreported_run_without_claim(task: &Task) -> bool {
+    if task.status != TaskStatus::InProgress {
+        return false;
+    }
+    // A claim would have given the task a queue record.
+    let Some(record) = &task.queue else {
+        return true;
+    };
+
+    // A hosted agent stores the warning itself.
+    let is_reported = record
+        .warnings
+        .iter()
+        .any(|warning| warning.code() == "rule_not_enforced");
+    record.unclaimed_attempt == Some(record.attempt) && !is_reported
+}
+
 impl Admin {
     /// Returns the warnings that depend on the time or on other records, and so are not stored with the task.
     pub async fn current_warnings(&self, task: &Task) -> StoreResult<Vec<WarningView>> {
@@ -73,9 +90,9 @@ impl Admin {
             warnings.extend(agreed_at.map(unpaid_agreement_warning));
         }
 
-        // A claim would have given the task a queue record.
-        let runs_without_claim = task.status == TaskStatus::InProgress && task.queue.is_none();
-        if runs_without_claim && let Some(owner) = task.client_owner {
+        if has_unreported_run_without_claim(task)
+            && let Some(owner) = task.client_owner
+        {
             let rules = self.core.store.rules(owner).await?;
             warnings.extend(bypassed_rule_warning(
                 &rules,

@@ -16,7 +16,7 @@ use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::{RELEASE_WAIT_MS, UsageReport, UsageResponse, UsageVerdict};
-use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use self::writer::UsageWriter;
 use crate::context::Context;
@@ -215,7 +215,7 @@ impl UsageService {
         &self,
         owner: Option<[u8; 16]>,
         query: UsageQuery,
-    ) -> Result<Vec<UsageSum>, Refusal> {
+    ) -> Result<UsageTotals, Refusal> {
         match self.context.store.usage_sums(owner, query).await {
             Err(StoreError::LimitReached) => Err(Refusal::with_message(
                 ErrorCode::LimitReached,

@@ -12,7 +12,7 @@ use http::Uri;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::tags::CAPABILITY;
-use muster_protocol::usage::view::{UsageInterval, UsageSum};
+use muster_protocol::usage::view::{UsageInterval, UsageSum, UsageTotals};
 use serde_json::{Value, json};
 
 use crate::app::App;
@@ -58,7 +58,10 @@ pub async fn page(
         ..UsageParams::default()
     };
 
-    let sums = usage_totals(app, administrator.caller(), &params).await?;
+    let UsageTotals {
+        sums,
+        is_incomplete,
+    } = usage_totals(app, administrator.caller(), &params).await?;
     let totals: MeterAmounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
     let today = app.core.environment.now().unix_ms() / UsageInterval::Day.ms();
     let charts: Vec<Value> = totals
@@ -86,6 +89,6 @@ pub async fn page(
     Ok(json!({
         "view": "usage", "title": "Usage", "per": params.per, "tags": params.tags,
         "totals": totals, "charts": charts, "rows": rows, "others": omitted_rows,
-        "incomplete": sums.iter().any(|sum| sum.incomplete),
+        "incomplete": is_incomplete,
     }))
 }

@@ -61,8 +61,12 @@ pub struct UsageSum {
     #[schema(required)]
     pub value: Option<String>,
     pub amounts: MeterAmounts,
-    /// Present if the totals may be too low, because tasks with usage on the requested days have been deleted.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
-    pub incomplete: bool,
+}
+
+/// The result of a usage query.
+#[derive(Debug)]
+pub struct UsageTotals {
+    pub sums: Vec<UsageSum>,
+    /// Whether tasks with usage on the requested days have been deleted.
+    pub is_incomplete: bool,
 }

@@ -47,6 +47,19 @@ export const USAGE_CASES = {
       ]);
   },
 
+  async "a client logs that the totals lack a deleted task"(projects) {
+    const project = await projects.fresh();
+    if (project.language === "hosted") return;
+    await project.worker();
+    const task = await project.submit([["use", { cost: 1 }]]);
+    await task.result();
+    await project.server.ok("DELETE", `/api/v1/tasks/${task.id}`, { key: project.env.MUSTER_CLIENT_KEY });
+
+    const { lines, err } = await project.startCaller([["usage", {}]]).succeeds();
+    assert.deepEqual(lines.find((line) => "result" in line).result, []);
+    assert.match(err, /may be too low/);
+  },
+
   async "a step that contains others is counted at each try, and is not parked once it has paid"(projects) {
     const project = await projects.withWorker();
     const inner = ["step", "inner", [["note", "inner"]]];

@@ -11,7 +11,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::{UsageReport, UsageVerdict};
-use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use super::StoreResult;
 
@@ -60,5 +60,5 @@ pub trait UsageStore: Send + Sync + 'static {
         &self,
         owner: Option<[u8; 16]>,
         query: UsageQuery,
-    ) -> StoreResult<Vec<UsageSum>>;
+    ) -> StoreResult<UsageTotals>;
 }

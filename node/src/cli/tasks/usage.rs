@@ -2,7 +2,6 @@
 //! by the values of a tag, and by day or hour.
 
 use clap::Args;
-use http::Method;
 use muster_protocol::base::time::Timestamp;
 use serde_json::{Value, json};
 
@@ -69,9 +68,9 @@ pub(crate) async fn run(
         .collect();
 
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
-    let sums: Vec<Value> =
-        serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
-    if sums.iter().any(|sum| sum["incomplete"] == true) {
+    let mut envelope = server.client()?.envelope(&path).await?;
+    let sums: Vec<Value> = serde_json::from_value(envelope["data"].take())?;
+    if envelope["incomplete"] == true {
         output::print_to_stderr(
             "The totals may be too low, because tasks with usage on these days have been deleted.",
         );

@@ -7,12 +7,13 @@
 
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::limits::Tenant;
 use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::tasks::record::tags;
 use muster_protocol::tasks::selection::RawTaskFilters;
 use muster_protocol::usage::report::{UsageReport, UsageResponse};
-use muster_protocol::usage::view::{TaskUsage, UsageInterval, UsageQuery, UsageSum};
+use muster_protocol::usage::view::{TaskUsage, UsageInterval, UsageQuery, UsageSum, UsageTotals};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -103,7 +104,7 @@ pub async fn usage_totals(
     app: &App,
     caller: &Caller,
     params: &UsageParams,
-) -> Result<Vec<UsageSum>, ApiRejection> {
+) -> Result<UsageTotals, ApiRejection> {
     let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
     let per = non_blank(&params.per);
     let since = non_blank(&params.since).unwrap_or("30d".into());
@@ -146,6 +147,9 @@ pub async fn usage_totals(
 /// Returns usage totals for the tasks of the caller's owner.
 ///
 /// The operator receives totals for all users, unless the request specifies a user.
+///
+/// If tasks with usage on the requested days have been deleted, the totals may be too low. The
+/// response then has `incomplete: true` beside `data`.
 #[utoipa::path(get, path = "/api/v1/usage", params(UsageParams),
     responses((status = 200, body = Envelope<Vec<UsageSum>>), ErrorResponses))]
 pub async fn sum_usage(
@@ -153,5 +157,9 @@ pub async fn sum_usage(
     caller: Caller,
     Params(params): Params<UsageParams>,
 ) -> ApiResult {
-    ApiResponse::ok(&usage_totals(&app, &caller, &params).await?)
+    let totals = usage_totals(&app, &caller, &params).await?;
+    let incomplete = totals
+        .is_incomplete
+        .then(|| ("incomplete", Json::from_value(&true)));
+    Ok(ApiResponse::ok(&totals.sums)?.with_top_level_fields(incomplete))
 }

@@ -169,6 +169,9 @@ pub struct QueueRecord {
     pub options: QueueOptions,
     /// The number of the newest attempt, or 0 before the first claim.
     pub attempt: u32,
+    /// The newest attempt that a named provider began without asking for a claim.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unclaimed_attempt: Option<u32>,
     /// How many attempts failed or were lost.
     pub tries: u32,
     /// When the task becomes, or last became, claimable.
@@ -319,6 +322,7 @@ impl QueueRecord {
         Box::new(Self {
             options,
             attempt: 0,
+            unclaimed_attempt: None,
             tries: 0,
             available_at,
             recent_workers: Vec::new(),

@@ -70,6 +70,7 @@ impl QueueRecord {
             retry_of: Some(task),
             first_task: None,
             attempt: 0,
+            unclaimed_attempt: None,
             tries: 0,
             available_at: now,
             recent_workers: Vec::new(),

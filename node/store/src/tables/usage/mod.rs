@@ -22,7 +22,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::usage::report::UsageVerdict;
-use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Execution, Transaction, TypedExecution, transaction};
@@ -93,7 +93,7 @@ impl UsageStore for SqlStore {
         &self,
         owner: Option<[u8; 16]>,
         query: UsageQuery,
-    ) -> StoreResult<Vec<UsageSum>> {
+    ) -> StoreResult<UsageTotals> {
         sums::grouped_totals(self, owner, query).await
     }
 }

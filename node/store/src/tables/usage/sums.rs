@@ -12,7 +12,7 @@ use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, MeterAmounts};
 use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::CommonTaskFilters;
-use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum, UsageTotals};
 
 use super::gaps;
 use super::pages::{UsagePage, UsageScope};
@@ -185,7 +185,7 @@ pub async fn grouped_totals(
     store: &SqlStore,
     owner: Option<[u8; 16]>,
     query: UsageQuery,
-) -> StoreResult<Vec<UsageSum>> {
+) -> StoreResult<UsageTotals> {
     let scope = UsageScope::new(owner, &query.selection);
     let grouping_tag = query.per.clone().unwrap_or_default();
     let mut sums: BTreeMap<(i64, Option<String>), MeterAmounts> = BTreeMap::new();
@@ -219,27 +219,20 @@ pub async fn grouped_totals(
     }
 
     let selection = query.selection.clone();
-    let gap_ms = store
+    let first_gap_ms = store
         .read(transaction!(|sql| gaps::first_in_period(
             sql, owner, &selection
         )
         .await))
         .await?;
-    // If all usage is gone, a total without amounts says so.
-    if sums.is_empty()
-        && let Some(gap_ms) = gap_ms
-    {
-        let at = query
-            .every
-            .map_or(0, |every| gap_ms / every.ms() * every.ms());
-        sums.insert((at, None), MeterAmounts::default());
-    }
 
     let sum = |((at, value), amounts)| UsageSum {
         at: query.every.map(|_| Timestamp::from_unix_ms(at)),
         value,
         amounts,
-        incomplete: gap_ms.is_some(),
     };
-    Ok(sums.into_iter().map(sum).collect())
+    Ok(UsageTotals {
+        sums: sums.into_iter().map(sum).collect(),
+        is_incomplete: first_gap_ms.is_some(),
+    })
 }

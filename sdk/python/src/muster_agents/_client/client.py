@@ -8,6 +8,7 @@ starts a task that is called a *turn*.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import uuid
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -42,6 +43,8 @@ from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, Tas
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+log = logging.getLogger("muster_agents")
 
 # This sequence number is higher than that of any chunk. A reader that resumes from it skips all output, and
 # receives only the event that ends the stream.
@@ -627,13 +630,18 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         """Returns usage totals for the account that owns this client.
 
         Each total has the form `{at, value, amounts}`, where `amounts` contains the usage. If tasks with usage on the
-        requested days have been deleted, each total also has `incomplete: True`.
+        requested days have been deleted, this method logs a warning.
 
         For example, `usage(per="org", every="day")` returns one total for each organisation and day. In each
         total, `at` is the start of the day, and `value` is the organisation, such as "acme".
         """
         fields = selection.filter_fields(query, UsageQuery.__optional_keys__)
-        return list(await self._api.request("GET", "/api/v1/usage", **fields))
+        response = await self._api.get_envelope("/api/v1/usage", **fields)
+        if response.get("incomplete"):
+            log.warning(
+                "The usage totals may be too low, because tasks with usage on these days have been deleted."
+            )
+        return list(response["data"])
 
     async def user_token(
         self,

@@ -137,6 +137,10 @@ class Api:
         envelope = await self._envelope(method, path, body, query)
         return envelope.get("data", envelope)
 
+    async def get_envelope(self, path: str, **query: Any) -> Object:
+        """Returns the whole response, including the fields beside `data`."""
+        return await self._envelope("GET", path, None, query)
+
     async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
         """Sends a request that needs a new feature. Unlike `request`, this does not wait for an upgrade."""
         await self._send("POST", path, encode(body), {}, {}, final_code="upgrade_pending")

@@ -1,5 +1,6 @@
 //! The client's methods for rules and usage totals. A rule limits an account's tasks.
 
+use bytes::Bytes;
 use http::Method;
 use serde_json::Value;
 
@@ -36,12 +37,17 @@ impl Client {
 
     /// Returns usage totals for the account that owns this client. An example query is
     /// `json!({"per": "org", "every": "day"})`.
+    ///
+    /// Logs a warning if tasks with usage on the requested days have been deleted.
     pub async fn usage(&self, query: Value) -> Result<Vec<Value>> {
-        Ok(serde_json::from_value(
-            self.api
-                .get(&format!("/api/v1/usage?{}", filter_query(&query)?))
-                .await?,
-        )?)
+        let path = format!("/api/v1/usage?{}", filter_query(&query)?);
+        let (mut envelope, _) = self.api.exchange(Method::GET, &path, Bytes::new()).await?;
+        if envelope["incomplete"] == true {
+            log::warn!(
+                "The usage totals may be too low, because tasks with usage on these days have been deleted."
+            );
+        }
+        Ok(serde_json::from_value(envelope["data"].take())?)
     }
 
     /// Deletes the named rule. Does nothing if the rule does not exist.

@@ -134,6 +134,11 @@ export class Api {
     return (envelope.data ?? envelope) as T;
   }
 
+  /** Returns the whole response, including the fields beside `data`. */
+  async getEnvelope<T>(path: string): Promise<T> {
+    return (await this.#envelope("GET", path, undefined)) as T;
+  }
+
   /**
    * Sends a request that must not be carried out twice. It is retried only if it has certainly had no effect.
    * Otherwise the error has the code `DELIVERY_UNKNOWN`.

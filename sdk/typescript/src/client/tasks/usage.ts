@@ -30,8 +30,6 @@ export interface UsageSum {
   at: string | null;
   value: string | null;
   amounts: Sums;
-  /** Present if the totals may be too low, because tasks with usage on the requested days have been deleted. */
-  incomplete?: true;
 }
 
 /** The usage of one task. */
@@ -47,5 +45,10 @@ export interface TaskUsage {
 const FIELDS = { per: "per", every: "every", tags: "tags", since: "since", before: "before" };
 
 export async function usageSums(api: Api, query: UsageQuery): Promise<UsageSum[]> {
-  return api.request("GET", `/api/v1/usage?${new URLSearchParams(filterFields(query, FIELDS)).toString()}`);
+  const path = `/api/v1/usage?${new URLSearchParams(filterFields(query, FIELDS)).toString()}`;
+  const { data, incomplete } = await api.getEnvelope<{ data: UsageSum[]; incomplete?: true }>(path);
+  if (incomplete) {
+    console.warn("The usage totals may be too low, because tasks with usage on these days have been deleted.");
+  }
+  return data;
 }
