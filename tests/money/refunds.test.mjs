@@ -153,6 +153,21 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     await asBuyer("DELETE /conversations/chat");
     const { warnings } = await asBuyer(`GET /tasks/${turn.id}`);
     assert.equal(warnings[0].code, "dispute_waived");
+
+    const usersTurn = await market.complete(
+      await asBuyer("POST /conversations/chat/turns?external_client=u7", request),
+    );
+    assert.deepEqual((await asBuyer("DELETE /external-clients/u7")).waived_disputes, [usersTurn.id]);
+  });
+
+  test("an erasure says when a list may be incomplete", async () => {
+    const market = await open();
+    await allowDisputes(market);
+    for (let count = 0; count < 21; count += 1) {
+      await delivered(market, { review_ms: REVIEW_MS, external_client: "u42", price: "1" });
+    }
+    const erased = await market.ok(market.planner, "DELETE /external-clients/u42");
+    assert.deepEqual([erased.waived_disputes.length, erased.lists_truncated], [20, true]);
   });
 
   test("a refund or dispute that cannot be made says why", async () => {

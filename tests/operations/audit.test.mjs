@@ -122,6 +122,23 @@ test("an erased conversation or end user is identified by its oldest task", asyn
   }
 });
 
+test("an erased end user without tasks is identified by a schedule or a file", async () => {
+  const { agent } = await accounts();
+  const query = "?external_client=private-person";
+  const erase = async () => {
+    const { line } = await change(agent, "delete an end user", "DELETE external-clients/private-person");
+    return JSON.parse(line.details);
+  };
+
+  const timing = { every_ms: 3_600_000, task: { capability: "b", input: {} } };
+  const schedule = await request(agent, `PUT schedules/reminder${query}`, timing);
+  assert.deepEqual(await erase(), { schedule: schedule.data.id });
+
+  const file = await request(agent, `POST files${query}`, { text: "Hi" });
+  assert.equal((await request(agent, `GET files/${file.data.id}/metadata`)).data.external_client, "private-person");
+  assert.deepEqual(await erase(), { oldest_file: file.data.id });
+});
+
 test("reads, ordinary work and rejected changes are not logged", async () => {
   const { user, agent } = await accounts();
   const responses = [

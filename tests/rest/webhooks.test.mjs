@@ -90,6 +90,34 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     worker.close();
   });
 
+  test("a backend hears how the turns of a deleted chat ended, without their content", async () => {
+    const fleet = await Fleet.make(world.server, []);
+    const { hook } = await world.hooks({ hook: [fleet.client, ["task.completed", "task.failed"]] });
+    const worker = await fleet.worker();
+    const send = () =>
+      world.ok("POST", "/conversations/chat/turns", fleet.client, { capability: fleet.capability, message: "Hi" });
+
+    hook.answer = () => 503;
+    const completed = await send();
+    await act(worker, "complete", await worker.next(), { output: "canary" });
+    const failed = await send();
+    await act(worker, "fail", await worker.next(), { error: { type: "Oops", message: "canary" }, retry: false });
+    await world.ok("DELETE", "/conversations/chat", fleet.client);
+    hook.answer = () => 200;
+
+    const outlines = [];
+    for (const event of ["task.completed", "task.failed"]) {
+      const { raw, body } = await hook.next(event, ({ body }) => body.data.erased);
+      assert.ok(!raw.includes("canary"));
+      outlines.push([body.data.task.id, body.data.output_omitted, body.data.task.error]);
+    }
+    assert.deepEqual(outlines, [
+      [completed.id, true, null],
+      [failed.id, false, { type: "erased" }],
+    ]);
+    worker.close();
+  });
+
   test("a webhook takes both sets of field names, and its secret is shown once", async () => {
     const { server } = world;
     const agent = await server.agent();

@@ -78,6 +78,31 @@ describe("erasure", () => {
     assert.deepEqual(await ok("GET", "/tasks", fleet.client), []);
   });
 
+  test("a task that reuses the key of a deleted task is warned", async () => {
+    const fleet = await world.fleet();
+    const provider = await world.server.agent({ capabilities: [fleet.capability] });
+    const variants = { queued: {}, large: { input: "x".repeat(70_000) }, direct: { provider_agent_id: provider.id } };
+    const submitAll = (prefix) =>
+      Promise.all(
+        Object.entries(variants).flatMap(([name, fields]) =>
+          [1, 2, 3].map((number) => fleet.give({ ...fields, key: `${prefix}-${name}-${number}` })),
+        ),
+      );
+    const isWarned = async (task) =>
+      ((await fleet.show(task)).warnings ?? []).some(({ code }) => code === "key_expired");
+
+    for (const isRepeated of [false, true, true]) {
+      const tasks = await submitAll("order");
+      assert.deepEqual(idsOf(await submitAll("order")), idsOf(tasks));
+      for (const task of tasks) {
+        assert.equal(await isWarned(task), isRepeated);
+        await ok("POST", `/tasks/${task.id}/cancel`, fleet.client, {});
+        await ok("DELETE", `/tasks/${task.id}`, fleet.client);
+      }
+    }
+    for (const task of await submitAll("other")) assert.equal(await isWarned(task), false);
+  });
+
   test("an open task, or an open parent, is named; an ended one takes its children along", async () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker({ slots: 2 });

@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use self::tasks::ErasureProgress;
 use crate::hosted::HostedAgents;
 use crate::ports::store::erasure::{
-    ErasureSubject, TaskSelection, UnattributedData, UnsettledFunds,
+    ErasureSubject, IdentifyingRecord, TaskSelection, UnattributedData, UnsettledFunds,
 };
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::schedules::ScheduleSelection;
@@ -48,6 +48,9 @@ const SELLER_SEARCH_MAX: Duration = Duration::from_secs(5);
 /// The maximum number of erasures that a node runs at once.
 const RUNNING_MAX: usize = 8;
 
+const MUST_SETTLE_FIRST: &str =
+    "the account cannot be deleted until its money is settled. Take the following steps";
+
 /// How much an erasure has deleted. Files that were deleted together with their tasks may be
 /// missing from the count.
 #[derive(Clone)]
@@ -59,8 +62,6 @@ pub struct ErasedCounts {
     /// Some cleanups of the erased tasks that have not completed. They are listed only when an end
     /// user is erased.
     pub remaining_cleanups: Vec<TaskId>,
-    /// Some tasks that the erasure has paid for, although their client could still have disputed them.
-    pub waived_disputes: Vec<TaskId>,
 }
 
 /// What is known about an erasure when its request returns.
@@ -75,8 +76,10 @@ pub struct ErasureReport {
     pub unattributed: UnattributedData,
     /// Whether an end user was erased whose app accepts end users' tokens.
     pub tokens_stay_valid: bool,
-    /// The erased end user's oldest task, which identifies the person in a backup.
-    pub oldest_task: Option<TaskId>,
+    /// Some tasks of an erased end user that are paid for, although they could still have been disputed.
+    pub waived_disputes: Vec<TaskId>,
+    /// Identifies an erased end user in a backup.
+    pub identifying_record: Option<IdentifyingRecord>,
 }
 
 /// What may still have a copy of the erased data. Each list has a limited length.
@@ -176,12 +179,8 @@ impl Erasure {
             .store
             .begin_erasure(subject.clone(), self.core.environment.now())
             .await?;
-        let revoked = begun.map_err(|unsettled| {
-            unsettled_money_error(
-                "the account cannot be deleted until its money is settled. Take the following steps",
-                &unsettled,
-            )
-        })?;
+        let revoked =
+            begun.map_err(|unsettled| unsettled_money_error(MUST_SETTLE_FIRST, &unsettled))?;
 
         self.core
             .agent_notifications
@@ -200,11 +199,14 @@ impl Erasure {
     ) -> Result<ErasureReport, Refusal> {
         let store = &self.core.store;
         let selection = TaskSelection::OfEndUser(client, name.to_owned());
-        let sellers = store.sellers_with_children(selection).await?;
+        let sellers = store.sellers_with_children(selection.clone()).await?;
+        let waived_disputes = store.disputable_tasks_in(selection).await?;
         let unattributed = store.unattributed_data(client, name.to_owned()).await?;
-        let oldest_task = store
-            .oldest_task_of_end_user(client, name.to_owned())
-            .await?;
+        let end_user = ConversationOwner {
+            client,
+            external_client: Some(name.to_owned()),
+        };
+        let identifying_record = store.record_of_end_user(end_user).await?;
 
         // A damaged app accepts no tokens, and must not prevent the erasure.
         let app = store.app_of_agent(client).await.ok();
@@ -214,13 +216,20 @@ impl Erasure {
             sellers: Some(sellers),
             unattributed,
             tokens_stay_valid: settings.is_some_and(|settings| settings.agent_id == client),
-            oldest_task,
+            waived_disputes,
+            identifying_record,
         })
     }
 
     async fn report_on_account(&self, subject: &ErasureSubject) -> Result<ErasureReport, Refusal> {
         let store = &self.core.store;
         let accounts = store.accounts_of(subject.clone()).await?;
+
+        // An account that cannot be erased must not be able to start the long search again and again.
+        if let Some(unsettled) = store.unsettled_money(accounts.clone()).await? {
+            return Err(unsettled_money_error(MUST_SETTLE_FIRST, &unsettled));
+        }
+
         let search = store.sellers_with_children(TaskSelection::OfClients(accounts));
         let result = tokio::time::timeout(SELLER_SEARCH_MAX, search).await;
 
@@ -236,6 +245,15 @@ impl Erasure {
         conversation: ConversationId,
     ) -> Result<Option<TaskId>, Refusal> {
         Ok(self.core.store.oldest_turn(conversation).await?)
+    }
+
+    /// Returns some agents of other owners whose child tasks would outlive a conversation's deletion.
+    pub async fn sellers_in(&self, conversation: ConversationId) -> Result<Vec<AgentId>, Refusal> {
+        Ok(self
+            .core
+            .store
+            .sellers_in_conversation(conversation)
+            .await?)
     }
 
     /// Finishes the erasures that were interrupted by an error or by the loss of a node.
@@ -322,7 +340,6 @@ impl Erasure {
             files: erased.files,
             schedules,
             remaining_cleanups,
-            waived_disputes: erased.waived_disputes,
         })
     }
 }

@@ -38,8 +38,6 @@ pub(super) struct ErasureProgress {
     /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
     /// have millions of tasks.
     pub tasks_with_cleanups: HashSet<TaskId>,
-    /// Some tasks that the erasure has paid for, although their client could still have disputed them.
-    pub waived_disputes: Vec<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -85,6 +83,7 @@ impl Erasure {
         let selection = TaskSelection::One(task.id);
         let store = &self.core.store;
         let sellers = store.sellers_with_children(selection.clone()).await?;
+        let waived_disputes = store.disputable_tasks_in(selection.clone()).await?;
 
         if let Some(conversation) = task.conversation_if_turn() {
             let open_turns = self
@@ -108,7 +107,7 @@ impl Erasure {
         Ok(ErasureRemainders {
             copies: Box::pin(self.tasks_with_content(linked_tasks)).await?,
             cleanups: self.unfinished_cleanups(task.client, &erased).await?,
-            waived_disputes: erased.waived_disputes,
+            waived_disputes,
             sellers,
         })
     }
@@ -197,7 +196,7 @@ impl Erasure {
                 }
                 TaskErasureStep::Unsettled(unsettled) => {
                     for task in unsettled {
-                        ignore_if_gone(Box::pin(self.end_review(task, erased)).await)?;
+                        ignore_if_gone(Box::pin(self.end_review(task)).await)?;
                     }
                 }
                 TaskErasureStep::InConversation(id) => {
@@ -221,15 +220,11 @@ impl Erasure {
 
     /// Pays the provider of a task that is in review. The provider has done the work, and the client
     /// gives up the rest of the review period by deleting the result.
-    async fn end_review(&self, id: TaskId, erased: &mut ErasureProgress) -> Result<(), Refusal> {
+    async fn end_review(&self, id: TaskId) -> Result<(), Refusal> {
         self.require_no_disputes(TaskSelection::One(id)).await?;
         let task = self.core.store.task_without_input(id).await?;
         if task.payment.escrow != EscrowState::Held {
             return Ok(());
-        }
-
-        if task.disputable_until().is_some() && erased.waived_disputes.len() < LISTED_RECORDS_MAX {
-            erased.waived_disputes.push(id);
         }
 
         // Anything but a payment must stop the erasure, which would otherwise find this task again

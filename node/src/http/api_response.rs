@@ -11,10 +11,10 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
+use muster_actors::ports::store::erasure::IdentifyingRecord;
 use muster_actors::ports::store::{ResultPage, StoreError};
 use muster_protocol::agents::protocol_version::Deprecation;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
@@ -42,7 +42,7 @@ struct SuccessContent {
     deprecation: Option<Deprecation>,
     /// Fields repeated at the top level, next to `data`.
     top_level_fields: BTreeMap<&'static str, Json>,
-    audited_task: Option<TaskId>,
+    audited_record: Option<IdentifyingRecord>,
 }
 
 impl SuccessContent {
@@ -55,7 +55,7 @@ impl SuccessContent {
             revision: None,
             deprecation: None,
             top_level_fields: BTreeMap::new(),
-            audited_task: None,
+            audited_record: None,
         }
     }
 }
@@ -192,12 +192,12 @@ impl ApiResponse {
         self
     }
 
-    /// Names a task of an erased end user or conversation for the audit log, which must not contain
-    /// their names. After a restore, that task shows what has to be erased again.
+    /// Names a record of an erased end user or conversation for the audit log, which must not contain
+    /// their names. After a restore, that record shows what has to be erased again.
     #[must_use]
-    pub fn with_audited_task(mut self, task: Option<TaskId>) -> Self {
+    pub fn with_audited_record(mut self, record: Option<IdentifyingRecord>) -> Self {
         if let Ok(content) = &mut self.content {
-            content.audited_task = task;
+            content.audited_record = record;
         }
         self
     }
@@ -205,8 +205,8 @@ impl ApiResponse {
     /// The `details` of the request's audit line, if the handler has supplied any.
     #[must_use]
     pub fn audit_details(&self) -> Option<String> {
-        let task = self.content.as_ref().ok()?.audited_task?;
-        Some(serde_json::json!({ "oldest_task": task }).to_string())
+        let record = self.content.as_ref().ok()?.audited_record?;
+        serde_json::to_string(&record).ok()
     }
 
     /// The envelope's `data`, for callers within the node.

@@ -21,7 +21,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::common::extract::{Body, Id, Params, State};
 use super::common::party::AccountOrEndUser;
-use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use super::common::views::{Envelope, ErrorResponses};
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::body::{declares_compression, media_type};
@@ -179,17 +179,39 @@ pub async fn show_file(
         .files
         .load_readable(caller.requester(), id, query.task_id)
         .await?;
-    ApiResponse::ok(&file.view())
+
+    let mut view = file.view();
+    if let AccountOrEndUser::Account(account) = &caller
+        && account.principal.acting_agent() == Ok(file.client)
+    {
+        view.external_client = file.external_client;
+    }
+    ApiResponse::ok(&view)
+}
+
+/// The result of deleting a file.
+#[derive(Serialize, ToSchema)]
+pub struct RemovedFile {
+    /// Always true.
+    removed: bool,
+    /// What still refers to the file, and can no longer read it: any of `task`, `schedule`, `message` and
+    /// `hosted_agent`. Omitted if nothing does.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    referenced_by: Vec<String>,
 }
 
 /// Deletes a file that is not attached to any task.
 ///
 /// The caller must own the file.
 #[utoipa::path(delete, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file.")),
-    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+    responses((status = 200, body = Envelope<RemovedFile>), ErrorResponses))]
 pub async fn remove_file(app: State, caller: AccountOrEndUser, Id(id): Id<FileId>) -> ApiResult {
-    Box::pin(app.core.tasks.files.delete(caller.requester(), id)).await?;
-    ApiResponse::ok(&RemovedResponse { removed: true })
+    let referenced_by = Box::pin(app.core.tasks.files.delete(caller.requester(), id)).await?;
+    ApiResponse::ok(&RemovedFile {
+        removed: true,
+        referenced_by,
+    })
 }
 
 /// A request for a signed URL.

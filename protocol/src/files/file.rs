@@ -44,6 +44,9 @@ pub struct FileView {
     /// The hash of its content, in hexadecimal.
     pub sha256: String,
     pub created_at: Timestamp,
+    /// The end user that the file belongs to. Present only if that end user's agent reads the file's metadata.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_client: Option<String>,
 }
 
 impl StoredFile {
@@ -57,6 +60,7 @@ impl StoredFile {
             size: self.size,
             sha256: hex(&self.sha256),
             created_at: self.created_at,
+            external_client: None,
         }
     }
 

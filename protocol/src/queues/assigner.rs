@@ -37,7 +37,7 @@ use crate::rules::rulebook::Rulebook;
 use crate::tasks::events::inbox::EventInbox;
 use crate::tasks::lifecycle::era::DoubtfulFailover;
 use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
-use crate::tasks::lifecycle::job::Job;
+use crate::tasks::lifecycle::job::{FormerKeyHolder, Job};
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::lifecycle::suspects::WorkerLoad;
 use crate::tasks::position::LaneCursor;
@@ -103,7 +103,7 @@ pub struct Assigner<'a> {
     /// for one.
     pub inboxes: HashMap<TaskId, EventInbox>,
     /// The expired idempotency keys that new jobs reuse, each with the task that had the key.
-    pub expired_keys: HashMap<RequestHash, TaskId>,
+    pub expired_keys: HashMap<RequestHash, FormerKeyHolder>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: RuleAdmission<'a>,
     result: BatchResult,

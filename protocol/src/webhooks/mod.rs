@@ -20,7 +20,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 
-pub use self::events::{WebhookEvent, without_content};
+pub use self::events::{EVENTS_AFTER_ERASURE, WebhookEvent, without_content};
 
 text_forms! {
     /// The events to which a webhook can subscribe. A variant's position determines its bit in

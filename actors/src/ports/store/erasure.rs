@@ -9,10 +9,14 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{
-    AgentId, AppId, ConversationId, CredentialId, PaymentChannelId, TaskId, TeamId, UserId,
+    AgentId, AppId, ConversationId, CredentialId, FileId, PaymentChannelId, ScheduleId, TaskId,
+    TeamId, UserId,
 };
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::payment::RequestHash;
+use serde::Serialize;
 use smol_str::SmolStr;
 
 use super::StoreResult;
@@ -24,6 +28,9 @@ pub type ExpiryCursor = (Timestamp, TaskId);
 
 /// If records prevent an erasure, the error lists at most this many of each kind.
 pub const LISTED_RECORDS_MAX: usize = 20;
+/// An erasure names at most this many sellers. The limit is high, because the sellers cannot be found
+/// once the tasks are gone.
+pub const LISTED_SELLERS_MAX: usize = 1_000;
 
 /// The account or end user whose data is erased.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -62,6 +69,18 @@ pub struct UnattributedData {
     pub classes: Vec<SmolStr>,
     /// Some apps that store messages of channels, or questions to a peer with the end user's name.
     pub apps: Vec<AppId>,
+}
+
+/// A record that identifies an erased end user or conversation in a backup. The audit log names it,
+/// because the log must not contain their names.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub enum IdentifyingRecord {
+    #[serde(rename = "oldest_task")]
+    Task(TaskId),
+    #[serde(rename = "schedule")]
+    Schedule(ScheduleId),
+    #[serde(rename = "oldest_file")]
+    File(FileId),
 }
 
 /// Selects tasks to erase, together with their descendants.
@@ -124,17 +143,28 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Returns some of the other owners' agents whose child tasks would outlive the erasure of this
     /// selection.
     async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>>;
+    /// Like [`Self::sellers_with_children`], for the turns of a conversation.
+    async fn sellers_in_conversation(&self, id: ConversationId) -> StoreResult<Vec<AgentId>>;
+    /// Returns some of the tasks that erasing this selection would delete, and that their client can
+    /// still dispute.
+    async fn disputable_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
+    /// Returns the money that keeps these accounts from being erased, if there is any.
+    async fn unsettled_money(
+        &self,
+        accounts: Vec<AccountId>,
+    ) -> StoreResult<Option<UnsettledFunds>>;
+    /// Returns whether an erased task had this idempotency key, and the key has not expired.
+    async fn is_key_of_erased_task(&self, key: RequestHash, now: Timestamp) -> StoreResult<bool>;
     /// Searches the data of the owner of the end user's agent.
     async fn unattributed_data(
         &self,
         client: AgentId,
         name: String,
     ) -> StoreResult<UnattributedData>;
-    async fn oldest_task_of_end_user(
+    async fn record_of_end_user(
         &self,
-        client: AgentId,
-        name: String,
-    ) -> StoreResult<Option<TaskId>>;
+        end_user: ConversationOwner,
+    ) -> StoreResult<Option<IdentifyingRecord>>;
     async fn oldest_turn(&self, conversation: ConversationId) -> StoreResult<Option<TaskId>>;
     /// Returns the newest cleanups that still have their content although their task was erased,
     /// without their inputs. Only the cleanups of this agent's owner are returned.

@@ -5,7 +5,9 @@
 //! person on whose behalf that agent submits tasks.
 
 use muster_actors::erasure::{ErasureRemainders, ErasureReport};
-use muster_actors::ports::store::erasure::ErasureSubject;
+use muster_actors::ports::store::erasure::{
+    ErasureSubject, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX,
+};
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use serde::Serialize;
@@ -40,8 +42,8 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_cleanups: Vec<TaskId>,
-    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 20 agents, and is absent if
-    /// there are none.
+    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 1,000 agents, and is absent
+    /// if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
@@ -64,11 +66,15 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     tokens_stay_valid: bool,
-    /// The deleted tasks that were paid for now, although they could still have been disputed. Lists at most 20 tasks,
-    /// and is absent if there are none.
+    /// The tasks whose sellers the deletion pays, although those tasks could still have been disputed. Lists at most 20
+    /// tasks, and is absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     waived_disputes: Vec<TaskId>,
+    /// Present if a list has reached its maximum length, so it may be incomplete.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    lists_truncated: bool,
 }
 
 /// Confirms the deletion of a task.
@@ -87,20 +93,58 @@ pub struct RemovedTaskResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_cleanups: Vec<TaskId>,
-    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 20 agents, and is absent if
-    /// there are none.
+    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 1,000 agents, and is absent
+    /// if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
-    /// The deleted tasks that were paid for now, although they could still have been disputed. Lists at most 20 tasks,
-    /// and is absent if there are none.
+    /// The tasks whose sellers the deletion pays, although those tasks could still have been disputed. Lists at most 20
+    /// tasks, and is absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     waived_disputes: Vec<TaskId>,
+    /// Present if a list has reached its maximum length, so it may be incomplete.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    lists_truncated: bool,
+}
+
+/// Confirms the deletion of a conversation.
+#[derive(Serialize, ToSchema)]
+#[schema(as = RemovedConversation)]
+pub struct RemovedConversationResponse {
+    /// Always true.
+    removed: bool,
+    /// The agents of other owners that keep child tasks of the conversation's turns. Lists at most 1,000 agents. Absent if
+    /// there are none, or if the caller is an end user.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    remaining_with_sellers: Vec<AgentId>,
+    /// Present if the list has reached its maximum length, so it may be incomplete.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    lists_truncated: bool,
+}
+
+impl RemovedConversationResponse {
+    pub(crate) fn new(sellers: Vec<AgentId>) -> Self {
+        Self {
+            removed: true,
+            lists_truncated: is_any_list_full(&sellers, &[]),
+            remaining_with_sellers: sellers,
+        }
+    }
+}
+
+fn is_any_list_full(sellers: &[AgentId], other_lengths: &[usize]) -> bool {
+    sellers.len() >= LISTED_SELLERS_MAX
+        || other_lengths
+            .iter()
+            .any(|length| *length >= LISTED_RECORDS_MAX)
 }
 
 /// The fields of an erasure's response that report what is left, with an explanation of each.
-const REMAINDER_FIELDS: [(&str, &str); 8] = [
+const REMAINDER_FIELDS: [(&str, &str); 9] = [
     (
         "remaining_copies",
         "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too",
@@ -131,7 +175,11 @@ const REMAINDER_FIELDS: [(&str, &str); 8] = [
     ),
     (
         "waived_disputes",
-        "These tasks were still in review. Their sellers have been paid, and you can no longer dispute them",
+        "These tasks were still in review. Their sellers are paid, and you can no longer dispute them",
+    ),
+    (
+        "lists_truncated",
+        "One of these lists has reached its maximum length, so it may be incomplete",
     ),
 ];
 
@@ -163,21 +211,26 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         sellers,
         unattributed,
         tokens_stay_valid,
-        oldest_task,
+        waived_disputes,
+        identifying_record,
     } = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
     let may_have_data = counts
         .as_ref()
         .is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
     let found = is_end_user.then_some(may_have_data);
-    let waived_disputes = counts
-        .as_ref()
-        .map(|counts| counts.waived_disputes.clone())
-        .unwrap_or_default();
     let remaining_cleanups = counts
         .map(|counts| counts.remaining_cleanups)
         .unwrap_or_default();
+
+    let list_lengths = [
+        remaining_cleanups.len(),
+        unattributed.classes.len(),
+        unattributed.apps.len(),
+        waived_disputes.len(),
+    ];
     let erased = ErasedResponse {
+        lists_truncated: is_any_list_full(sellers.as_deref().unwrap_or_default(), &list_lengths),
         removed: tasks_deleted.is_some(),
         tasks_deleted,
         found,
@@ -195,7 +248,7 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
     } else {
         ApiResponse::accepted(&erased)?
     };
-    Ok(response.with_audited_task(oldest_task))
+    Ok(response.with_audited_record(identifying_record))
 }
 
 /// Deletes a finished task with its output, checkpoints, messages and children.
@@ -212,8 +265,10 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
         waived_disputes,
         sellers,
     } = app.erasure.erase_task(&task).await?;
+    let list_lengths = [copies.len(), cleanups.len(), waived_disputes.len()];
     ApiResponse::ok(&RemovedTaskResponse {
         removed: true,
+        lists_truncated: is_any_list_full(&sellers, &list_lengths),
         remaining_copies: copies,
         remaining_cleanups: cleanups,
         remaining_with_sellers: sellers,

@@ -21,6 +21,7 @@ use http::header::HeaderMap;
 use muster_actors::conversations::HistoryPageParams;
 use muster_actors::conversations::listing::ListRequest;
 use muster_actors::ports::store::PageRequest;
+use muster_actors::ports::store::erasure::IdentifyingRecord;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -34,9 +35,10 @@ use muster_protocol::wire::event_stream::{ResumeCursor, write_event, write_retry
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::accounts::erasure::RemovedConversationResponse;
 use super::common::extract::{Body, Id, PageParams, Params, State, idempotency_key_text};
 use super::common::party::AccountOrEndUser;
-use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use super::common::views::{Envelope, ErrorResponses};
 use super::streams::events;
 use crate::app::App;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
@@ -167,7 +169,7 @@ pub async fn update(
 /// This erases the input, output, chunks and messages of its turns and their children. Its schedules are also deleted.
 #[utoipa::path(delete, path = "/api/v1/conversations/{name}",
     params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
-    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+    responses((status = 200, body = Envelope<RemovedConversationResponse>), ErrorResponses))]
 pub async fn remove(
     app: State,
     caller: AccountOrEndUser,
@@ -176,10 +178,15 @@ pub async fn remove(
 ) -> ApiResult {
     let id = conversation_id(&app, &caller, &name, query.external_client)?;
     let oldest_turn = app.erasure.oldest_turn(id).await?;
+    // An end user cannot ask a seller to erase anything, and need not learn who the sellers are.
+    let sellers = match caller {
+        AccountOrEndUser::Account(_) => app.erasure.sellers_in(id).await?,
+        AccountOrEndUser::EndUser(_) => Vec::new(),
+    };
     app.core.conversations.delete(id).await?;
 
-    let response = ApiResponse::ok(&RemovedResponse { removed: true })?;
-    Ok(response.with_audited_task(oldest_turn))
+    let response = ApiResponse::ok(&RemovedConversationResponse::new(sellers))?;
+    Ok(response.with_audited_record(oldest_turn.map(IdentifyingRecord::Task)))
 }
 
 /// The query parameters for adding a turn. They say which end user the conversation belongs to, and

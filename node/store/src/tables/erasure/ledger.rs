@@ -12,7 +12,11 @@ use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
 use crate::tables::tasks::boundary;
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::selection::is_disputed;
+
+/// The maximum number of tasks in review that are read to find those that can be disputed.
+const REVIEWED_TASKS_MAX: usize = 1_000;
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
 /// can be in a balance, in escrow, or in a payment channel that is not closed yet.
@@ -59,8 +63,20 @@ pub async fn find_unsettled_money(
     Ok(Some(unsettled))
 }
 
-/// Returns some of the disputed tasks among the selected tasks and their descendants. Another owner's
-/// children are left out, because they outlive the erasure.
+/// Returns an SQL `WITH` clause that defines `tree` as the tasks that meet `condition`, and their
+/// descendants. Another owner's children are left out, because they outlive the erasure.
+fn with_erased_tree(condition: &str) -> String {
+    let root_side = boundary::side("tasks");
+    let child_side = boundary::side("c");
+    format!(
+        "WITH RECURSIVE tree (id, side, escrow) AS (
+            SELECT id, {root_side}, escrow FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, tree.side, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
+                WHERE {child_side} = tree.side)"
+    )
+}
+
+/// Returns some of the disputed tasks that erasing the selection would delete.
 pub async fn find_disputed_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -69,16 +85,38 @@ pub async fn find_disputed_tasks(
     values.extend(values![open_dispute_tag_id()]);
     let disputed = is_disputed("tree", &format!("?{}", values.len()));
 
-    let root_side = boundary::side("tasks");
-    let child_side = boundary::side("c");
     let query = format!(
-        "WITH RECURSIVE tree (id, side, escrow) AS (
-            SELECT id, {root_side}, escrow FROM tasks WHERE {condition}
-            UNION ALL SELECT c.id, tree.side, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
-                WHERE {child_side} = tree.side)
-        SELECT id FROM tree WHERE escrow = 'held' AND {disputed} LIMIT {LISTED_RECORDS_MAX}"
+        "{} SELECT id FROM tree WHERE escrow = 'held' AND {disputed} LIMIT {LISTED_RECORDS_MAX}",
+        with_erased_tree(condition)
     );
     sql.many(&query, &values, |row| row.take()).await
+}
+
+/// Returns some of the tasks that erasing the selection would delete, and that can still be disputed.
+pub async fn find_disputable_tasks(
+    sql: &Sql<'_>,
+    selection: &TaskSelection,
+) -> Result<Vec<TaskId>, SqlFailure> {
+    let (condition, values) = selection_condition(selection);
+    let select_held = format!(
+        "{} SELECT id FROM tree WHERE escrow = 'held' LIMIT {REVIEWED_TASKS_MAX}",
+        with_erased_tree(condition)
+    );
+    let held: Vec<TaskId> = sql.many(&select_held, &values, |row| row.take()).await?;
+    if held.is_empty() {
+        return Ok(held);
+    }
+
+    let select_tasks = format!(
+        "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id",
+        *WITHOUT_INPUT
+    );
+    let mut tasks = sql
+        .many(&select_tasks, &id_list_parameter(&held), read_task)
+        .await?;
+    tasks.retain(|task| task.disputable_until().is_some());
+    tasks.truncate(LISTED_RECORDS_MAX);
+    Ok(tasks.iter().map(|task| task.id).collect())
 }
 
 /// Returns the next page of the ids of an account's ledger entries.

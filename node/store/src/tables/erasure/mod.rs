@@ -6,6 +6,7 @@
 mod accounts;
 pub(super) mod content;
 pub(super) mod former_owners;
+pub(super) mod keys;
 mod ledger;
 pub(super) mod pending;
 mod reports;
@@ -15,12 +16,14 @@ mod teams;
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::erasure::{
-    AccountId, ErasureStore, ErasureSubject, ExpiredTasks, ExpiryCursor, TaskErasureStep,
-    TaskSelection, UnattributedData, UnsettledFunds,
+    AccountId, ErasureStore, ErasureSubject, ExpiredTasks, ExpiryCursor, IdentifyingRecord,
+    TaskErasureStep, TaskSelection, UnattributedData, UnsettledFunds,
 };
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::payment::RequestHash;
 
 use super::idempotency;
 use super::tasks::retries;
@@ -109,11 +112,36 @@ impl ErasureStore for SqlStore {
     }
 
     async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>> {
-        self.read(transaction!(|sql| tasks::find_sellers_with_children(
-            sql, &selection
-        )
-        .await))
-            .await
+        let reads_whole_history = matches!(selection, TaskSelection::OfClients(_));
+        let find = transaction!(|sql| reports::sellers_of_selection(sql, &selection).await);
+        if reads_whole_history {
+            self.read_scan(find).await
+        } else {
+            self.read(find).await
+        }
+    }
+
+    async fn sellers_in_conversation(&self, id: ConversationId) -> StoreResult<Vec<AgentId>> {
+        let find = transaction!(|sql| reports::sellers_of_conversation(sql, id).await);
+        self.read(find).await
+    }
+
+    async fn disputable_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
+        let find = transaction!(|sql| ledger::find_disputable_tasks(sql, &selection).await);
+        self.read(find).await
+    }
+
+    async fn unsettled_money(
+        &self,
+        accounts: Vec<AccountId>,
+    ) -> StoreResult<Option<UnsettledFunds>> {
+        let find = transaction!(|sql| ledger::find_unsettled_money(sql, &accounts).await);
+        self.read(find).await
+    }
+
+    async fn is_key_of_erased_task(&self, key: RequestHash, now: Timestamp) -> StoreResult<bool> {
+        let find = transaction!(|sql| keys::is_remembered(sql, &key, now).await);
+        self.read(find).await
     }
 
     async fn unattributed_data(
@@ -125,12 +153,11 @@ impl ErasureStore for SqlStore {
         self.read(find).await
     }
 
-    async fn oldest_task_of_end_user(
+    async fn record_of_end_user(
         &self,
-        client: AgentId,
-        name: String,
-    ) -> StoreResult<Option<TaskId>> {
-        let find = transaction!(|sql| reports::oldest_task_of_end_user(sql, client, &name).await);
+        end_user: ConversationOwner,
+    ) -> StoreResult<Option<IdentifyingRecord>> {
+        let find = transaction!(|sql| reports::record_of_end_user(sql, &end_user).await);
         self.read(find).await
     }
 

@@ -1,10 +1,14 @@
 //! Finds what the response and the audit line of an erasure report.
 
-use muster_actors::ports::store::erasure::{LISTED_RECORDS_MAX, UnattributedData};
+use muster_actors::ports::store::erasure::{
+    IdentifyingRecord, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX, TaskSelection, UnattributedData,
+};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
+use muster_protocol::conversations::conversation::ConversationOwner;
 
-use super::tasks::OF_END_USER;
-use crate::sql::{Sql, SqlFailure, values};
+use super::tasks::{OF_END_USER, selection_condition};
+use crate::sql::{Sql, SqlFailure, Value, values};
+use crate::tables::tasks::boundary;
 
 const OWNER_OF_CLIENT: &str = "(SELECT a.owner FROM agents a WHERE a.id = ?1)";
 
@@ -24,7 +28,7 @@ pub async fn unattributed_data(
     let select_apps = format!(
         "SELECT id FROM apps WHERE owner = {OWNER_OF_CLIENT}
             AND (EXISTS (SELECT 1 FROM app_channels c WHERE c.app = apps.id AND c.bytes > 0)
-                OR id IN (SELECT app FROM interventions WHERE peer = ?2))
+                OR EXISTS (SELECT 1 FROM interventions i WHERE i.app = apps.id AND i.peer = ?2))
         ORDER BY id LIMIT {LISTED_RECORDS_MAX}"
     );
     let apps = sql
@@ -34,14 +38,67 @@ pub async fn unattributed_data(
     Ok(UnattributedData { classes, apps })
 }
 
-pub async fn oldest_task_of_end_user(
+pub async fn sellers_of_selection(
     sql: &Sql<'_>,
-    client: AgentId,
-    name: &str,
-) -> Result<Option<TaskId>, SqlFailure> {
-    let query = format!("SELECT id FROM tasks WHERE {OF_END_USER} ORDER BY id LIMIT 1");
-    sql.optional(&query, &values![client, name], |row| row.take())
-        .await
+    selection: &TaskSelection,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let (condition, values) = selection_condition(selection);
+    find_sellers(sql, condition, &values).await
+}
+
+pub async fn sellers_of_conversation(
+    sql: &Sql<'_>,
+    conversation: ConversationId,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let is_turn = "id = ANY(ARRAY(SELECT turns.task FROM turns WHERE turns.conversation = ?1))";
+    find_sellers(sql, is_turn, &values![conversation]).await
+}
+
+/// Returns some of the other owners' agents that have created children of the tasks that meet
+/// `condition`, or of the descendants that would be erased with them.
+async fn find_sellers(
+    sql: &Sql<'_>,
+    condition: &str,
+    values: &[Value<'_>],
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let root_side = boundary::side("tasks");
+    let child_side = boundary::side("c");
+
+    // The search stops at a seller's child, because the seller's own suppliers are private.
+    let query = format!(
+        "WITH RECURSIVE tree (id, client, side, buyers_side) AS (
+            SELECT id, client, {root_side}, {root_side} FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, c.client, {child_side}, tree.buyers_side FROM tree JOIN tasks c ON c.parent = tree.id
+                WHERE tree.side = tree.buyers_side)
+        SELECT DISTINCT client FROM tree WHERE side <> buyers_side ORDER BY client LIMIT {LISTED_SELLERS_MAX}"
+    );
+    sql.many(&query, values, |row| row.take()).await
+}
+
+/// Returns the end user's oldest task or, if they have no task, a schedule or their oldest file.
+pub async fn record_of_end_user(
+    sql: &Sql<'_>,
+    end_user: &ConversationOwner,
+) -> Result<Option<IdentifyingRecord>, SqlFailure> {
+    let names = values![end_user.client, end_user.external_client.as_ref()];
+    let select_task = format!("SELECT id FROM tasks WHERE {OF_END_USER} ORDER BY id LIMIT 1");
+    if let Some(task) = sql.optional(&select_task, &names, |row| row.take()).await? {
+        return Ok(Some(IdentifyingRecord::Task(task)));
+    }
+
+    let select_schedule = "SELECT id FROM schedules WHERE owner = ?1 ORDER BY id LIMIT 1";
+    let owner = values![end_user.id()];
+    if let Some(schedule) = sql
+        .optional(select_schedule, &owner, |row| row.take())
+        .await?
+    {
+        return Ok(Some(IdentifyingRecord::Schedule(schedule)));
+    }
+
+    // The ids are compared here, because `ORDER BY id` could make the database scan all files of the client.
+    let select_files = "SELECT id FROM files WHERE client = ?1 AND external_client = ?2";
+    let files = sql.many(select_files, &names, |row| row.take()).await?;
+    Ok(files.into_iter().min().map(IdentifyingRecord::File))
 }
 
 pub async fn oldest_turn(

@@ -6,12 +6,12 @@ use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
     AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
 };
-use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
+use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::{WebhookEventKind, without_content};
+use muster_protocol::webhooks::{EVENTS_AFTER_ERASURE, without_content};
 
-use super::id_list_parameter;
+use super::{id_list_parameter, keys};
 use crate::catalog::{self, ErasureRule};
 use crate::damage::Damage;
 use crate::logs::{journals, pending_segments};
@@ -127,27 +127,6 @@ pub fn selection_condition(selection: &TaskSelection) -> (&'static str, Vec<Valu
         }
         TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
     }
-}
-
-/// Returns some of the other owners' agents that have created children of the selected tasks, or of
-/// the descendants that would be erased with them.
-pub async fn find_sellers_with_children(
-    sql: &Sql<'_>,
-    selection: &TaskSelection,
-) -> Result<Vec<AgentId>, SqlFailure> {
-    let (condition, values) = selection_condition(selection);
-    let root_side = boundary::side("tasks");
-    let child_side = boundary::side("c");
-
-    // The search stops at a seller's child, because the seller's own suppliers are private.
-    let query = format!(
-        "WITH RECURSIVE tree (id, client, side, buyers_side) AS (
-            SELECT id, client, {root_side}, {root_side} FROM tasks WHERE {condition}
-            UNION ALL SELECT c.id, c.client, {child_side}, tree.buyers_side FROM tree JOIN tasks c ON c.parent = tree.id
-                WHERE tree.side = tree.buyers_side)
-        SELECT DISTINCT client FROM tree WHERE side <> buyers_side ORDER BY client LIMIT {LISTED_RECORDS_MAX}"
-    );
-    sql.many(&query, &values, |row| row.take()).await
 }
 
 struct SelectedTask {
@@ -272,6 +251,13 @@ pub async fn erase_next_tasks(
         &id_list_parameter(&leaves),
     )
     .await?;
+
+    // An erased account cannot submit another task, so its keys are not needed.
+    if !matches!(selection, TaskSelection::OfClients(_)) {
+        lock(sql, &leaves).await?;
+        keys::remember(sql, &leaves).await?;
+    }
+
     let (deleted, _) = Box::pin(delete(sql, &leaves)).await?;
     Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
@@ -342,31 +328,32 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFail
     erase_legacy_deliveries(sql, tasks).await
 }
 
-/// Deletes the pending webhook deliveries about these tasks. A cancellation is still delivered,
-/// without its content, because the receiver may need it to release resources that the task
-/// reserved.
+/// Deletes the pending webhook deliveries about these tasks, except that [`EVENTS_AFTER_ERASURE`] only
+/// lose their content.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
-    let values = values![
-        Value::ids(tasks.iter().copied()),
-        WebhookEventKind::TaskCancelled.as_str()
-    ];
+    let kept_events = EVENTS_AFTER_ERASURE
+        .iter()
+        .map(|kind| kind.as_str())
+        .collect();
+    let values = [Value::ids(tasks.iter().copied()), Value::Texts(kept_events)];
     sql.defer(
-        "DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2",
+        "DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ALL(?2)",
         &values,
     )
     .await?;
 
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
+        let event: String = row.take()?;
         let data = row
             .cell()?
             .json_or("{}", Damage::somewhere_in("deliveries"))
             .unwrap_or_else(Json::null);
-        Ok(Vec::from(values![id, without_content(&data)]))
+        Ok(Vec::from(values![id, without_content(&event, &data)]))
     };
     let blanked = sql
         .many(
-            "SELECT id, data FROM deliveries WHERE subject = ANY(?1)",
+            "SELECT id, event, data FROM deliveries WHERE subject = ANY(?1)",
             &values[..1],
             read,
         )

@@ -7,16 +7,18 @@ use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
+use muster_protocol::tasks::lifecycle::job::FormerKeyHolder;
 use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::tables::erasure::keys::SELECT_REMEMBERED;
 
 /// The keys of a batch that stored tasks already had.
 #[derive(Default)]
 pub struct KnownKeys {
     pub used: HashSet<RequestHash>,
     /// The keys that were released for reuse, each with the task that had the key.
-    pub expired: HashMap<RequestHash, TaskId>,
+    pub expired: HashMap<RequestHash, FormerKeyHolder>,
 }
 
 /// Finds the keys that stored tasks already have, and releases the expired ones for reuse. The key
@@ -26,22 +28,38 @@ pub async fn look_up(sql: &Sql<'_>, batch: &Batch) -> Result<KnownKeys, SqlFailu
         .new_jobs
         .iter()
         .filter_map(|job| job.task()?.payment.request_hash.as_ref());
-    let keys: Vec<_> = keys.map(|key| Vec::from(values![key])).collect();
-    let query =
-        "SELECT request, id, created_at, parent IS NOT NULL FROM tasks WHERE request IN (?1)";
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?, row.take()?));
-    let found: Vec<(RequestHash, TaskId, Timestamp, bool)> =
-        sql.query_for_each(query, &keys, read).await?;
+    let oldest_valid = batch.now.plus_ms(-KEY_RETENTION_MS);
+    let keys: Vec<_> = keys
+        .map(|key| Vec::from(values![key, oldest_valid]))
+        .collect();
+
+    // One statement looks in both tables, because most batches have keys. It returns no task for the
+    // key of an erased task, and no time for the key of a child.
+    let query = format!(
+        "SELECT ?1::bytea, (SELECT id FROM tasks WHERE request = ?1),
+            (SELECT CASE WHEN parent IS NULL THEN created_at END FROM tasks WHERE request = ?1)
+        FROM (SELECT 1) AS one
+        WHERE coalesce((SELECT 1 FROM tasks WHERE request IN (?1)), ({SELECT_REMEMBERED})) IS NOT NULL"
+    );
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
+    let found: Vec<(RequestHash, Option<TaskId>, Option<Timestamp>)> =
+        sql.query_for_each(&query, &keys, read).await?;
 
     let mut known_keys = KnownKeys::default();
-    for (key, task, created_at, is_child) in found {
-        if is_child || batch.now.ms_since(created_at) <= KEY_RETENTION_MS {
-            known_keys.used.insert(key);
-        } else {
-            let release_key =
-                "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at = ?2";
-            sql.execute(release_key, &values![&key, created_at]).await?;
-            known_keys.expired.insert(key, task);
+    for (key, task, created_at) in found {
+        match (task, created_at) {
+            (None, _) => {
+                known_keys.expired.insert(key, FormerKeyHolder::Erased);
+            }
+            (Some(task), Some(created_at)) if created_at < oldest_valid => {
+                let release_key =
+                    "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at = ?2";
+                sql.execute(release_key, &values![&key, created_at]).await?;
+                known_keys.expired.insert(key, FormerKeyHolder::Old(task));
+            }
+            (Some(_), _) => {
+                known_keys.used.insert(key);
+            }
         }
     }
 

@@ -8,21 +8,21 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join};
 use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
-use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::job::{FormerKeyHolder, Job};
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
 use super::stream_output;
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::webhooks;
+use crate::tables::{erasure, webhooks};
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.
 /// Returns that older task.
@@ -51,9 +51,18 @@ pub async fn create_job(
     // A direct task cannot hold the warning. Its key therefore conflicts even if it has expired, and
     // the caller stores the task again with a queue record.
     if !job.is_direct()
-        && let Some(earlier) = release_expired_key(sql, &task).await?
+        && let Some(key) = &task.payment.request_hash
     {
-        job.warn_of_expired_key(earlier);
+        let (old_task, was_erased) = try_join(
+            release_expired_key(sql, &task),
+            erasure::keys::is_remembered(sql, key, task.created_at),
+        )
+        .await?;
+        if let Some(old_task) = old_task {
+            job.warn_of_expired_key(FormerKeyHolder::Old(old_task));
+        } else if was_erased {
+            job.warn_of_expired_key(FormerKeyHolder::Erased);
+        }
     }
 
     // A queue interleaves the tasks of different fairness groups, usually one group per client.
