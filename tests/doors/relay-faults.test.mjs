@@ -68,17 +68,45 @@ test("an A2A server's last version of an artifact is the answer at every door", 
   assert.match(String(await warningsOf(site)), /^output_not_taken_back: The A2A server replaced/);
 });
 
+/** Waits until the only cleanup of a task has completed. */
+function cleanedUp(fleet, id) {
+  const read = () => fleet.ok(fleet.client, `GET /${id}/cleanups`);
+  return until("the cleanup has completed", async () => (await read()).cleanups[0]?.task_status === "completed");
+}
+
 test("an A2A task that waits for an answer is cancelled with its task, or by the next turn", async () => {
-  const { doors, server } = await behind("a2a", await a2aServer(world.open));
-  const cancellations = () => server.methods.filter((method) => method === "CancelTask").length;
+  const { fleet, server } = await behind("a2a", await a2aServer(world.open));
+  const doors = await doorsOf(fleet, { user: "ada" });
   const chat = doors.chat();
   await chat.sendMessage({ text: "ask" });
   await doors.stop(chat.id);
-  await until("the first task is cancelled", () => cancellations() === 1);
+  await cleanedUp(fleet, chat.lastMessage.id);
+  const cancelled = server.cancellations.map((headers) => [headers["muster-task"], headers["muster-end-user"]]);
+  assert.deepEqual(cancelled, [[chat.lastMessage.id, "ada"]]);
 
-  for (const text of ["ask", "hi", "hi"]) await chat.sendMessage({ text });
-  await until("the second task is cancelled", () => cancellations() === 2);
-  assert.equal(server.methods.filter((method) => method === "SendStreamingMessage").length, 4);
+  // The next turn does not rely on a cleanup, which an older relay has not registered.
+  await chat.sendMessage({ text: "hi" });
+  assert.deepEqual(server.methods.slice(2), ["CancelTask", "SendStreamingMessage"]);
+});
+
+test("a relay's cleanup is no capability, causes no warning after an answer, and allows a retry", async () => {
+  const { fleet, server } = await behind("a2a", await a2aServer(world.open));
+  const agent = await fleet.node.ok("GET", `/api/v1/agents/${fleet.relayAgent.id}`, { key: fleet.relayAgent.key });
+  assert.deepEqual(agent.capabilities, [fleet.capability]);
+
+  const task = await fleet.give({ input: "ask" });
+  const question = await until("the question", async () => (await fleet.show(task)).questions?.[0]);
+  let resume;
+  server.pauses.push(new Promise((resolve) => (resume = resolve)));
+  const post = (action, body) => fleet.ok(fleet.client, `POST /${task.id}/${action}`, body);
+  await post("answers", { answers: [{ question: question.id, value: "Rome" }] });
+  await until("the server works on the answer", () => server.pauses.length === 0);
+
+  await post("cancel", {});
+  await cleanedUp(fleet, task.id);
+  resume();
+  assert.deepEqual((await fleet.show(task)).warnings ?? [], []);
+  await post("retry", {});
 });
 
 test("a task has a warning if the model does not get an attachment, a tool or an end user's earlier file", async () => {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::capability::normalized;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::derive_id;
 use crate::base::json::is_default;
 use crate::base::time::DAY_MS;
 use crate::limit;
@@ -34,6 +35,8 @@ pub const ON_OFFER: &str = "on:offer";
 pub const ON_OFFER_FOR: &str = "on:offer:";
 /// The handler with which a library answers offers for all capabilities that are not negotiable.
 pub const ON_OFFER_FIXED: &str = "on:offer:*";
+/// The prefix of the handlers with which `muster connect` runs its own cleanups.
+const ON_RELAY_CLEANUP: &str = "on:muster.relay_cleanup:";
 
 /// The terms on which a handler takes work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -98,7 +101,7 @@ pub fn name_fits(name: &str, limits: &Limits) -> bool {
 /// Returns the message type that the handler `name` receives, such as `ping` for `on:ping`. Returns
 /// `None` if the handler is not a message handler.
 fn message_type(name: &str) -> Option<&str> {
-    if name == ON_VOTE || is_offer_handler(name) {
+    if name == ON_VOTE || is_offer_handler(name) || is_relay_cleanup(name) {
         return None;
     }
     name.strip_prefix(TRIGGER_PREFIX)
@@ -108,6 +111,22 @@ fn message_type(name: &str) -> Option<&str> {
 #[must_use]
 pub fn is_offer_handler(name: &str) -> bool {
     name == ON_OFFER || name.starts_with(ON_OFFER_FOR)
+}
+
+/// Returns the name of the handler with which `muster connect` cleans up after the tasks of a
+/// capability. Unlike a second capability, such a handler is not offered to clients, and only the
+/// workers that name it get its tasks. The capability is hashed to keep the name short.
+#[must_use]
+pub fn relay_cleanup_name(capability: &str) -> String {
+    let hash = u128::from_be_bytes(derive_id(&[normalized(capability).as_bytes()]));
+    format!("{ON_RELAY_CLEANUP}{:012x}", hash >> 80)
+}
+
+/// Returns whether the handler `name` runs the cleanups of `muster connect`. Such a cleanup only
+/// cancels the task's counterpart on an A2A server, so it releases nothing that a step has acquired.
+#[must_use]
+pub fn is_relay_cleanup(name: &str) -> bool {
+    name.starts_with(ON_RELAY_CLEANUP)
 }
 
 impl Handlers {
@@ -189,8 +208,13 @@ impl Handlers {
         }
 
         let limit = limit!(limits, capabilities_max);
-        // The libraries add this handler themselves, so it must not put an agent over the limit.
-        let added_count = usize::from(handlers.contains_key(ON_OFFER_FIXED));
+        // Workers add these handlers themselves, so they must not put an agent over the limit.
+        let relay_count = handlers
+            .keys()
+            .filter(|name| is_relay_cleanup(name))
+            .count();
+        let added_count =
+            usize::from(handlers.contains_key(ON_OFFER_FIXED)) + relay_count.min(limit.value);
         if handlers.len() - added_count > limit.value {
             return Err(limit.too_large_error(ErrorCode::InvalidPayload, FIELD, "items"));
         }

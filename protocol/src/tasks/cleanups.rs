@@ -34,6 +34,7 @@ use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::{Task, TaskRequest, TaskStatus};
 use crate::agents::agent::Agent;
 use crate::agents::capability::has;
+use crate::agents::handlers::is_relay_cleanup;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, TaskId, UserId};
@@ -97,6 +98,8 @@ pub struct DeferRequest {
     /// inherits that record, the retry also inherits the cleanup.
     step: String,
     /// The capability of the cleanup task.
+    // `muster connect` uses the alias, so that a node that could not route its cleanup rejects it.
+    #[serde(alias = "handler")]
     capability: String,
     /// Any JSON of up to 64 KiB.
     input: Option<Json>,
@@ -138,7 +141,9 @@ impl DeferRequest {
             ));
         }
 
-        if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
+        let is_own_handler = has(&worker.capabilities, &capability)
+            || is_relay_cleanup(&capability) && worker.handlers.has_trigger(&capability);
+        if worker.owner.is_none() && !is_own_handler {
             return Err(invalid_field(
                 "capability",
                 "an agent without an owner must run its own cleanups. Use one of this agent's own \
@@ -376,18 +381,23 @@ pub fn build_cleanup_tasks(
         }));
 
         record.links.outer_payers = payers_for_cleanups(ended_task);
-        record.named_worker.clone_from(&worker);
-        if let Some(owner) = owner {
+        let audience = if is_relay_cleanup(&cleanup.capability) {
+            Some(QueueAudience::Handler(cleanup.agent))
+        } else {
+            record.named_worker.clone_from(&worker);
             // Let any agent of the same owner run the cleanup, not only the agent that registered
             // it.
-            record.options.audience = QueueAudience::Owner(owner);
+            owner.map(QueueAudience::Owner)
+        };
+        if let Some(audience) = audience {
+            record.options.audience = audience;
             record.options.policy.has_named_provider = false;
         }
 
         let request = TaskRequest {
             capability: cleanup.capability,
             input: Some(cleanup.input),
-            provider_agent_id: owner.is_none().then_some(cleanup.agent),
+            provider_agent_id: audience.is_none().then_some(cleanup.agent),
             ..TaskRequest::default()
         };
 

@@ -36,10 +36,10 @@ async function* reply({ taskId, contextId, task, userMessage }, server) {
   return yield status(ids, "COMPLETED", " Bye.");
 }
 
-/** Gives { url, messages, methods, pauses }. An answer waits in its middle for the first of `pauses`. */
+/** Gives { url, messages, methods, cancellations, pauses }. An answer waits in its middle for the first of `pauses`. */
 export async function a2aServer(open, { streaming = true } = {}) {
   const app = express();
-  const server = { url: await listen(open, app), messages: [], methods: [], pauses: [] };
+  const server = { url: await listen(open, app), messages: [], methods: [], cancellations: [], pauses: [] };
   const card = AgentCard.fromJSON({
     name: "reporter",
     capabilities: { streaming },
@@ -55,7 +55,11 @@ export async function a2aServer(open, { streaming = true } = {}) {
   app.use(
     "/rpc",
     express.json(),
-    ({ body }, _, next) => server.methods.push(body.method) && next(),
+    ({ body, headers }, _, next) => {
+      server.methods.push(body.method);
+      if (body.method === "CancelTask") server.cancellations.push(headers);
+      next();
+    },
     jsonRpcHandler({ requestHandler, userBuilder: UserBuilder.noAuthentication }),
   );
   return server;

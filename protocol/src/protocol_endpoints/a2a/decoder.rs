@@ -29,6 +29,7 @@ use crate::base::json::Json;
 use crate::protocol_endpoints::follower::INTERRUPTED;
 use crate::protocol_endpoints::history::seq_of;
 use crate::protocol_endpoints::object::{Object, invalid_field_error, object};
+use crate::protocol_endpoints::questions::open_questions;
 use crate::protocol_endpoints::relay::{
     RelayFailure, RelayOutcome, RelayRequest, RelayedTask, ResponseDecoder,
 };
@@ -39,6 +40,23 @@ use crate::tasks::record::questions::{TaskQuestion, fingerprint};
 #[must_use]
 pub fn parse_remote_task_id(part: &StreamPart) -> Option<String> {
     A2A.raw_event(part)?.string("taskId")
+}
+
+/// Returns the id of the server's task that still waits for an answer, if the previous turn ended
+/// at that task's question. No relay was running the turn then, so the server has not been told.
+#[must_use]
+pub fn abandoned_remote_task_id(relayed: &RelayedTask) -> Option<String> {
+    let previous = relayed.earlier_turns.last()?;
+    let has_sent_message = relayed
+        .turn
+        .parts
+        .iter()
+        .any(|part| parse_remote_task_id(part).is_some());
+    if has_sent_message || open_questions(&previous.parts).is_empty() {
+        return None;
+    }
+
+    previous.parts.iter().rev().find_map(parse_remote_task_id)
 }
 
 fn rpc_request(method: &str, params: Object, interface: &ServerInterface) -> Object {

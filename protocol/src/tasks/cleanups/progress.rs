@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 
 use super::{CleanupStatus, CleanupView, PendingCleanup, shares_status};
+use crate::agents::handlers::is_relay_cleanup;
 use crate::base::error_code::Refusal;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, TaskId, UserId};
@@ -72,8 +73,11 @@ pub fn undone_steps(cleanups: &[StoredCleanup]) -> Vec<u32> {
 /// `from`. Such a retry relies on resources that earlier steps acquired, and nothing says which of
 /// those resources the cleanup has released.
 pub fn check_only_undos_submitted(cleanups: &[StoredCleanup]) -> Result<(), Refusal> {
-    let is_unexplained =
-        |cleanup: &&StoredCleanup| cleanup.is_submitted() && cleanup.undone_step.is_none();
+    let is_unexplained = |cleanup: &&StoredCleanup| {
+        cleanup.is_submitted()
+            && cleanup.undone_step.is_none()
+            && !is_relay_cleanup(&cleanup.view.capability)
+    };
     let Some(cleanup) = cleanups.iter().find(is_unexplained) else {
         return Ok(());
     };

@@ -10,19 +10,23 @@
 //! node. If the attempt fails, the module sends `fail`. If the upstream server asks a question, the
 //! module sends `release`, which pauses the task until the question is answered.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::Uri;
-use http::header::{HeaderMap, HeaderValue};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt;
 use muster_agents::Error;
 use muster_agents::connector::{ResponseBody, with_causes};
 use muster_agents::worker::{RawClaim, Task};
+use muster_protocol::agents::handlers::relay_cleanup_name;
 use muster_protocol::base::json::Json;
 use muster_protocol::protocol_endpoints::a2a::card::ServerInterface;
-use muster_protocol::protocol_endpoints::a2a::decoder::{cancel_request, parse_remote_task_id};
+use muster_protocol::protocol_endpoints::a2a::decoder::{
+    abandoned_remote_task_id, cancel_request, parse_remote_task_id,
+};
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
@@ -37,6 +41,7 @@ use muster_protocol::protocol_endpoints::tokens::token_meters;
 use muster_protocol::protocol_endpoints::{a2a, ag_ui, ai_sdk, openai, responses};
 use muster_protocol::streams::part::StreamPart;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -56,8 +61,15 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The characters to percent-encode in an end user's name, which may contain characters that are
 /// not valid in a header.
 const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
-/// The field of a cleanup task's input that holds the id of the upstream A2A task to cancel.
-const REMOTE_TASK_FIELD: &str = "cancel_a2a_task";
+
+/// The input of a cleanup task, which cancels a task of the upstream A2A server.
+#[derive(Serialize, Deserialize)]
+struct RemoteCancellation {
+    remote_task_id: String,
+    /// The headers that identify the original task and its end user. A cleanup has no end user, and
+    /// the original task may have been deleted when the cleanup runs.
+    headers: BTreeMap<String, String>,
+}
 
 struct RelayAttempt {
     relay: Arc<UpstreamRelay>,
@@ -71,21 +83,13 @@ struct RelayAttempt {
 }
 
 /// Runs the attempt, and returns the task's output if the task completed.
-pub(super) async fn run(relay: Arc<UpstreamRelay>, task: Task) -> Result<Option<Json>, Error> {
-    let is_cleanup = task.outcome().is_some();
+pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Option<Json>, Error> {
     let mut attempt = RelayAttempt {
         relay,
-        claim: task.into(),
+        claim,
         remote_task_id: None,
         warnings: Vec::new(),
     };
-
-    if is_cleanup && let Some(id) = attempt.claim.task()["input"][REMOTE_TASK_FIELD].as_str() {
-        let headers = attempt.request_headers(false);
-        let cancelled = cancel_remote_task(&attempt.relay, id, &headers).await;
-        return cancelled.map(|()| None).map_err(Error::new);
-    }
-
     let outcome = Box::pin(attempt.run_to_outcome())
         .await
         .unwrap_or_else(RelayOutcome::Failed);
@@ -123,6 +127,33 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, task: Task) -> Result<Option<
     attempt.claim.forget().await
 }
 
+/// Runs the cleanup that `defer_remote_cancellation` has registered.
+pub(super) async fn clean_up(relay: Arc<UpstreamRelay>, task: Task) -> Result<(), Error> {
+    // An older node takes this handler for a message handler.
+    if task.outcome().is_none() {
+        return Err(Error::fatal("this handler runs only cleanups"));
+    }
+
+    let input = RawClaim::from(task).task()["input"].clone();
+    let cancellation: RemoteCancellation = serde_json::from_value(input)?;
+    let headers: HeaderMap = cancellation
+        .headers
+        .into_iter()
+        .filter_map(|(name, value)| {
+            Some((
+                name.parse::<HeaderName>().ok()?,
+                value.parse::<HeaderValue>().ok()?,
+            ))
+        })
+        .collect();
+
+    match cancel_remote_task(&relay, &cancellation.remote_task_id, &headers).await {
+        Err(failure) if failure.retry => Err(Error::new(failure.message)),
+        // A server may reject the request because its task has already ended.
+        _ => Ok(()),
+    }
+}
+
 /// Converts an error from the Muster node into a failure of the attempt.
 fn failure_from_node_error(error: Error) -> RelayFailure {
     RelayFailure {
@@ -155,6 +186,7 @@ impl RelayAttempt {
                 .find_map(parse_remote_task_id);
             if request_count == 0 {
                 Box::pin(self.warn_of_omissions(&claimed)).await?;
+                Box::pin(self.cancel_abandoned_task(&claimed)).await;
             }
 
             let outcome = self.relay_request(&claimed, request_count == 0).await?;
@@ -192,19 +224,46 @@ impl RelayAttempt {
         };
 
         let capability = self.claim.task()["capability"].as_str().unwrap_or_default();
-        let input = serde_json::json!({ REMOTE_TASK_FIELD: remote_task_id });
-        let deferred = self.claim.defer_if_unsuccessful(capability, input).await;
+        let handler = relay_cleanup_name(capability);
+
+        // Without the attempt's number, all questions of a task register the same cleanup.
+        let mut headers = BTreeMap::new();
+        for (name, value) in &self.request_headers(false) {
+            if name != "muster-attempt"
+                && let Ok(text) = value.to_str()
+            {
+                headers.insert(name.to_string(), text.to_owned());
+            }
+        }
+
+        let input = serde_json::json!(RemoteCancellation {
+            remote_task_id: remote_task_id.clone(),
+            headers,
+        });
+        let deferred = self.claim.defer_if_unsuccessful(&handler, input).await;
         match deferred {
             Err(error) if error.is_retryable() => Err(failure_from_node_error(error)),
             // The question must still be asked if the node allows no cleanup for this task.
             Err(error) => {
                 output::print_to_stderr(&output::escape_for_terminal(&format!(
-                    "the server's task {remote_task_id} will not be cancelled if its question \
-                     stays unanswered: {error}"
+                    "if the question of the server's task {remote_task_id} stays unanswered, only \
+                     the conversation's next turn will cancel that task: {error}"
                 )));
                 Ok(())
             }
             Ok(()) => Ok(()),
+        }
+    }
+
+    /// Cancels the A2A task that the previous turn has left waiting. That turn has no cleanup if an
+    /// older relay or node parked it.
+    async fn cancel_abandoned_task(&self, claimed: &RelayedTask) {
+        if self.relay.protocol == UpstreamProtocol::A2a
+            && let Some(abandoned) = abandoned_remote_task_id(claimed)
+        {
+            let headers = self.request_headers(false);
+            // The failure has been printed, and does not concern this turn.
+            let _ = cancel_remote_task(&self.relay, &abandoned, &headers).await;
         }
     }
 
@@ -313,7 +372,7 @@ impl RelayAttempt {
             .into_iter()
             .filter_map(|(name, value)| {
                 Some((
-                    http::HeaderName::from_static(name),
+                    HeaderName::from_static(name),
                     HeaderValue::try_from(value?).ok()?,
                 ))
             })
@@ -545,21 +604,24 @@ async fn cancel_remote_task(
     relay: &UpstreamRelay,
     remote_task_id: &str,
     headers: &HeaderMap,
-) -> Result<(), String> {
+) -> Result<(), RelayFailure> {
     let posting = async {
         let (url, interface) = relay.server.a2a_endpoint().await?;
         let request = cancel_request(remote_task_id, interface);
         relay.server.post(url.clone(), headers, &request).await
     };
 
-    let reason = match timeout(BACKGROUND_TIMEOUT, Box::pin(posting)).await {
+    let mut failure = match timeout(BACKGROUND_TIMEOUT, Box::pin(posting)).await {
         Ok(Ok(_)) => return Ok(()),
-        Ok(Err(failure)) => failure.message,
-        Err(_) => "the server did not respond".into(),
+        Ok(Err(failure)) => failure,
+        Err(_) => RelayFailure::transient("the server did not respond"),
     };
-    let message = format!("the server's task {remote_task_id} was not cancelled: {reason}");
-    output::print_to_stderr(&output::escape_for_terminal(&message));
-    Err(message)
+    failure.message = format!(
+        "the server's task {remote_task_id} was not cancelled: {}",
+        failure.message
+    );
+    output::print_to_stderr(&output::escape_for_terminal(&failure.message));
+    Err(failure)
 }
 
 impl Drop for RelayAttempt {

@@ -28,6 +28,7 @@ use muster_agents::connector::{Connector, is_http};
 use muster_agents::worker::HandlerOptions;
 use muster_agents::{Worker, settings};
 use muster_protocol::agents::capability::has;
+use muster_protocol::agents::handlers::relay_cleanup_name;
 
 use self::server::UpstreamServer;
 use crate::cli::{RunError, trusted_roots};
@@ -210,12 +211,21 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     }
 
     for capability in served_capabilities {
+        let options = HandlerOptions::slots(slots.get().into()).raw();
+        if protocol == UpstreamProtocol::A2a {
+            let relay = relay.clone();
+            let name = relay_cleanup_name(&capability);
+            worker = worker.on_with(
+                name.trim_start_matches("on:"),
+                options.clone(),
+                move |task| Box::pin(attempt::clean_up(relay.clone(), task)),
+            );
+        }
+
         let relay = relay.clone();
-        worker = worker.task_with(
-            &capability,
-            HandlerOptions::slots(slots.get().into()).raw(),
-            move |task| Box::pin(attempt::run(relay.clone(), task)),
-        );
+        worker = worker.task_with(&capability, options, move |task| {
+            Box::pin(attempt::run(relay.clone(), task.into()))
+        });
     }
 
     Ok(worker.run().await?)

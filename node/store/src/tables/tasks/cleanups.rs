@@ -14,6 +14,7 @@
 use std::collections::HashSet;
 
 use muster_actors::ports::store::erasure::AccountId;
+use muster_protocol::agents::handlers::is_relay_cleanup;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -128,7 +129,10 @@ pub async fn save_and_submit(
             || stopping_ids.contains(&job.id)
             || job.record().is_some_and(|record| record.links.has_children);
         let cleanup_tasks = cleanups::build_cleanup_tasks(task, pending, now);
-        if !cleanup_tasks.is_empty() && job.has_interrupted_worker_without_records() {
+        let may_overtake_work = cleanup_tasks
+            .iter()
+            .any(|(_, cleanup)| !is_relay_cleanup(&cleanup.capability));
+        if may_overtake_work && job.has_interrupted_worker_without_records() {
             warnings.push((job.id, early_start_warning(now)));
         }
 

@@ -237,6 +237,8 @@ impl Worker {
         let capabilities: Vec<_> = self
             .handlers
             .iter()
+            // The cleanup handlers of `muster connect` mean nothing to its user.
+            .filter(|entry| !(entry.options.is_raw && entry.options.is_trigger))
             .map(|entry| entry.name.as_str())
             .collect();
 

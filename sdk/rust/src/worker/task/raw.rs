@@ -109,13 +109,13 @@ impl RawClaim {
         self.0.send_encoded(action, payload).await
     }
 
-    /// Registers a cleanup task that runs if this task fails or is cancelled. Repeating the call with
-    /// the same arguments registers no second cleanup.
-    pub async fn defer_if_unsuccessful(&self, capability: &str, input: Value) -> Result {
+    /// Registers a task for one of the relay's cleanup handlers, which runs if this task fails or is
+    /// cancelled. Repeating the call with the same arguments registers no second cleanup.
+    pub async fn defer_if_unsuccessful(&self, handler: &str, input: Value) -> Result {
         let request = json!({
             "attempt": self.0.number,
             "step": "raw",
-            "capability": capability,
+            "handler": handler,
             "input": input,
             "when": "unsuccessful",
         });
