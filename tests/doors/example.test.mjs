@@ -313,7 +313,7 @@ worker.run()`;
 const MOUNT = `import { StrictMode } from "react";
 import { createRoot } from "react-dom/client";
 function ToolChat({ id }) {
-  const onToolCall = ({ toolCall }) => void (window.calls ??= []).push(toolCall);
+  const onToolCall = ({ toolCall, again }) => void (window.calls ??= []).push({ ...toolCall, again });
   window.chat = useLiveChat(client, useChat(chatOptions(client, { target: "shout", id, onToolCall })));
   return chat.messages.map(({ id, parts }) => <p key={id}>{parts.map((part) => part.text)}</p>);
 }
@@ -329,9 +329,10 @@ async function openHooks(t) {
   const startWorker = () => project.start([PYTHON, "-c", DELEGATING]).says(/Serving/);
   const worker = await startWorker();
   const tokens = [];
+  const session = { user: "ada" };
   const token = async () => {
     const expiresInMs = tokens.length === 0 ? 2_000 : undefined;
-    return tokens[tokens.push(await project.client.userToken("ada", { targets: ["shout"], expiresInMs })) - 1];
+    return tokens[tokens.push(await project.client.userToken(session.user, { targets: ["shout"], expiresInMs })) - 1];
   };
   const code = (await codeBlocks("docs/react.md")).map((block) => block.code).join("");
   const page = await browser.newPage();
@@ -342,8 +343,31 @@ async function openHooks(t) {
   await page.goto(await servePage(code + MOUNT, token));
   const show = (...args) => page.evaluate((args) => globalThis.show(...args), args);
   const add = (name, text) => project.client.conversation(name, { user: "ada" }).send(text, { target: "shout" });
-  return { project, worker, startWorker, tokens, page, problems, requests, show, add };
+  return { project, worker, startWorker, tokens, session, page, problems, requests, show, add };
 }
+
+test("the hooks drop a user's data when another user has signed in", async (t) => {
+  const { project, tokens, session, page, problems, show, add } = await openHooks(t);
+  await add("a", "ada");
+  await project.client.conversation("a", { user: "bob" }).send("bob", { target: "shout" });
+  await show("Chat", { id: "a" });
+  await texts(page, "p", "ada", "ADA");
+
+  session.user = "bob";
+  await until("the page has checked its user", async () => {
+    await page.evaluate(() => globalThis.dispatchEvent(new Event("focus")));
+    return tokens.length > 2;
+  });
+  await texts(page, "p", "bob", "BOB");
+
+  // A token is not checked in its first second.
+  await show("nothing");
+  await page.waitForTimeout(1_500);
+  session.user = "ada";
+  await show("Chat", { id: "a" });
+  await texts(page, "p", "ada", "ADA");
+  assert.deepEqual(problems, []);
+});
 
 test("the hooks of a chat", async (t) => {
   const { tokens, page, problems, requests, show, add } = await openHooks(t);
@@ -403,8 +427,10 @@ test("the hooks of a chat", async (t) => {
     await becomes(() => page.evaluate(async () => (await navigator.locks.query()).pending.length), 1);
     assert.equal(await page.evaluate(() => globalThis.calls.length), 0);
 
+    assert.equal(await other.evaluate(() => globalThis.calls[0].again), false);
     await other.close();
     await page.waitForFunction(() => globalThis.calls.length === 1);
+    assert.equal(await page.evaluate(() => globalThis.calls[0].again), true);
     await page.evaluate(() => {
       const [{ toolCallId, toolName: tool }] = globalThis.calls;
       return globalThis.chat.addToolOutput({ tool, toolCallId, output: "Oslo" });

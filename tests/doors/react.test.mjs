@@ -96,6 +96,31 @@ test("a token is asked for once, and again shortly before its end or after a ref
   assert.equal(count, 3);
 });
 
+test("a check notices another user, but keeps the token in an outage and for a function that creates guests", async (t) => {
+  t.mock.timers.enable({ apis: ["Date"], now: 1_000_000 });
+  const jwt = (sub) => `app:h.${Buffer.from(JSON.stringify({ sub })).toString("base64url")}.s`;
+  let signedIn = () => "ada";
+  let changes = 0;
+  const token = new Token(
+    async () => jwt(signedIn()),
+    () => changes++,
+  );
+  await token.current();
+
+  let guests = 0;
+  for (const [user, expected] of [
+    [() => "ada", [jwt("ada"), 0]],
+    [() => assert.fail("down"), [jwt("ada"), 0]],
+    [() => "bob", [jwt("bob"), 1]],
+    [() => `guest${guests++}`, [jwt("bob"), 1]],
+  ]) {
+    signedIn = user;
+    t.mock.timers.tick(1_000);
+    token.checkUser();
+    assert.deepEqual([await token.current(), changes], expected);
+  }
+});
+
 test("a token's function that fails is an outage, and one that gives nothing is a refusal", async () => {
   await assert.rejects(new Token(() => Promise.reject(new Error("down"))).current(), { code: "token_unavailable" });
   await assert.rejects(new Token(() => null).current(), { code: "unauthenticated" });

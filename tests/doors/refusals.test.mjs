@@ -69,6 +69,24 @@ test("a tool's lease is refused to a second device, to another user, and after t
   assert.equal((await lease("laptop", doors, lateCall)).json.mayRun, false);
 });
 
+test("a second run of a tool call is reported, and a renewal or another call is not", async () => {
+  const { fleet, doors } = await setUp("ada");
+  const chat = doors.chat();
+  await chat.sendMessage({ text: "tool" });
+  const messageId = chat.lastMessage.id;
+  const path = `/ai-sdk/${fleet.capability}/${chat.id}/lease`;
+  const isAgain = async (deviceId, toolCallId, runId) =>
+    (await doors.fetch(path, { messageId, toolCallId, deviceId, runId })).json.again ?? false;
+  const warnings = async () => ((await fleet.show({ id: messageId })).warnings ?? []).map(({ code }) => code);
+
+  for (const request of ["phone a 1", "phone a 1", "phone b 2", "laptop a 3"])
+    assert.equal(await isAgain(...request.split(" ")), false, request);
+  assert.deepEqual(await warnings(), []);
+
+  assert.equal(await isAgain("phone", "a", "4"), true);
+  assert.deepEqual(await warnings(), ["tool_repeated"]);
+});
+
 test("credentials and targets are refused in each protocol's form", async () => {
   const [{ doors: user, fleet, worker }, { doors: stranger }] = [await setUp("ada"), await setUp()];
   const agent = await doorsOf(fleet);

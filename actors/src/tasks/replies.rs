@@ -33,7 +33,7 @@ use muster_protocol::tasks::record::questions::{
     AnswerPermissions, AnswersRequest, OpenTaskQuestions, Respondent, asking_task,
 };
 use muster_protocol::tasks::record::queue_record::SenderSettings;
-use muster_protocol::tasks::record::tool_lease::ToolLease;
+use muster_protocol::tasks::record::tool_lease::{ToolLease, ToolRun};
 use muster_protocol::tasks::record::waits::QUESTION_NOT_ASKED_MESSAGE;
 use muster_protocol::tasks::record::{Task, TaskMessage};
 
@@ -149,8 +149,9 @@ impl TaskReplies {
         &self,
         id: TaskId,
         device: &str,
+        run: ToolRun,
     ) -> Result<Option<Box<ToolLease>>, Refusal> {
-        let event = JobEvent::LeaseTools(device.to_owned());
+        let event = JobEvent::LeaseTools(device.to_owned(), run);
         let task = into_task(self.queues.calls.apply(id, event).await?)?;
         Ok(task.queue.and_then(|record| record.waits.tool_lease))
     }

@@ -192,9 +192,10 @@ pub async fn lease(
     let mut response = LeaseResponse::default();
     if !is_abandoned && !request.has_result_in(output.parts()) {
         let replies = &core.tasks.replies;
-        match Box::pin(replies.lease_tools(turn.id, &request.device)).await? {
+        match Box::pin(replies.lease_tools(turn.id, &request.device, request.run)).await? {
             Some(lease) => {
                 response.may_run = lease.device == request.device;
+                response.again = response.may_run && lease.is_repeat(request.run);
                 response.ask_again_ms = (!lease.is_permanent()).then_some(RENEWAL_INTERVAL_MS);
             }
             None => response.may_run = true,

@@ -7,15 +7,18 @@ use serde::Serialize;
 use super::calls::question_call_id;
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
+use crate::base::json::is_default;
 use crate::protocol_endpoints::object::{Object, invalid_field_error};
 use crate::protocol_endpoints::questions::{answered_ids, calls_without_result, questions_in};
 use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::record::tool_lease::ToolRun;
 
 const DEVICE_ID_BYTES_MAX: usize = 64;
 
 pub struct LeaseRequest {
     pub turn_id: TaskId,
     pub device: String,
+    pub run: ToolRun,
     call_id: String,
 }
 
@@ -23,6 +26,9 @@ pub struct LeaseRequest {
 #[serde(rename_all = "camelCase")]
 pub struct LeaseResponse {
     pub may_run: bool,
+    /// Whether an earlier run of the call was allowed, and may have taken effect.
+    #[serde(skip_serializing_if = "is_default")]
+    pub again: bool,
     /// When to renew the lease, or to try for it again. `None` if the turn no longer needs a result.
     pub ask_again_ms: Option<i64>,
 }
@@ -38,10 +44,13 @@ impl LeaseRequest {
             return Err(invalid_field_error("deviceId", "must have 1 to 64 bytes"));
         }
 
+        let call_id: String = body.required("toolCallId")?;
+        let run_id: Option<String> = body.optional("runId")?;
         Ok(Self {
             turn_id,
+            run: ToolRun::new(&call_id, run_id.as_deref().unwrap_or(&device)),
             device,
-            call_id: body.required("toolCallId")?,
+            call_id,
         })
     }
 

@@ -49,7 +49,7 @@ use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::tool_lease::ToolLease;
+use crate::tasks::record::tool_lease::{ToolLease, repeat_warning};
 
 impl JobState {
     /// Applies an event, and returns the effects and whether the event was accepted. Due timeouts
@@ -233,8 +233,16 @@ fn route_event(
         (JobEvent::Answers(request, respondent), _) => {
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
         }
-        (JobEvent::LeaseTools(device), _) => {
+        (JobEvent::LeaseTools(device, run), _) => {
             ToolLease::request(&mut state.waits.tool_lease, device, status.is_final(), now);
+            if let Some(lease) = &mut state.waits.tool_lease
+                && lease.device == *device
+            {
+                lease.note_run(*run);
+                if lease.is_repeat(*run) {
+                    effects.push(JobEffect::Warned(Box::new(repeat_warning(now))));
+                }
+            }
         }
         (JobEvent::Message(message, authority, sender), _) => {
             questions::apply_client_message(state, effects, now, message, authority, sender)?;

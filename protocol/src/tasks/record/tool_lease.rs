@@ -3,12 +3,48 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::warnings::TaskWarning;
+use crate::base::idempotency::derive_id;
 use crate::base::time::Timestamp;
 
 /// How long the other devices wait for a device that has stopped renewing its lease.
 const LEASE_MS: i64 = 60_000;
 /// How often a device asks for the lease while a tool call has no result.
 pub const RENEWAL_INTERVAL_MS: i64 = LEASE_MS / 3;
+/// How many of a turn's newest tool calls a lease remembers.
+const REMEMBERED_CALLS_MAX: usize = 100;
+
+/// One run of a tool call. The ids are hashed, because a client chooses them and a task stores them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToolRun {
+    call: u64,
+    run: u64,
+}
+
+impl ToolRun {
+    #[must_use]
+    pub fn new(call_id: &str, run_id: &str) -> Self {
+        let hash = |id: &str| {
+            let bytes = derive_id(&[id.as_bytes()]);
+            // Six bytes fit a JSON number exactly.
+            u64::from_be_bytes(bytes.first_chunk().copied().unwrap_or_default()) >> 16
+        };
+        Self {
+            call: hash(call_id),
+            run: hash(run_id),
+        }
+    }
+}
+
+/// Returns the warning for a tool call that may run a second time.
+pub(crate) fn repeat_warning(now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
+        "tool_repeated",
+        "A page runs a client-side tool again, because the result of its first run has not been stored.",
+        "Check whether the tool's effect has happened twice. Use `toolCallId` as an idempotency key.",
+        now,
+    )
+}
 
 /// One device's right to run a turn's client-side tools.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +54,9 @@ pub struct ToolLease {
     /// This is `None` once a device has got the lease after the turn's end. The lease is then
     /// permanent, because nobody renews it any more.
     expires_at: Option<Timestamp>,
+    /// The first run of each tool call, oldest first. It passes on with the lease.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    first_runs: Vec<ToolRun>,
 }
 
 impl ToolLease {
@@ -34,7 +73,7 @@ impl ToolLease {
                 return;
             };
             let should_grant = if held.device == device {
-                // A burst of tool calls must not rewrite the task for each call.
+                // The renewals for several open calls must not each rewrite the task.
                 has_turn_ended || new_expiry.ms_since(expiry) >= RENEWAL_INTERVAL_MS / 2
             } else {
                 expiry <= now
@@ -44,10 +83,32 @@ impl ToolLease {
             }
         }
 
+        let first_runs = lease.take().map(|held| held.first_runs).unwrap_or_default();
         *lease = Some(Box::new(Self {
             device: device.to_owned(),
             expires_at: (!has_turn_ended).then_some(new_expiry),
+            first_runs,
         }));
+    }
+
+    /// Remembers a run that the holder may begin, if it is the first run of its call.
+    pub(crate) fn note_run(&mut self, run: ToolRun) {
+        if self.first_runs.iter().any(|first| first.call == run.call) {
+            return;
+        }
+
+        if self.first_runs.len() >= REMEMBERED_CALLS_MAX {
+            self.first_runs.remove(0);
+        }
+        self.first_runs.push(run);
+    }
+
+    /// Returns whether another run of the same call was allowed before this one.
+    #[must_use]
+    pub fn is_repeat(&self, run: ToolRun) -> bool {
+        self.first_runs
+            .iter()
+            .any(|first| first.call == run.call && first.run != run.run)
     }
 
     /// Returns whether the lease can no longer pass to another device.

@@ -7,6 +7,7 @@ import { type AgUiAssistantRuntime, useAgUiRuntime, type UseAgUiRuntimeOptions }
 import { useEffect, useMemo, useRef, useState } from "react";
 import { randomKey } from "../client/values.js";
 import type { Conversations } from "../react/conversations.js";
+import { useCurrentUser } from "../react/current-user.js";
 import type { UserClient } from "../react/user-client.js";
 import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
@@ -36,7 +37,8 @@ export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptio
   // The id is wrapped in an object, so that every switch creates a new thread, even a switch back to the same id.
   const [selected, setSelected] = useState({ id: threadId });
   const [isLoading, setLoading] = useState(true);
-  const thread = useMemo(() => new Thread(client, target, selected.id), [client, target, selected]);
+  const user = useCurrentUser(client);
+  const thread = useMemo(() => new Thread(client, target, selected.id), [client, user, target, selected]);
   const attachments = useMemo(() => attachmentAdapter(client), [client]);
   const listed = conversations?.conversations;
   const threads = useMemo(() => listed?.map(({ name, title }) => ({ status: "regular", id: name, title })), [listed]);

@@ -21,8 +21,11 @@ export interface ChatAddress {
 
 /** The argument of `chatOptions`. */
 export interface ChatSettings<Message extends UIMessage = UIMessage> extends ChatAddress {
-  /** Runs a client-side tool, as in `useChat`. If several tabs or devices show the chat, only one of them runs it. */
-  onToolCall?: ChatOnToolCallCallback<Message>;
+  /**
+   * Runs a client-side tool, as in `useChat`. If several tabs or devices show the chat, only one of them runs it.
+   * `again` is true if an earlier run of this call may have taken effect without storing its result.
+   */
+  onToolCall?: (event: Parameters<ChatOnToolCallCallback<Message>>[0] & { again: boolean }) => void | PromiseLike<void>;
 }
 
 /** The options that connect `useChat` to Muster. */
@@ -55,7 +58,7 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { e
   if (clientNumber !== String(client.number) || !target || !id) {
     throw new InvalidRequest(
       "The chat has an unexpected `id`. Pass useChat() the `id` and the `transport` from one chatOptions() " +
-        "call, and do not change the `id`.",
+        "call, and do not change the `id`. Call chatOptions() on every render, because the `id` changes with the user.",
       "invalid_payload",
     );
   }
@@ -120,10 +123,11 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
       // request would start a new task.
       const isSafeToRepeat = trigger === "submit-message" && messages[messageIndex]?.role !== "user";
       try {
-        const { endpoint, id } = addressOf(client, chatId);
+        const { id } = addressOf(client, chatId);
         const body = { ...fields, id, messages: sent, trigger, messageId };
+        // Each try checks the address, which becomes invalid when another user signs in.
         const post = (): Promise<PendingRequest | undefined> =>
-          client.open(endpoint, { method: "POST", body, accept, signal });
+          client.open(addressOf(client, chatId).endpoint, { method: "POST", body, accept, signal });
         const request = await (isSafeToRepeat ? withRetries(post) : post());
         if (!request) throw interrupted();
         posts.dispatchEvent(new Event(chatId));
@@ -165,7 +169,7 @@ export function chatOptions<Message extends UIMessage = UIMessage>(
     options.onToolCall = (event) => {
       const callId = event.toolCall.toolCallId;
       const runWithLease = (): Promise<void> =>
-        runOnOneDevice(client, { id: chatId, path }, callId, () => onToolCall(event));
+        runOnOneDevice(client, { id: chatId, path }, callId, (again) => onToolCall({ ...event, again }));
       return runInOneTab(chatId, callId, runWithLease, loadMessages);
     };
   }

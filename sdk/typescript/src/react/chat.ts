@@ -9,6 +9,7 @@ import { useCallback, useEffect, useMemo, useState } from "react";
 import { Unavailable } from "../client/errors.js";
 import { CatchUp, type CatchUpState, type Chat } from "./catch-up.js";
 import { addressOf, sendErrors, whenPosted } from "./chat-options.js";
+import { useCurrentUser } from "./current-user.js";
 import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.js";
 import { steerRunningTurn } from "./steering.js";
 import { withRetries, type UserClient } from "./user-client.js";
@@ -167,6 +168,8 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   client: UserClient,
   chat: Helpers & ChatHelpers<Message>,
 ): Omit<Helpers, keyof LiveChat<Message>> & LiveChat<Message> {
+  // A change of the user renders the component again, and `chatOptions` then gives the chat a new id.
+  useCurrentUser(client);
   const { id, sendMessage, regenerate, stop, clearError } = chat;
   const catchUp = useMemo(() => new CatchUp<Message>(client, id), [client, id]);
   useEffect(() => catchUp.onRender(chat));

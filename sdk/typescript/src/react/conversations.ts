@@ -7,6 +7,7 @@ import { useCallback, useMemo, useState } from "react";
 import { pathOf } from "../client/http/api.js";
 import { NotFound } from "../client/errors.js";
 import type { ConversationView } from "../client/values.js";
+import { useCurrentUser } from "./current-user.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive, whileVisible } from "./live.js";
 import { withRetries, type UserClient } from "./user-client.js";
 
@@ -144,13 +145,14 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
  * search word. The search is case-insensitive.
  */
 export function useConversations(client: UserClient, options: { search?: string | undefined } = {}): Conversations {
+  const user = useCurrentUser(client);
   const search = options.search?.trim() ?? "";
   const [requested, setRequested] = useState<Query>({ search, count: PAGE_ITEMS });
   if (requested.search !== search) setRequested({ search, count: PAGE_ITEMS });
   const [ownChanges, setOwnChanges] = useState(0);
 
   const { query, ...state } = useLive(
-    client,
+    user,
     INITIAL,
     useCallback(
       (signal: AbortSignal, update: Update<ListState>) =>

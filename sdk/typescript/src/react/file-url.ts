@@ -2,6 +2,7 @@
 
 import { useCallback } from "react";
 import { pathOf } from "../client/http/api.js";
+import { useCurrentUser } from "./current-user.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
 import type { UserClient } from "./user-client.js";
 
@@ -48,9 +49,10 @@ export async function followFileUrl(
  * becomes a signed URL, and a signed URL is renewed before it expires. Other URLs are returned unchanged.
  */
 export function useFileUrl(client: UserClient, url: string): FileUrl {
+  const user = useCurrentUser(client);
   const follow = useCallback(
     (signal: AbortSignal, update: Update<FileUrl>) => followFileUrl(client, url, signal, update),
-    [client, url],
+    [client, user, url],
   );
 
   const initial = url.startsWith(REFERENCE) ? { ...LOADING, url: undefined } : { ...LOADED, url };

@@ -6,6 +6,7 @@ import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
 import type { Chunk } from "./part-merger.js";
+import { useCurrentUser } from "./current-user.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
 import { Progress, type StreamPage, type TaskProgress } from "./progress.js";
 import { interrupted } from "./responses.js";
@@ -177,9 +178,10 @@ export class Follower {
  * `useTask(client, message.id)`.
  */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
+  const user = useCurrentUser(client);
   const follow = useCallback(
     (signal: AbortSignal, update: Update<State>) => id && new Follower(client, id, signal, update).run(),
-    [client, id],
+    [client, user, id],
   );
   const state = useLive<State>(follow, { ...(id ? LOADING : LOADED), task: undefined }, follow);
 

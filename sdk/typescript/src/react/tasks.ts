@@ -2,6 +2,7 @@
 
 import { useCallback, useEffect, useRef, useState } from "react";
 import { InvalidRequest, Unavailable } from "../client/errors.js";
+import { useCurrentUser } from "./current-user.js";
 import {
   asError,
   type LiveStatus,
@@ -67,6 +68,8 @@ export function useTasks<Task extends { id: string }>(
   client: UserClient,
   { list }: TasksOptions<Task>,
 ): LiveTasks<Task> {
+  const user = useCurrentUser(client);
+
   // Keep `list` in a ref. An inline function is a new object in each render, and would otherwise trigger a request each
   // time.
   const latest = useRef(list);
@@ -81,6 +84,6 @@ export function useTasks<Task extends { id: string }>(
     [refreshes],
   );
 
-  const state = useLive<State<Task>>(client, { ...LOADING, tasks: [] }, follow);
+  const state = useLive<State<Task>>(user, { ...LOADING, tasks: [] }, follow);
   return { ...state, refresh: useCallback(() => setRefreshes((count) => count + 1), []) };
 }

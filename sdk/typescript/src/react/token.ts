@@ -1,4 +1,4 @@
-// Caches an end user's token until it expires or Muster rejects it.
+// Caches an end user's token until it expires or Muster rejects it, and notices when the user changes.
 
 import { MusterError, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/http/settings.js";
@@ -8,19 +8,29 @@ import { Key, type KeyFunction } from "../client/http/settings.js";
  * Muster rate-limits IP addresses that send invalid tokens.
  */
 const MARGIN_MS = 10_000;
+/** A token that is younger than this is not checked, so that the hooks of one page share a call. */
+const CHECK_AFTER_MS = 1_000;
+/** Requests wait at most this long for a check, because the cached token still works. */
+const CHECK_WAIT_MS = 3_000;
+
+/** Returns no claims if the token is unreadable. */
+function claimsOf(token: string): { exp?: number; sub?: string } {
+  try {
+    const claims = (token.split(".").at(-2) ?? "").replaceAll("-", "+").replaceAll("_", "/");
+    const { exp, sub } = JSON.parse(atob(claims)) as { exp: number; sub: string };
+    return { exp, sub };
+  } catch {
+    return {};
+  }
+}
 
 /**
  * Returns the time at which to replace a token. Returns `Infinity` if the token is unreadable or already seems expired,
  * as happens when the device's clock is ahead. Such a token is used until Muster rejects it.
  */
 function renewalTime(token: string): number {
-  try {
-    const claims = (token.split(".").at(-2) ?? "").replaceAll("-", "+").replaceAll("_", "/");
-    const time = (JSON.parse(atob(claims)) as { exp: number }).exp * 1_000 - MARGIN_MS;
-    return time > Date.now() ? time : Infinity;
-  } catch {
-    return Infinity;
-  }
+  const time = (claimsOf(token).exp ?? 0) * 1_000 - MARGIN_MS;
+  return time > Date.now() ? time : Infinity;
 }
 
 export class Token {
@@ -32,12 +42,20 @@ export class Token {
    * result.
    */
   #pendingFetch: Promise<string> | undefined;
+  #pendingCheck: Promise<void> | undefined;
+  #nextCheckTime = 0;
+  #user: string | undefined;
+  /** Whether each call of the token function has named a new user. A check would then replace the guest. */
+  #createsGuests = false;
+  readonly #onUserChange: () => void;
 
-  constructor(source: string | KeyFunction) {
+  constructor(source: string | KeyFunction, onUserChange: () => void = () => {}) {
+    this.#onUserChange = onUserChange;
     this.#key = new Key(typeof source === "function" ? source : () => source, "token");
   }
 
   async current(): Promise<string> {
+    if (this.#pendingCheck) await this.#pendingCheck;
     if (this.#cached !== undefined && Date.now() < this.#renewalTime) return this.#cached;
 
     this.#pendingFetch ??= this.#fetch().finally(() => (this.#pendingFetch = undefined));
@@ -50,14 +68,54 @@ export class Token {
     return this.current();
   }
 
+  /** Asks the token function whether another user has signed in. Requests wait for the answer. */
+  checkUser(): void {
+    if (this.#user === undefined || this.#createsGuests || this.#pendingFetch || this.#pendingCheck) return;
+    if (Date.now() < this.#nextCheckTime) return;
+
+    this.#pendingCheck = new Promise<void>((resolve) => {
+      const timer = setTimeout(resolve, CHECK_WAIT_MS);
+      const end = (): void => {
+        clearTimeout(timer);
+        resolve();
+      };
+      // An outage of the backend is no reason to give up a valid token.
+      this.#check().then(end, end);
+    }).finally(() => {
+      this.#pendingCheck = undefined;
+      this.#nextCheckTime = Date.now() + CHECK_AFTER_MS;
+    });
+  }
+
+  async #check(): Promise<void> {
+    const firstUser = claimsOf(await this.#key.current()).sub;
+    if (firstUser === undefined || firstUser === this.#user) return;
+
+    const token = await this.#key.current();
+    const secondUser = claimsOf(token).sub;
+    if (secondUser === firstUser) this.#adopt(token);
+    else this.#createsGuests = secondUser !== undefined && secondUser !== this.#user;
+  }
+
   async #fetch(): Promise<string> {
+    let token: string;
     try {
-      this.#cached = await this.#key.current();
+      token = await this.#key.current();
     } catch (error) {
       if (error instanceof MusterError) throw error;
       throw new Unavailable(`The \`token\` function failed: ${String(error)}`, "token_unavailable");
     }
-    this.#renewalTime = renewalTime(this.#cached);
-    return this.#cached;
+    this.#adopt(token);
+    return token;
+  }
+
+  #adopt(token: string): void {
+    this.#cached = token;
+    this.#renewalTime = renewalTime(token);
+    this.#nextCheckTime = Date.now() + CHECK_AFTER_MS;
+
+    const previousUser = this.#user;
+    this.#user = claimsOf(token).sub ?? previousUser;
+    if (previousUser !== undefined && this.#user !== previousUser) this.#onUserChange();
   }
 }

@@ -13,6 +13,8 @@ const DEVICE_ID_KEY = "muster-device";
 
 interface LeaseResponse {
   mayRun: boolean;
+  /** Whether Muster has allowed an earlier run of the call. */
+  again?: boolean;
   /** This is `null` if the turn no longer needs the call's result. */
   askAgainMs: number | null;
 }
@@ -28,10 +30,17 @@ interface BrowserGlobals {
   sessionStorage: WebStorage;
 }
 
-const pageId = Math.random().toString(36).slice(2) + Date.now().toString(36);
+interface FollowedCall {
+  hasRun: boolean;
+  /** Lets Muster tell a second run of the tool from a renewal of the lease. */
+  runId: string;
+}
 
-/** For each call that this page keeps asking about, whether the page has run the tool. */
-const followedCalls = new Map<string, { hasRun: boolean }>();
+const randomId = (): string => Math.random().toString(36).slice(2) + Date.now().toString(36);
+const pageId = randomId();
+
+/** The calls that this page keeps asking about. */
+const followedCalls = new Map<string, FollowedCall>();
 
 /**
  * The id is stored, so that a reloaded page need not wait for its own lease to expire. Tabs share an id only if they
@@ -57,16 +66,29 @@ export async function runOnOneDevice(
   client: UserClient,
   chat: { id: string; path: string },
   callId: string,
-  runTool: () => void | PromiseLike<void>,
+  runTool: (again: boolean) => void | PromiseLike<void>,
 ): Promise<void> {
   const turn = currentTurn(chat.id);
-  if (!turn) return runTool();
+  if (!turn) return runTool(false);
 
   const { turnId, signal } = turn;
-  const body = { messageId: turnId, toolCallId: callId, deviceId: deviceId() };
-  const requestLease = (): Promise<LeaseResponse> => client.json(`${chat.path}/lease`, { method: "POST", body });
+  const key = `${turnId}/${callId}`;
+  const followed = followedCalls.get(key);
+  const call = followed ?? { hasRun: false, runId: randomId() };
+  if (call.hasRun) call.runId = randomId();
+  followedCalls.set(key, call);
 
-  async function follow(call: { hasRun: boolean }, firstDelayMs: number | null): Promise<void> {
+  const fields = { messageId: turnId, toolCallId: callId, deviceId: deviceId() };
+  const requestLease = (): Promise<LeaseResponse> =>
+    client.json(`${chat.path}/lease`, { method: "POST", body: { ...fields, runId: call.runId } });
+
+  async function run(response?: LeaseResponse): Promise<void> {
+    const again = call.hasRun || response?.again === true;
+    call.hasRun = true;
+    await runTool(again);
+  }
+
+  async function follow(firstDelayMs: number | null): Promise<void> {
     let askAgainMs = firstDelayMs;
     while (askAgainMs !== null) {
       await pause(askAgainMs, signal);
@@ -83,30 +105,26 @@ export async function runOnOneDevice(
       }
 
       askAgainMs = response.askAgainMs;
-      if (response.mayRun && !call.hasRun) {
-        call.hasRun = true;
-        // The lease must be renewed while the tool runs.
-        Promise.resolve().then(runTool).catch(console.error);
-      }
+      // The tool is not awaited, because the lease must be renewed while it runs.
+      if (response.mayRun && !call.hasRun) run(response).catch(console.error);
     }
   }
 
+  const userNumber = client.number;
   let response: LeaseResponse;
   try {
     response = await withRetries(requestLease);
   } catch (error) {
+    if (!followed) followedCalls.delete(key);
+    // The call belongs to the previous user if another one has signed in meanwhile.
+    if (client.number !== userNumber) return;
+
     // An older server has no leases, and the turn would wait for ever if no device ran the tool.
     console.warn("Muster could not choose one device for a tool call, so other devices may run it too.", error);
-    return runTool();
+    return run();
   }
 
-  const key = `${turnId}/${callId}`;
-  const call = followedCalls.get(key) ?? { hasRun: false };
-  call.hasRun ||= response.mayRun;
-  if (!followedCalls.has(key)) {
-    followedCalls.set(key, call);
-    // This is not awaited, because `useChat` reads no further events while its callback runs.
-    void follow(call, response.askAgainMs).finally(() => followedCalls.delete(key));
-  }
-  if (response.mayRun) await runTool();
+  // This is not awaited, because `useChat` reads no further events while its callback runs.
+  if (!followed) void follow(response.askAgainMs).finally(() => followedCalls.delete(key));
+  if (response.mayRun) await run(response);
 }

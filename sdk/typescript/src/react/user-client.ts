@@ -16,7 +16,7 @@ export interface UserClientOptions {
   url: string;
   /**
    * An end-user token, or a function that returns a token. The function is called again when the token expires or is
-   * rejected.
+   * rejected. It is also called to check who is signed in, when a hook mounts or the page regains focus.
    */
   token: string | KeyFunction;
 }
@@ -34,18 +34,33 @@ let clientCount = 0;
 /**
  * The connection to Muster for one end user. Pass this client to every hook.
  *
- * Create one client for each signed-in user, either outside your components or in `useMemo`. A hook resets its state
- * when it receives a different client.
+ * Create the client either outside your components or in `useMemo`. A hook resets its state when it receives a
+ * different client, or when the `token` function returns the token of a different user.
  */
 export class UserClient {
   readonly url: string;
-  /** @internal */
-  readonly number = ++clientCount;
+  /** Identifies the client and its current user. @internal */
+  number = ++clientCount;
   readonly #token: Token;
+  readonly #userListeners = new Set<() => void>();
 
   constructor({ url, token }: UserClientOptions) {
     this.url = findUrl(url);
-    this.#token = new Token(token);
+    this.#token = new Token(token, () => {
+      this.number = ++clientCount;
+      for (const listener of this.#userListeners) listener();
+    });
+  }
+
+  /** Calls `listener` whenever the user changes, and returns a function that ends this. @internal */
+  readonly onUserChange = (listener: () => void): (() => void) => {
+    this.#userListeners.add(listener);
+    return () => void this.#userListeners.delete(listener);
+  };
+
+  /** @internal */
+  checkUser(): void {
+    this.#token.checkUser();
   }
 
   /** Uploads a file, and returns a file part that you can attach to a `useChat` message. */
@@ -73,14 +88,20 @@ export class UserClient {
   }
 
   async #withToken<T>(send: (token: string) => Promise<T>): Promise<T> {
+    const { number } = this;
+    const sendAsSameUser = (token: string): Promise<T> => {
+      if (this.number === number) return send(token);
+      throw new Unauthorized("The request was not sent, because another user has signed in.", "forbidden");
+    };
+
     const token = await this.#token.current();
     try {
-      return await send(token);
+      return await sendAsSameUser(token);
     } catch (error) {
       if (!(error instanceof Unauthorized) || error.code === "forbidden") throw error;
       const next = await this.#token.replace(token);
       if (next === token) throw error;
-      return send(next);
+      return sendAsSameUser(next);
     }
   }
 }

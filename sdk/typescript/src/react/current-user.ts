@@ -1,0 +1,23 @@
+// Makes a hook notice that another user has signed in without a reload of the page.
+
+import { useEffect, useSyncExternalStore } from "react";
+import type { UserClient } from "./user-client.js";
+
+/**
+ * Returns a number that changes with the client and with its user. Call this before any effect that sends a request,
+ * so that the request waits for the check of the user. @internal
+ */
+export function useCurrentUser(client: UserClient): number {
+  useEffect(() => {
+    const { window } = globalThis as { window?: Partial<EventTarget> };
+    const check = (): void => client.checkUser();
+    check();
+
+    // React Native has a `window` without events.
+    window?.addEventListener?.("focus", check);
+    return () => window?.removeEventListener?.("focus", check);
+  }, [client]);
+
+  const readNumber = (): number => client.number;
+  return useSyncExternalStore(client.onUserChange, readNumber, readNumber);
+}
