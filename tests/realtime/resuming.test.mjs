@@ -9,6 +9,7 @@ import { becomes } from "../harness/hosted-world.mjs";
 import "./lib/realtime-sdk.mjs";
 import { App, Peer } from "../harness/realtime.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 const LIFETIME_MS = 60_000;
 /** The last of a token's life passes in real time, so that the node closes shortly before the expiry, as it would. */
@@ -47,6 +48,15 @@ describe("subscriptions across a close", () => {
     await peer.drained();
     peer.socket.pause();
     peer.close = () => peer.socket.terminate();
+  };
+
+  /** Waits for the stored position of an open subscription. No other row is kept for this long. */
+  const checkpointAt = (seq) => {
+    const endsAfter = Date.now() + aheadMs + 23 * HOUR_MS + 60_000;
+    const stored = `SELECT 'found' FROM app_positions WHERE seq = ${seq} AND ends_at > ${endsAfter}`;
+    return until("the position is stored", async () =>
+      JSON.stringify(await world.cluster.postgres.query(stored)).includes("found"),
+    );
   };
 
   test("the official client gets each message once across its token's expiry, in every form of the name", async () => {
@@ -143,13 +153,9 @@ describe("subscriptions across a close", () => {
 
   test("a peer whose node has crashed gets all that it missed, and a second connection starts anew", async () => {
     const request = { channel: "runs/killed" };
-    // Only the position of an open subscription is valid for this long.
-    const stored = `SELECT 'found' FROM app_positions WHERE ends_at > ${Date.now() + aheadMs + 14 * 60_000}`;
     await world.cluster.postgres.query("DELETE FROM app_positions");
     const first = await subscribed(world.three, "survivor", request);
-    await until("the position is stored", async () =>
-      JSON.stringify(await world.cluster.postgres.query(stored)).includes("found"),
-    );
+    await checkpointAt(0);
 
     await publish("runs/killed", 1);
     await becomes(() => heard(first), [1]);
@@ -162,6 +168,35 @@ describe("subscriptions across a close", () => {
     await publish("runs/killed", 3);
     const back = await subscribed(world.two, "survivor", request);
     await until("the missed message arrives", () => heard(back).includes(3));
+  });
+
+  test("a crashed node's connection and a broken one each resume from the lower position", async () => {
+    const request = { channel: "runs/both" };
+    for (const n of range(11)) await publish("runs/both", n);
+    const crashed = await subscribed(world.three, "twins", request);
+    await checkpointAt(11);
+    const broken = await subscribed(world.one, "twins", request);
+    await loseNetwork(crashed);
+    await publish("runs/both", "missed");
+    await checkpointAt(12);
+    await world.three.kill();
+    broken.socket.terminate();
+
+    for (const node of [world.one, world.two]) {
+      const back = await subscribed(node, "twins", request);
+      await becomes(() => heard(back), ["missed"]);
+    }
+  });
+
+  test("positions are still stored after a connection has unsubscribed and subscribed again", async () => {
+    const request = { channel: "runs/again" };
+    for (const n of range(21)) await publish("runs/again", n);
+    const peer = await subscribed(world.one, "fickle", request);
+    await checkpointAt(21);
+    await peer.ask({ type: "unsubscribe", ...request });
+    await publish("runs/again", 21);
+    await peer.ask({ type: "subscribe", ...request });
+    await checkpointAt(22);
   });
 
   test("a program that restarts after a crash gets all that its name asks for", async () => {
@@ -233,5 +268,34 @@ describe("subscriptions across a close", () => {
     await (await subscribed(world.two, "c", { channel: "news/**" })).ask({ type: "subscribe", channel: "news/1" });
     await subscribed(world.three, "d", { channel: "news/**" });
     assert.equal((await publish("news/1", 1)).body.delivered, 3);
+  });
+
+  test("a peer that returns too late to resume is told of the gap, once", async () => {
+    const request = { channel: "runs/late" };
+    for (const n of range(31)) await publish("runs/late", n);
+    await subscribed(world.three, "crashed", request);
+    await checkpointAt(31);
+    const broken = await subscribed(world.one, "broken", request);
+    broken.socket.terminate();
+    await until("the node has noticed", async () => (await publish("runs/late", "missed")).body.delivered <= 1);
+    await world.three.kill();
+    await publish("runs/late", "missed");
+    aheadMs += HOUR_MS / 2;
+    const alive = [world.one, world.two];
+    await Promise.all(alive.map((node) => node.advanceClock(HOUR_MS / 2)));
+    await Promise.all(alive.map((node) => node.advanceClock(0)));
+
+    const claims = { exp: Math.floor((Date.now() + aheadMs + HOUR_MS) / 1_000) };
+    const isNamed = ({ type, channels }) => type === "gap" && channels.includes("runs/late");
+    for (const name of ["broken", "crashed"]) {
+      const back = await subscribed(world.one, name, request, claims);
+      await until("the gap is reported", () => back.frames.some(isNamed));
+      await back.close();
+
+      const again = await subscribed(world.one, name, request, claims);
+      await publish("runs/late", name);
+      await becomes(() => heard(again), [name]);
+      assert.ok(!again.frames.some(isNamed));
+    }
   });
 });

@@ -27,7 +27,11 @@ const MOVED_INTERVAL_MS: i64 = 5_000;
 const RENEWAL_INTERVAL_MS: i64 = 5 * 60_000;
 /// A checkpoint stays valid for at least ten minutes after a crash, like the position of a lost
 /// connection.
-const TTL_MS: i64 = RENEWAL_INTERVAL_MS + 10 * 60_000;
+const VALID_MS: i64 = RENEWAL_INTERVAL_MS + 10 * 60_000;
+/// How long Muster remembers a position from which a subscription can no longer resume, to tell a
+/// returning peer that it has skipped messages.
+pub(super) const LAPSED_TTL_MS: i64 = 23 * 60 * 60_000;
+const TTL_MS: i64 = VALID_MS + LAPSED_TTL_MS;
 
 /// Identifies a node's process in its checkpoints.
 pub(super) type ProcessTag = u32;
@@ -136,30 +140,31 @@ impl Checkpoints {
         }
     }
 
-    /// Returns the lowest checkpoint that a crashed process has left of a subscription, and uses up
-    /// one checkpoint. The lowest goes last, because the peer may have had several connections.
+    /// Returns the valid checkpoints that crashed processes have left of a subscription, lowest first.
     ///
     /// If the other nodes have just been sent a request, `repliers` lists those that have replied.
     /// A client can come back sooner than the cluster notices a crash.
-    pub async fn take_abandoned(
+    pub async fn abandoned(
         &self,
         key: SubscriptionKey,
         repliers: Option<&[ProcessTag]>,
-    ) -> StoreResult<Option<u64>> {
+    ) -> StoreResult<Vec<SavedPosition>> {
+        let store = &self.context.store;
+        let valid_after = self.context.environment.now().plus_ms(LAPSED_TTL_MS);
+        let mut rows = store
+            .positions_under(checkpoint_key(key), valid_after)
+            .await?;
+        rows.retain(|row| !self.is_writer_alive(row, repliers));
+        Ok(rows)
+    }
+
+    /// Returns the checkpoints of a subscription that are too old to resume from.
+    pub async fn lapsed(&self, key: SubscriptionKey) -> StoreResult<Vec<SavedPosition>> {
         let store = &self.context.store;
         let now = self.context.environment.now();
         let mut rows = store.positions_under(checkpoint_key(key), now).await?;
-        rows.retain(|row| !self.is_writer_alive(row, repliers));
-
-        let (Some(lowest), Some(highest)) = (rows.first(), rows.last()) else {
-            return Ok(None);
-        };
-        let removal = SavedPosition {
-            expires_at: now,
-            ..*highest
-        };
-        store.save_positions(vec![removal]).await?;
-        Ok(Some(lowest.seq))
+        rows.retain(|row| row.expires_at <= now.plus_ms(LAPSED_TTL_MS));
+        Ok(rows)
     }
 
     fn is_writer_alive(&self, row: &SavedPosition, repliers: Option<&[ProcessTag]>) -> bool {
@@ -214,8 +219,8 @@ impl Checkpoints {
             return remaining;
         }
 
-        // A connection that subscribes again gets the same row. Writing the removals first keeps
-        // the old subscription from removing the checkpoint of the new one.
+        // A connection that subscribes again gets the same row. The store keeps the last write of
+        // a row, so the removals go first, and cannot remove the new subscription's checkpoint.
         due.sort_by_key(|(_, row)| row.expires_at);
         let rows = due.iter().map(|(_, row)| *row).collect();
         if let Err(error) = self.context.store.save_positions(rows).await {

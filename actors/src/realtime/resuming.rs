@@ -13,6 +13,9 @@
 //!
 //! After a crash, a checkpoint (see `checkpoints`) serves as the position of a lost connection.
 //!
+//! A subscription that starts later than the peer's last confirmed message gets a `gap` frame. For
+//! that purpose, the *last end* of each subscription is stored for much longer than its positions.
+//!
 //! A client can notice a dead connection before the node does. A new subscription therefore first
 //! pings the peer's other connections, and has the positions of the silent ones stored.
 //!
@@ -25,9 +28,12 @@ use futures_util::future::{join, join_all};
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::realtime::app::KeyKind;
+use muster_protocol::realtime::bridge::agent_of;
+use muster_protocol::realtime::frame;
 use muster_protocol::realtime::namespace::ReplayStart;
+use muster_protocol::wire::websocket::encoder;
 
-use super::checkpoints::{Checkpoints, ProcessTag};
+use super::checkpoints::{Checkpoints, LAPSED_TTL_MS, ProcessTag};
 use super::directory::PeerDirectory;
 use super::node_requests::{NodeRequest, NodeRequester};
 use super::resume_point::{ResumePoint, SentPosition};
@@ -85,6 +91,15 @@ fn position_keys(key: SubscriptionKey) -> PositionKeys {
     }
 }
 
+fn last_end_key(key: SubscriptionKey) -> SubscriptionKey {
+    derive_id(&[key.as_slice(), b"last end".as_slice()])
+}
+
+/// An anonymous peer gets a new id on each connection, and could never use a stored position.
+fn is_anonymous(socket: &PeerSocket) -> bool {
+    socket.grant.key.kind == KeyKind::Publishable && agent_of(&socket.grant.peer).is_none()
+}
+
 /// Pings the client if it has unconfirmed messages, so that its positions stay recent.
 pub(super) fn request_confirmation(socket: &PeerSocket, positions: Vec<SentPosition>) {
     if !positions.iter().all(SentPosition::is_confirmed) {
@@ -138,10 +153,8 @@ impl ResumePositions {
     ) -> Arc<ResumePoint> {
         let point = ResumePoint::new(key, start);
 
-        // An anonymous peer gets a new id on each connection, and could never use a checkpoint.
         let socket = peer.socket();
-        let is_anonymous = peer.agent().is_none() && socket.grant.key.kind == KeyKind::Publishable;
-        if !is_anonymous {
+        if !is_anonymous(socket) {
             self.checkpoints.track(socket.id, &point);
         }
         point
@@ -171,20 +184,65 @@ impl ResumePositions {
         };
         let ((), repliers) = join(on_this_node, on_other_nodes).await;
 
-        // The checkpoint is used up even if there is a newer position, so that it cannot move a
-        // later subscription back.
-        let checkpoint = self
-            .checkpoints
-            .take_abandoned(key, repliers.as_deref())
-            .await?;
-
+        let store = &self.context.store;
+        let checkpoints = self.checkpoints.abandoned(key, repliers.as_deref()).await?;
         let now = self.context.environment.now();
         let keys = position_keys(key);
-        let saved = self.context.store.take_position(keys, now).await?;
-        Ok(saved.or(checkpoint.map(|seq| TakenPosition {
-            seq,
-            follows_planned_close: false,
-        })))
+        let (Some(lowest), Some(highest)) = (checkpoints.first(), checkpoints.last()) else {
+            return store.take_position(keys, now).await;
+        };
+
+        // Each row stands for one earlier connection, and any of them may be the one that is back.
+        // So start from the lowest row, and use up only the highest.
+        let closed = store.positions_under(keys.closed, now).await?;
+        let lost = store.positions_under(keys.lost, now).await?;
+        let saved_seqs = || closed.iter().chain(&lost).map(|row| row.seq);
+        if saved_seqs().any(|seq| seq > highest.seq) {
+            store.take_position(keys, now).await?;
+        } else {
+            let removal = SavedPosition {
+                expires_at: now,
+                ..*highest
+            };
+            store.save_positions(vec![removal]).await?;
+        }
+
+        Ok(Some(TakenPosition {
+            seq: saved_seqs().fold(lowest.seq, u64::min),
+            follows_planned_close: !closed.is_empty(),
+        }))
+    }
+
+    /// Sends a `gap` frame if a new subscription, which starts after `start`, skips messages that
+    /// an earlier connection had not confirmed. `taken` is the result of [`Self::take`].
+    pub async fn report_skipped(
+        &self,
+        socket: &PeerSocket,
+        key: SubscriptionKey,
+        label: &str,
+        taken: Option<TakenPosition>,
+        start: u64,
+    ) -> StoreResult<()> {
+        let store = &self.context.store;
+        let now = self.context.environment.now();
+        let mut rows = store.positions_under(last_end_key(key), now).await?;
+        if taken.is_none() {
+            rows.extend(self.checkpoints.lapsed(key).await?);
+        }
+
+        let lowest_stored = rows.iter().map(|row| row.seq).min();
+        let confirmed = taken.map(|taken| taken.seq).or(lowest_stored);
+        if confirmed.is_some_and(|confirmed| confirmed < start) {
+            socket.write_direct(&encoder::text(&frame::gap(&[label.to_owned()])));
+        }
+
+        if !rows.is_empty() {
+            for row in &mut rows {
+                row.expires_at = now;
+            }
+            runtime::spawn(self.write(rows));
+        }
+        Ok(())
     }
 
     /// Stores a taken position again, because the subscription that took it could not start.
@@ -255,8 +313,7 @@ impl ResumePositions {
                 expires_at: now.plus_ms(CLOSED_TTL_MS),
             });
 
-            // The node may exit before its checkpoints are next written.
-            rows.push(self.checkpoints.removal(socket.id, point.key));
+            rows.extend(self.rows_of_end(socket, point.key, seq));
 
             // A silent client may have lost its network, and may need longer to come back.
             if !has_answered {
@@ -279,6 +336,7 @@ impl ResumePositions {
         for SentPosition { point, .. } in positions {
             if let Some(seq) = point.end() {
                 rows.push(self.lost_position(socket, point.key, seq));
+                rows.extend(self.rows_of_end(socket, point.key, seq));
             }
         }
         if rows.is_empty() {
@@ -290,6 +348,28 @@ impl ResumePositions {
             saved.await;
             on_saved();
         });
+    }
+
+    /// Returns the rows that record a subscription's last end and remove its checkpoint. The node may
+    /// exit before its checkpoints are next written.
+    fn rows_of_end(
+        &self,
+        socket: &PeerSocket,
+        key: SubscriptionKey,
+        seq: u64,
+    ) -> Vec<SavedPosition> {
+        let mut rows = vec![self.checkpoints.removal(socket.id, key)];
+
+        // All of a peer's connections share one row, so that reconnecting adds none.
+        if !is_anonymous(socket) {
+            rows.push(SavedPosition {
+                key: last_end_key(key),
+                connection: 0,
+                seq,
+                expires_at: self.context.environment.now().plus_ms(LAPSED_TTL_MS),
+            });
+        }
+        rows
     }
 
     fn lost_position(&self, socket: &PeerSocket, key: SubscriptionKey, seq: u64) -> SavedPosition {

@@ -352,6 +352,15 @@ impl ChannelSubscriber<'_> {
         room.send_backlog(member_id);
         drop(pause);
         self.table.lock().set_slots(name, options.slots);
+
+        if let (Some(key), Some(plan)) = (resume_key, plan) {
+            let positions = &self.services.positions;
+            let report =
+                positions.report_skipped(socket, key, &request.label, replay.saved, plan.after);
+            if let Err(error) = Box::pin(report).await {
+                tracing::warn!(%error, "cannot check whether a returning subscriber has skipped messages");
+            }
+        }
     }
 
     /// Registers with the group's work queue, if the request has `slots`.

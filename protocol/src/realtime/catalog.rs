@@ -118,8 +118,9 @@ pub const SERVER_FRAMES: &[FrameEntry] = &[
     ),
     frame(
         "gap",
-        "Messages between the nodes may have been lost, including direct messages. The connection stays open.",
-        r#"{"type":"object","required":["type","channels"],"properties":{"type":{"const":"gap"},"channels":{"type":"array","items":{"type":"string"},"description":"The subscriptions that may have missed messages. All others have missed nothing."}}}"#,
+        "Messages between the nodes may have been lost, including direct messages, or a subscription could not resume \
+         where it stopped. The connection stays open.",
+        r#"{"type":"object","required":["type","channels"],"properties":{"type":{"const":"gap"},"channels":{"type":"array","items":{"type":"string"},"description":"The subscriptions that may have missed messages."}}}"#,
     ),
     frame(
         "going_away",

@@ -2,14 +2,23 @@
 //! ended, so that the client can resume there. A position is a message's sequence number.
 //! Several connections of one client can have a position under the same key.
 
+use std::collections::BTreeMap;
+
 use muster_actors::ports::store::{PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
 use muster_protocol::base::time::Timestamp;
 
 use crate::sql::{Sql, SqlFailure, values};
 
 pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), SqlFailure> {
-    let mut rows = Vec::new();
+    // PostgreSQL rejects a statement that changes a row twice, so only the last position of each row
+    // is written. The map also makes all nodes lock the rows in the same order.
+    let mut last_positions = BTreeMap::new();
     for position in positions {
+        last_positions.insert((position.key, position.connection), position);
+    }
+
+    let mut rows = Vec::new();
+    for position in last_positions.into_values() {
         rows.push(Vec::from(values![
             position.key.to_vec(),
             position.connection.to_be_bytes().to_vec(),
