@@ -13,7 +13,7 @@
 //!
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
-//! reaches its limit, the oldest entries are deleted.
+//! reaches its limit, the oldest entries are deleted, messages first.
 //!
 //! Terms used here:
 //!
@@ -101,7 +101,8 @@ impl SessionRules for TeamRules {
         let entries = change.entries.clone();
         let limits = &self.context.limits;
         let writes = self.effects.writes_for_team(before, change).await?;
-        self.context
+        let evicted = self
+            .context
             .store
             .save_team(
                 team,
@@ -112,6 +113,16 @@ impl SessionRules for TeamRules {
             )
             .await?;
         self.effects.announce(&writes);
+
+        if !evicted.is_empty() {
+            let team = change.team.id;
+            tracing::warn!(%team, count = evicted.len(), "a team's history is full, so Muster has deleted its oldest \
+                knowledge, escalations or vote results. Raise limits.team_entries_max or limits.team_entries_bytes_max");
+            let payload = Json::from_value(&serde_json::json!({ "ids": evicted }));
+            self.context
+                .pubsub
+                .publish(&team_topic(team), event::ENTRIES_EVICTED, payload);
+        }
         Ok(change.team.clone())
     }
 

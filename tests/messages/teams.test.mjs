@@ -282,6 +282,33 @@ describe("a team", () => {
 });
 
 describe("bounds of a team", () => {
+  test("a full history gives up messages first, and names the other entries that it deletes", async (t) => {
+    const server = await Server.start({ set: [...SET, "limits.team_entries_max=2"] });
+    t.after(() => server.end());
+    const { key } = await server.agent();
+    const team = await server.ok("POST", "/api/v1/teams", { key, body: { name: "Crew", member_agent_ids: [] } });
+    const socket = await connect(LATEST, server, "/socket", { api_key: key });
+    t.after(() => socket.disconnect());
+    const channel = socket.channel(`team:${team.id}`, {});
+    const evicted = [];
+    channel.on("entries_evicted", ({ ids }) => evicted.push(...ids));
+    await join(channel);
+
+    const say = async () => (await push(channel, "team_message", { content: "hello" })).response.id;
+    const teach = async () => (await push(channel, "knowledge_add", { topic: "a", content: "b" })).response.id;
+    const kept = async () => (await server.ok("GET", `/api/v1/teams/${team.id}/entries`, { key })).map(({ id }) => id);
+    const oldest = await teach();
+    await say();
+    const message = await say();
+    assert.deepEqual(await kept(), [message, oldest]);
+
+    const newer = await teach();
+    const newest = await say();
+    assert.deepEqual(await kept(), [newest, newer]);
+    await until("the eviction is reported", () => evicted.length > 0);
+    assert.deepEqual(evicted, [oldest]);
+  });
+
   test("what one agent does in teams has a rate, and what a team keeps a bound in bytes", async () => {
     const server = await Server.start({
       set: [...SET, `limits.team_actions_per_agent=${rate(5, 1, 600_000)}`, "limits.team_entries_bytes_max=2500"],

@@ -4,7 +4,7 @@
 //! `DealWrites` describes those extra writes.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{AgentId, TeamId};
+use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{Team, TeamEntryKind, TeamLogEntry};
 
@@ -26,9 +26,9 @@ pub trait TeamStore: Send + Sync + 'static {
         key: u64,
         since: Timestamp,
     ) -> StoreResult<Option<Team>>;
-    /// Stores the next version of a team and adds `entries`. Only the newest entries within
-    /// `count_max` and `bytes_max` are retained. Fails with `Conflict` if the stored version is not
-    /// the preceding one.
+    /// Stores the next version of a team and adds `entries`. To stay within `count_max` and
+    /// `bytes_max`, evicts the oldest messages, and then the oldest other entries, whose ids it
+    /// returns. Fails with `Conflict` if the stored version is not the preceding one.
     async fn save_team(
         &self,
         team: Team,
@@ -36,7 +36,7 @@ pub trait TeamStore: Send + Sync + 'static {
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
-    ) -> StoreResult<()>;
+    ) -> StoreResult<Vec<EntryId>>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<ResultPage<Team>>;
     /// Lists a team's entries, optionally only those of one kind. If there are `search_terms`, only

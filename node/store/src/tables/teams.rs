@@ -83,14 +83,15 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, SqlFailure> {
 }
 
 /// Saves a team and its new entries. Fails with `Conflict` if the team has changed concurrently.
-/// Old entries are evicted to stay within the count and byte limits.
+/// Old entries are evicted to stay within the count and byte limits. Returns the evicted entries
+/// that are not messages.
 pub async fn save(
     sql: &Sql<'_>,
     team: &Team,
     entries: &[TeamLogEntry],
     count_max: usize,
     bytes_max: usize,
-) -> Result<(), SqlFailure> {
+) -> Result<Vec<EntryId>, SqlFailure> {
     let stored: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
@@ -143,7 +144,7 @@ pub async fn save(
     }
 
     if entries.is_empty() {
-        Ok(())
+        Ok(Vec::new())
     } else {
         evict_excess_entries(sql, team.id, entries, count_max, bytes_max).await
     }
@@ -209,14 +210,15 @@ pub async fn adjust_entry_totals(
 }
 
 /// Adds the new entries to the team's totals. If the totals then exceed the count or byte limit,
-/// evicts the oldest entries. The team must be locked.
+/// evicts the oldest messages, and then the oldest other entries, whose ids it returns. The team must
+/// be locked.
 async fn evict_excess_entries(
     sql: &Sql<'_>,
     team: TeamId,
     new_entries: &[TeamLogEntry],
     rows_max: usize,
     bytes_max: usize,
-) -> Result<(), SqlFailure> {
+) -> Result<Vec<EntryId>, SqlFailure> {
     let bytes: usize = new_entries
         .iter()
         .map(|entry| entry.body.as_bytes().len())
@@ -231,6 +233,8 @@ async fn evict_excess_entries(
 
     // One write evicts only a limited number of entries, and never the newest one. If the team is
     // far over a limit, for example because the limit was lowered, later writes evict the rest.
+    let newest = new_entries.last().map(|entry| entry.id);
+    let mut evicted = Vec::new();
     for _ in 0..EVICTION_BATCH {
         let is_over_limit =
             totals.count > saturating_i64(rows_max) || totals.bytes > saturating_i64(bytes_max);
@@ -238,13 +242,24 @@ async fn evict_excess_entries(
             break;
         }
 
-        let delete_oldest = "DELETE FROM team_entries WHERE team = ?1
-                AND id = (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1)
-            RETURNING octet_length(body)::bigint, id";
-        let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<EntryId>()?));
-        let Some((bytes, entry)) = sql.optional(delete_oldest, &values![team], read).await? else {
+        let delete_oldest = "DELETE FROM team_entries WHERE team = ?1 AND id = COALESCE(
+                (SELECT id FROM team_entries WHERE team = ?1 AND kind = 'message' AND id < ?2 ORDER BY id LIMIT 1),
+                (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1))
+            RETURNING octet_length(body)::bigint, id, kind";
+        let read = |row: &mut Row<'_>| {
+            let bytes: i64 = row.take()?;
+            let entry: EntryId = row.take()?;
+            Ok((bytes, entry, row.parse_name(TeamEntryKind::parse)?))
+        };
+        let deleted = sql
+            .optional(delete_oldest, &values![team, newest], read)
+            .await?;
+        let Some((bytes, entry, kind)) = deleted else {
             break;
         };
+        if kind != TeamEntryKind::Message {
+            evicted.push(entry);
+        }
 
         sql.execute(
             "DELETE FROM team_terms WHERE team = ?1 AND entry = ?2",
@@ -254,7 +269,7 @@ async fn evict_excess_entries(
         totals = adjust_entry_totals(sql, team, -1, -bytes).await?;
     }
 
-    Ok(())
+    Ok(evicted)
 }
 
 /// Returns a page of the teams of which an agent is a member, newest first.
@@ -394,11 +409,12 @@ impl TeamStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
-    ) -> StoreResult<()> {
+    ) -> StoreResult<Vec<EntryId>> {
         self.write(transaction!(|sql| {
             waits::lock_task(sql, &writes).await?;
-            save(sql, &new, &entries, count_max, bytes_max).await?;
-            waits::apply_deal_writes(sql, &writes).await
+            let evicted = save(sql, &new, &entries, count_max, bytes_max).await?;
+            waits::apply_deal_writes(sql, &writes).await?;
+            Ok(evicted)
         }))
         .await
     }
