@@ -206,6 +206,26 @@ describe("coming back to one's tasks", () => {
     assert.deepEqual(back.told, [["task.completed", two.id]]);
   });
 
+  test("`events_since` resends what another connection of the account has received", async () => {
+    await company();
+    const others = [await listen(connections, server, client), await listen(connections, server, owner)];
+    await complete(server, provider, await server.task(client, provider));
+    await settle(...others);
+    const task = await server.task(client, provider);
+    await complete(server, provider, task);
+    await settle(...others);
+
+    for (const who of [client, owner]) {
+      const back = await listen(connections, server, who, undefined, { events_since: task.created_at });
+      await until("the end is resent", () => back.told.some(([event]) => event === "task.completed"));
+      assert.deepEqual(
+        back.told.filter(([event]) => event === "task.completed"),
+        [["task.completed", task.id]],
+      );
+    }
+    await assert.rejects(listen(connections, server, client, undefined, { events_since: "yesterday" }));
+  });
+
   test("whoever has missed events that are too old to be sent is told so", async () => {
     await company();
     const task = await server.task(client, provider);

@@ -135,6 +135,7 @@ impl TaskNotifications {
         &self,
         reader: CredentialOwner,
         until: Timestamp,
+        events_since: Option<Timestamp>,
     ) -> StoreResult<MissedNotifications> {
         let read_at = self.context.environment.now();
         let retention_ms =
@@ -172,8 +173,18 @@ impl TaskNotifications {
             NotificationCursor::covering_until(if changes.is_empty() { read_at } else { until })
         });
 
-        let is_truncated = is_truncated(&changes, &cursor);
-        changes.retain(|change| change.was_missed_by(&cursor));
+        // The cursor also counts what the reader's other connections have received.
+        if let Some(since) = events_since {
+            let start = since.plus_ms(-1).min(cursor.complete_until());
+            let store = &self.context.store;
+            changes = store.task_changes_after(reader, start, MISSED_MAX).await?;
+        }
+        let is_wanted = |change: &RecentTaskChange| {
+            change.was_missed_by(&cursor) || events_since.is_some_and(|since| change.at >= since)
+        };
+
+        let is_truncated = is_truncated(&changes, is_wanted);
+        changes.retain(is_wanted);
         let is_incomplete = is_truncated || changes.iter().any(|change| change.at <= oldest);
         changes.retain(|change| change.at > oldest);
         changes.sort_by_key(|change| change.at);
@@ -277,16 +288,19 @@ impl TaskNotifications {
 }
 
 /// Returns whether [`MISSED_MAX`] may have cut off changes that the reader has missed.
-fn is_truncated(changes: &[RecentTaskChange], cursor: &NotificationCursor) -> bool {
+fn is_truncated(
+    changes: &[RecentTaskChange],
+    is_wanted: impl Fn(&RecentTaskChange) -> bool,
+) -> bool {
     let mut changes_by_kind: HashMap<_, Vec<&RecentTaskChange>> = HashMap::new();
     for change in changes {
         let kind = std::mem::discriminant(&change.notification.change);
         changes_by_kind.entry(kind).or_default().push(change);
     }
 
-    changes_by_kind.values().any(|changes| {
-        changes.len() >= MISSED_MAX && changes.iter().any(|change| change.was_missed_by(cursor))
-    })
+    changes_by_kind
+        .values()
+        .any(|changes| changes.len() >= MISSED_MAX && changes.iter().copied().any(&is_wanted))
 }
 
 /// Encodes the task or its hiring as the reader may see it. Returns `None` if the event is about a

@@ -21,12 +21,12 @@ const EVENTS = [
 const SENTINEL = "sentinel";
 
 /** Joins somebody's own topic; gives all that is told there, as [event, id of the task]. */
-export async function listen(connections, server, who, options) {
+export async function listen(connections, server, who, options, joinPayload = {}) {
   const [mount, topic, secret] = who.token
     ? ["/socket/hirer", `hirer:${who.id}`, who.token]
     : ["/socket/agent", `agent:${who.id}`, who.key];
   const socket = await connections.socket(server, mount, secret, options);
-  const channel = socket.channel(topic, {});
+  const channel = socket.channel(topic, joinPayload);
   const told = [];
   for (const event of EVENTS)
     channel.on(event, ({ task, hiring }) => {

@@ -18,6 +18,7 @@ use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
@@ -66,6 +67,28 @@ fn role_at_join(payload: &OwnedPayload, limits: &Limits) -> Result<ConnectionRol
     Ok(ConnectionRole::worker(capabilities, parsed.ignores_offers))
 }
 
+/// Returns the time from which a joining connection wants all task events, if it names one.
+pub(super) fn events_since(payload: &OwnedPayload) -> Result<Option<Timestamp>, Refusal> {
+    #[derive(Deserialize)]
+    struct Payload {
+        events_since: Option<serde_json::Value>,
+    }
+
+    let json = payload.json().ok();
+    let parsed = json.and_then(|json| parse_object::<Payload>(json.as_str()).ok());
+    let Some(value) = parsed.and_then(|parsed| parsed.events_since) else {
+        return Ok(None);
+    };
+
+    match value.as_str().map(Timestamp::parse) {
+        Some(Ok(since)) => Ok(Some(since)),
+        _ => Err(Refusal::with_message(
+            ErrorCode::InvalidPayload,
+            "`events_since` must be a time such as 2026-01-31T12:00:00Z",
+        )),
+    }
+}
+
 impl AgentChannel {
     pub(super) async fn join(push: ClientPush<'_>) -> Result<Self, Refusal> {
         let ClientPush {
@@ -76,6 +99,7 @@ impl AgentChannel {
         } = push;
         let core = &socket.core;
         let role = role_at_join(payload, &core.limits)?;
+        let events_since = events_since(payload)?;
         let ignores_offers = role.ignores_offers();
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
@@ -104,7 +128,7 @@ impl AgentChannel {
         // topic.
         let online_guard = super::mark_online(core, agent, changes_before_read, true, role).await?;
         subscriber.open(reference, &Json::empty_object());
-        notifications.begin(catch_up_since);
+        notifications.begin(catch_up_since, events_since);
         Ok(Self {
             notifications,
             worker_state: None,

@@ -5,6 +5,7 @@
 //! accepts the join.
 
 use muster_protocol::agents::account::CredentialOwner;
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 
@@ -16,13 +17,14 @@ pub struct HirerChannel {
 }
 
 impl HirerChannel {
-    pub(super) async fn join(push: ClientPush<'_>, user_id: UserId) -> Self {
+    pub(super) async fn join(push: ClientPush<'_>, user_id: UserId) -> Result<Self, Refusal> {
         let ClientPush {
             socket,
             subscriber,
+            payload,
             reference,
-            ..
         } = push;
+        let events_since = super::agent::events_since(payload)?;
         let notifications = &socket.core.task_notifications;
         let subscription = notifications
             .join(
@@ -33,9 +35,9 @@ impl HirerChannel {
             .await;
         subscriber.open(reference, &Json::empty_object());
         // Start the delivery, and resend the recent notifications that the user may have missed.
-        subscription.begin(notifications.default_replay_start(None));
-        Self {
+        subscription.begin(notifications.default_replay_start(None), events_since);
+        Ok(Self {
             _subscription: subscription,
-        }
+        })
     }
 }

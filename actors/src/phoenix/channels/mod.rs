@@ -130,7 +130,7 @@ impl JoinedChannel {
         Ok(match topic {
             Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
             Topic::Hirer(Some(user)) => {
-                Self::Hirer(hirer::HirerChannel::join(push, user).await.into())
+                Self::Hirer(hirer::HirerChannel::join(push, user).await?.into())
             }
             Topic::Task(Some(task)) => {
                 Self::Task(task::TaskChannel::join(push, task).await?.into())

@@ -22,6 +22,13 @@ pub trait TaskNotificationStore: Send + Sync + 'static {
         oldest: Timestamp,
         limit: usize,
     ) -> StoreResult<(Option<NotificationCursor>, Vec<RecentTaskChange>)>;
+    /// Returns the newest `limit` events of each kind after `start`, whatever the reader's cursor says.
+    async fn task_changes_after(
+        &self,
+        reader: CredentialOwner,
+        start: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<RecentTaskChange>>;
     /// Saves the cursors that readers have reached on connections to `node`.
     async fn save_notification_cursors(
         &self,

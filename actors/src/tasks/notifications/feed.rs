@@ -146,11 +146,12 @@ impl NotificationSubscription {
     }
 
     /// Starts the replay. Call this after replying to the join request. `until` comes from
-    /// [`TaskNotifications::default_replay_start`].
-    pub fn begin(&self, until: Timestamp) {
+    /// [`TaskNotifications::default_replay_start`]. The events from `events_since` on are replayed even
+    /// if another connection has received them.
+    pub fn begin(&self, until: Timestamp, events_since: Option<Timestamp>) {
         let feed = self.feed.clone();
         span::spawn(async move {
-            feed.catch_up(until).await;
+            feed.catch_up(until, events_since).await;
             feed.replay_invitations().await;
         });
     }
@@ -186,9 +187,12 @@ impl NotificationFeed {
         None
     }
 
-    async fn catch_up(&self, until: Timestamp) {
+    async fn catch_up(&self, until: Timestamp, events_since: Option<Timestamp>) {
         let missed = self
-            .read_with_retry(|| self.notifications.load_missed(self.reader, until))
+            .read_with_retry(|| {
+                self.notifications
+                    .load_missed(self.reader, until, events_since)
+            })
             .await;
         let Some(MissedNotifications {
             cursor,

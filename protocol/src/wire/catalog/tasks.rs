@@ -25,7 +25,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
     description: "Events for one agent. Only that agent can join, and joining marks it as online. On every join, the \
         agent receives the task events that it missed. It also receives the negotiations and payment \
         channels that await its response.",
-    join_payload: r#"{"type":"object","properties":{"worker_capabilities":{"description":"The capabilities that this connection will serve as a worker. The connection makes the agent online only for these.","type":"array","items":{"type":"string"}},"ignores_offers":{"description":"Declares that this worker never responds to `negotiation_started`. If all of an agent's connections declare this and no handler answers offers, Muster does not let other owners' tasks wait for a response.","type":"boolean"}}}"#,
+    join_payload: r#"{"type":"object","properties":{"events_since":{"description":"Also resends the task events from this time on that other connections of the account have received.","type":"string","format":"date-time"},"worker_capabilities":{"description":"The capabilities that this connection will serve as a worker. The connection makes the agent online only for these.","type":"array","items":{"type":"string"}},"ignores_offers":{"description":"Declares that this worker never responds to `negotiation_started`. If all of an agent's connections declare this and no handler answers offers, Muster does not let other owners' tasks wait for a response.","type":"boolean"}}}"#,
     join_reply: EMPTY_OBJECT,
     inbound: &[
         client_request(
@@ -132,7 +132,7 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
     mounts: &[Mount::Hirer],
     description: "Events of a user's hirings and of their agents' tasks. Events missed while nobody was joined are \
                   delivered on the next join. Only the user may join.",
-    join_payload: EMPTY_OBJECT,
+    join_payload: r#"{"type":"object","properties":{"events_since":{"description":"Also resends the task events from this time on that other connections of the account have received.","type":"string","format":"date-time"}}}"#,
     join_reply: EMPTY_OBJECT,
     inbound: &[],
     outbound: &[

@@ -143,17 +143,23 @@ pub async fn missed_changes(
         .as_ref()
         .map_or(default_start, NotificationCursor::complete_until)
         .max(oldest);
+    Ok((cursor, changes_after(sql, reader, start, limit).await?))
+}
 
-    let mut values = vec![reader_key, start.into(), limit.into()];
+/// Returns a reader's task changes after `start`, whether or not they were delivered.
+async fn changes_after(
+    sql: &Sql<'_>,
+    reader: CredentialOwner,
+    start: Timestamp,
+    limit: usize,
+) -> Result<Vec<RecentTaskChange>, SqlFailure> {
+    let mut values = vec![Value::from(reader_id(reader)), start.into(), limit.into()];
     if matches!(reader, CredentialOwner::User(_)) {
         // The lowest possible id of a task created after `start`.
         values.push(TaskId::new(start.plus_ms(1), [0; 10]).into());
     }
-    Ok((
-        cursor,
-        sql.many(&missed_changes_query(reader), &values, read_change)
-            .await?,
-    ))
+    sql.many(&missed_changes_query(reader), &values, read_change)
+        .await
 }
 
 /// Stores the cursors that readers have reached on a node.
@@ -213,6 +219,18 @@ impl TaskNotificationStore for SqlStore {
         )
         .await))
             .await
+    }
+
+    async fn task_changes_after(
+        &self,
+        reader: CredentialOwner,
+        start: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<RecentTaskChange>> {
+        self.read(transaction!(
+            |sql| changes_after(sql, reader, start, limit).await
+        ))
+        .await
     }
 
     async fn save_notification_cursors(
