@@ -10,7 +10,7 @@ import { answers } from "../harness/conversations.mjs";
 import { Terminal } from "../harness/manual.mjs";
 import { onNode } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
-import { cast, until } from "../harness/server.mjs";
+import { cast, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { rate } from "../harness/streams.mjs";
 import { DAY_MS } from "../harness/time.mjs";
@@ -86,6 +86,33 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     for (const { path } of keys) await server.ok("DELETE", path, { token: server.adminToken });
     assert.deepEqual(JSON.parse((await command("staff", "keys", "Lin (00u1)")).stdout), []);
     await world.ok("GET", "/agents/me", ownAgent);
+  });
+
+  test("a key stays listed after the token that created it was revoked or has expired, and is purged", async (t) => {
+    const own = await Server.start({ set: ["drills.enabled=true"] });
+    t.after(() => own.end());
+    const call = (method, path, token, body) => own.ok(method, `/api/v1${path}`, { token, body });
+    const listedIds = async () => (await call("GET", "/admin/staff/Kim/keys", own.adminToken)).map(({ id }) => id);
+    const leaver = await staffToken(own, "Kim", "operator");
+    const user = await own.user();
+    const agent = await own.agent({ owner: user });
+    const app = await call("POST", "/apps", user.token, { name: "Shop" });
+
+    const tokens = `/admin/users/${user.id}/tokens`;
+    const revoked = await call("POST", tokens, leaver.token, {});
+    const expiring = await call("POST", tokens, leaver.token, { expires_at: new Date(Date.now() + DAY_MS) });
+    for (const { token } of [revoked, expiring]) {
+      await call("POST", `/agents/${agent.id}/credentials`, token, {});
+      await call("POST", `/apps/${app.id}/keys`, token, { type: "secret" });
+    }
+    await call("DELETE", `${tokens}/${revoked.credential.id}`, own.adminToken);
+    const keys = (await listedIds()).filter((id) => id !== expiring.credential.id);
+    assert.equal(keys.length, 4);
+
+    await own.advanceClock(33 * DAY_MS, { purge: true });
+    const remaining = (await call("GET", tokens, own.adminToken)).map(({ id }) => id);
+    assert.ok(!remaining.includes(revoked.credential.id) && !remaining.includes(expiring.credential.id));
+    assert.deepEqual(await listedIds(), keys);
   });
 
   test("the manual's example creates and lists a token", async (t) => {

@@ -6,6 +6,8 @@
 //! (the column `made_by`). An *app key* is the credential of an app. An app holds the settings for
 //! one product's end users.
 
+use std::collections::HashMap;
+
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, SecretHash, StoredCredential,
@@ -108,9 +110,44 @@ pub async fn purge_credentials(
             UNION SELECT c.made_by FROM needed JOIN credentials c ON c.id = needed.id WHERE c.made_by IS NOT NULL)
         DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
         WHERE revoked_at < ?1 OR expires_at < ?1 AND (kind = 'session' OR id NOT IN (SELECT id FROM needed))
-        LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    sql.execute(delete_credentials, &values![ended_before, rows_max])
-        .await
+        LIMIT ?2 FOR UPDATE SKIP LOCKED) RETURNING id, made_by";
+    let deleted: Vec<(CredentialId, Option<CredentialId>)> = sql
+        .many(
+            delete_credentials,
+            &values![ended_before, rows_max],
+            |row| Ok((row.take()?, row.take()?)),
+        )
+        .await?;
+
+    let mut issuers = HashMap::new();
+    for (id, issuer) in &deleted {
+        if let Some(issuer) = issuer {
+            issuers.insert(*id, *issuer);
+        }
+    }
+    pass_keys_to_issuers(sql, &issuers).await?;
+    Ok(deleted.len())
+}
+
+/// Gives the keys that each deleted credential has issued to that credential's own issuer, so that
+/// [`live_keys_made_by`] still finds them.
+async fn pass_keys_to_issuers(
+    sql: &Sql<'_>,
+    issuers_of_deleted: &HashMap<CredentialId, CredentialId>,
+) -> Result<(), SqlFailure> {
+    for (deleted, mut heir) in issuers_of_deleted {
+        while let Some(issuer) = issuers_of_deleted.get(heir) {
+            heir = issuer;
+        }
+
+        for transfer in [
+            "UPDATE credentials SET made_by = ?1 WHERE made_by = ?2",
+            "UPDATE app_keys SET made_by = ?1 WHERE made_by = ?2",
+        ] {
+            sql.defer(transfer, &values![*heir, *deleted]).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the credential with this hash and, if an agent owns the credential, that agent.
@@ -243,7 +280,7 @@ pub async fn revoke_credential(
 }
 
 /// Returns the credentials and app keys that still work, and that this issuer has created, directly
-/// or indirectly.
+/// or indirectly. The search continues through ended credentials, whose keys can outlive them.
 pub async fn live_keys_made_by(
     sql: &Sql<'_>,
     id: CredentialId,
@@ -251,8 +288,8 @@ pub async fn live_keys_made_by(
 ) -> Result<Vec<CredentialId>, SqlFailure> {
     let select_app_keys =
         "SELECT id FROM app_keys WHERE made_by = ANY(?1) AND revoked_at IS NULL ORDER BY id";
-    let select_issued = "SELECT id, expires_at FROM credentials
-        WHERE made_by = ANY(?1) AND revoked_at IS NULL AND kind <> 'session' ORDER BY id";
+    let select_issued = "SELECT id, revoked_at IS NULL, expires_at FROM credentials
+        WHERE made_by = ANY(?1) AND kind <> 'session' ORDER BY id";
 
     let mut live_keys = Vec::new();
     let mut generation = vec![id];
@@ -263,15 +300,15 @@ pub async fn live_keys_made_by(
             .await?;
         live_keys.extend(app_keys);
 
-        let issued: Vec<(CredentialId, Option<Timestamp>)> = sql
+        let issued: Vec<(CredentialId, bool, Option<Timestamp>)> = sql
             .many(select_issued, &issuer_ids, |row| {
-                Ok((row.take()?, row.take()?))
+                Ok((row.take()?, row.take()?, row.take()?))
             })
             .await?;
 
-        for (key, expires_at) in issued {
+        for (key, is_unrevoked, expires_at) in issued {
             generation.push(key);
-            if expires_at.is_none_or(|end| end > now) {
+            if is_unrevoked && expires_at.is_none_or(|end| end > now) {
                 live_keys.push(key);
             }
         }
