@@ -13,7 +13,7 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::hold::AwaitedCleanup;
 use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 
-use super::{boundary, cleanups, waits};
+use super::{boundary, cleanups};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// The condition that the row `u` of `cleanups` is an undo of the side of the row `tree`.
@@ -44,7 +44,7 @@ pub async fn warn_of_remaining_work(
         let kept_child = child_that_is_not_undone(sql, task, &just_completed).await?;
         // A cancellation has its own check, which knows whether the descendants are cancelled too.
         let detached = if task.status == TaskStatus::Failed {
-            waits::detached_descendant(sql, task).await?
+            detached_descendant(sql, task).await?
         } else {
             None
         };
@@ -57,6 +57,22 @@ pub async fn warn_of_remaining_work(
         }
     }
     Ok(())
+}
+
+/// Returns an open descendant of `root` that has a completed task between itself and `root`.
+pub(super) async fn detached_descendant(
+    sql: &Sql<'_>,
+    root: &Task,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let side = boundary::side("c");
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at, status, side, is_detached) AS (SELECT id, ended_at, status, {side}, false FROM tasks c WHERE id = ANY(?1)
+            UNION ALL SELECT c.id, c.ended_at, c.status, {side}, tree.is_detached OR tree.status = 'completed'
+            FROM tree JOIN tasks c ON c.parent = tree.id WHERE {side} = tree.side)
+        SELECT id FROM tree WHERE ended_at IS NULL AND is_detached LIMIT 1"
+    );
+    let roots = [Value::ids(root.predecessors().chain([root.id]))];
+    sql.optional(&query, &roots, |row| row.take()).await
 }
 
 /// Returns a child of `task`, with its client's side, if the child or a descendant has completed

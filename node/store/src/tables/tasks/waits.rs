@@ -349,21 +349,6 @@ async fn open_descendants(
     .await
 }
 
-pub(super) async fn detached_descendant(
-    sql: &Sql<'_>,
-    root: &Task,
-) -> Result<Option<TaskId>, SqlFailure> {
-    let side = boundary::side("c");
-    let query = format!(
-        "WITH RECURSIVE tree (id, ended_at, status, side, is_detached) AS (SELECT id, ended_at, status, {side}, false FROM tasks c WHERE id = ANY(?1)
-            UNION ALL SELECT c.id, c.ended_at, c.status, {side}, tree.is_detached OR tree.status = 'completed'
-            FROM tree JOIN tasks c ON c.parent = tree.id WHERE {side} = tree.side)
-        SELECT id FROM tree WHERE ended_at IS NULL AND is_detached LIMIT 1"
-    );
-    let roots = [Value::ids(root.predecessors().chain([root.id]))];
-    sql.optional(&query, &roots, |row| row.take()).await
-}
-
 /// Searches the descendants of the ended task `root` for an open task that was retried on its own.
 /// For example, a user may have retried one failed child without retrying `root`.
 async fn separately_retried_descendant(
@@ -419,7 +404,7 @@ impl WaitStore for SqlStore {
     async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| {
             let root = reads::without_input(sql, task).await?;
-            detached_descendant(sql, &root).await
+            descendants::detached_descendant(sql, &root).await
         }))
         .await
     }
