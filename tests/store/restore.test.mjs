@@ -1,6 +1,7 @@
 // Follows docs/restore.md while workers and readers keep running.
 
 import assert from "node:assert/strict";
+import { cp, rename } from "node:fs/promises";
 import { register } from "node:module";
 import { test } from "node:test";
 import { UserClient } from "../../sdk/typescript/dist/react/user-client.js";
@@ -107,6 +108,7 @@ test("each library's worker replays, and its readers start over", async (t) => {
       assert.deepEqual([1, 2, 3, 4].map(timesRun), [1, 1, 2, 2]);
       assert.deepEqual(await warningsOf(task), ["store_restored"]);
       assert.deepEqual((await read).slice(1), [{ error: "restarted" }, "1 2 3 4 5 6 "]);
+      assert.doesNotMatch(server.logs, /run `muster store mark-restored`/);
     });
   }
   await until("useTask shows the end", () => hook.status === "completed");
@@ -239,6 +241,31 @@ test("a restart keeps claims, unless the store was marked as restored", async (t
   }
   assert.equal(await renewalAfter(markRestored), "CLAIM_LOST");
   assert.equal(await renewalAfter(() => {}), undefined);
+});
+
+test("a copied folder and a worker that is ahead of it are reported", { skip: ON_POSTGRES }, async (t) => {
+  const { server } = await operate(t);
+  const project = await Project.open(t, server, "typescript");
+  await project.worker();
+  const task = await project.submit(SCRIPT);
+  const hasSteps = (count) =>
+    until(`${count} steps`, async () => (await task.steps()).filter((s) => s.status === "completed").length === count);
+  await hasSteps(2);
+
+  const copy = `${server.dataDir}-copy`;
+  await server.kill();
+  await cp(server.dataDir, copy, { recursive: true });
+  await server.startAgain();
+  await openGate(project, "backup");
+  await hasSteps(4);
+  assert.doesNotMatch(server.logs, /mark-restored/);
+
+  await server.kill();
+  await rename(server.dataDir, `${server.dataDir}-old`);
+  await rename(copy, server.dataDir);
+  await server.startAgain();
+  await until("the file's warning", () => /WARN.*file is a copy.*mark-restored/.test(server.logs));
+  await until("the worker's warning", () => /WARN.*a worker has seen writes.*mark-restored/.test(server.logs));
 });
 
 test("a restored node reminds the operator of what to repeat", async (t) => {

@@ -61,6 +61,7 @@ use self::unwitnessed::UnwitnessedTasks;
 use crate::context::Context;
 use crate::context::settings::QueueSettings;
 use crate::presence::online::OnlineTracker;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::streams::StreamService;
 
 pub(crate) use self::caller::into_task;
@@ -116,6 +117,7 @@ impl Queues {
                 calls: calls.clone(),
                 streams: streams.clone(),
                 require_base_price,
+                restore_logs: RateLimitBuckets::new(witnesses::RESTORE_LOG_RATE),
             },
             stats: QueueStats::new(&state, online),
             groups: ConsumerGroups::new(&state, &hints, &quota),

@@ -15,6 +15,7 @@ use std::time::Duration;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::queues::batch::FailoverSource;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::recent_changes::SeenChanges;
@@ -32,9 +33,21 @@ use super::state::QueueState;
 use super::unwitnessed::UnwitnessedTasks;
 use crate::ports::store::{StoreResult, if_found};
 use crate::runtime::failure_log::FailureLog;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::streams::StreamService;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How many claims of each reconnecting worker are searched for signs of a restore. The number is
+/// small, because all workers reconnect at once after a restart.
+const RESTORE_SAMPLE_CLAIMS: usize = 4;
+
+/// How often the log may warn that one agent's workers are ahead of the store.
+pub(super) const RESTORE_LOG_RATE: Rate = Rate {
+    tokens: 1,
+    period_ms: 60_000,
+    burst: 1,
+};
 
 pub struct Witnesses {
     pub(super) state: Arc<QueueState>,
@@ -42,6 +55,7 @@ pub struct Witnesses {
     pub(super) streams: StreamService,
     pub(super) unwitnessed: UnwitnessedTasks,
     pub(super) require_base_price: bool,
+    pub(super) restore_logs: RateLimitBuckets<AgentId>,
 }
 
 impl Witnesses {
@@ -79,6 +93,63 @@ impl Witnesses {
             None => return Ok(()),
         };
         self.calls.apply_reports(vec![(task.id, event)]).await
+    }
+
+    /// Warns if a reconnecting worker knows more than the store, although no failover explains that.
+    /// The store has then probably been restored. A worker could lie, so nothing is reset.
+    ///
+    /// # Errors
+    /// Fails if the store fails.
+    pub async fn warn_of_unmarked_restore(
+        &self,
+        agent: AgentId,
+        claims: &[HeldClaim],
+    ) -> StoreResult<()> {
+        for claim in claims.iter().take(RESTORE_SAMPLE_CLAIMS) {
+            if !self.is_ahead_without_failover(agent, claim).await? {
+                continue;
+            }
+
+            let now_ms = self.state.context.environment.monotonic_ms();
+            if self.restore_logs.take(agent, now_ms).is_ok() {
+                tracing::warn!(%agent, task = %claim.task_id, "a worker has seen writes that the store \
+                    lacks. If you have restored a snapshot or a copy of the store, stop the nodes, run \
+                    `muster store mark-restored`, and start them again");
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Ignores chunks, because `stream.ack = "memory"` lets an ordinary crash lose them.
+    async fn is_ahead_without_failover(
+        &self,
+        agent: AgentId,
+        claim: &HeldClaim,
+    ) -> StoreResult<bool> {
+        let Some(task) = self.stored_task(claim.task_id).await? else {
+            return Ok(false);
+        };
+
+        let failover = self.state.doubtful_failover();
+        let may_be_failover = failover.is_some_and(|found| found.may_affect(task.created_at));
+        if may_be_failover || task.status.is_final() {
+            return Ok(false);
+        }
+
+        let seen = claim.seen.clone().unwrap_or_default();
+        let is_ahead = claim.is_ahead_of(&task)
+            || self.lacks_record(task.id, &seen).await?
+            || self.lacks_event(task.id, seen.event_number).await?;
+        if !is_ahead || !self.may_have_claimed(agent, &task).await? {
+            return Ok(false);
+        }
+
+        // A restore that is known makes the task skip the worker's attempt number.
+        let Some(state) = self.state.context.store.job_state(task.id).await? else {
+            return Ok(false);
+        };
+        Ok(!state.is_unclaimed_since_restore() && claim.attempt >= Some(state.attempt))
     }
 
     /// Checks a direct task (one without a claim) before its provider completes it. A node that did

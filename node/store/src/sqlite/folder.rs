@@ -1,7 +1,9 @@
 //! Locks the embedded store's data folder, and restricts its files to their owner.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
@@ -49,6 +51,17 @@ pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
         ))
     })?;
     Ok(Some(lock))
+}
+
+/// Returns a value that a restart keeps, but that differs for a copy of the store's file. This is the
+/// file's creation time or, if the system has none, its inode number, which a copy can reuse.
+pub fn store_file_identity(folder: &Path) -> Option<[u8; 16]> {
+    let metadata = folder.join(STORE_FILE).metadata().ok()?;
+    let identity = match metadata.created() {
+        Ok(created) => created.duration_since(UNIX_EPOCH).ok()?.as_nanos(),
+        Err(_) => metadata.ino().into(),
+    };
+    Some(identity.to_be_bytes())
 }
 
 /// Rejects a folder name that is probably a mistake: an empty name (often from an unset variable),

@@ -3,6 +3,7 @@
 //! Likewise, the row `unrepaired_era` exists from a loss of commits until a node has raised the
 //! versions of the conversations.
 
+use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::postgres::PostgresDatabase;
 use crate::postgres::history::{self, HistoryInspector, HistoryUpdate, Occasion, WitnessIdentity};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::sqlite::backup::MARK_RESTORED;
+use crate::sqlite::folder::store_file_identity;
 use crate::{Backend, SqlStore};
 
 const PAGE_ROWS: usize = 500;
@@ -57,6 +59,20 @@ async fn detect_restore(
         record_restore(sql, now).await?;
     }
     Ok(update)
+}
+
+/// Records the identity of the embedded store's file. Returns whether a node has last used another
+/// file, and nobody has marked this one as restored.
+async fn is_unmarked_copy(sql: &Sql<'_>, identity: [u8; 16]) -> Result<bool, SqlFailure> {
+    let select = "SELECT value FROM meta WHERE key = 'store_file'";
+    let previous: Option<[u8; 16]> = sql.optional(select, &[], |row| row.take()).await?;
+    if previous == Some(identity) {
+        return Ok(false);
+    }
+
+    let upsert = "INSERT INTO meta (key, value) VALUES ('store_file', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+    sql.execute(upsert, &values![identity]).await?;
+    Ok(previous.is_some() && restored_at(sql).await?.is_none())
 }
 
 async fn unrepaired_era(sql: &Sql<'_>) -> Result<Option<u64>, SqlFailure> {
@@ -166,6 +182,23 @@ impl SqlStore {
         }
     }
 
+    /// Only warns, because a copy may just as well be a move that has lost nothing.
+    async fn warn_of_copied_file(&self, folder: &Path) -> StoreResult<()> {
+        let Some(identity) = store_file_identity(folder) else {
+            return Ok(());
+        };
+
+        let check = transaction!(|sql| is_unmarked_copy(sql, identity).await);
+        if self.write(check).await? {
+            tracing::warn!(
+                "the store's file is a copy of the file that a node last used. If you have restored an \
+                 older copy, stop the node, run `muster store mark-restored`, and start the node again. \
+                 If you have only moved the store, do nothing"
+            );
+        }
+        Ok(())
+    }
+
     /// Checks the database's history for a starting node, and has every later server inspected.
     async fn watch_history(&self, database: &PostgresDatabase, now: Timestamp) -> StoreResult<()> {
         let server = database
@@ -209,8 +242,9 @@ impl RestoreStore for SqlStore {
     }
 
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
-        if let Backend::Postgres(database) = &self.database {
-            Box::pin(self.watch_history(database, now)).await?;
+        match &self.database {
+            Backend::Embedded(database) => self.warn_of_copied_file(database.folder()).await?,
+            Backend::Postgres(database) => Box::pin(self.watch_history(database, now)).await?,
         }
         self.read(transaction!(|sql| restored_at(sql).await)).await
     }

@@ -302,7 +302,8 @@ impl JobState {
             && self.attempt == self.attempt_floor + 1
     }
 
-    pub(super) const fn is_unclaimed_since_restore(&self) -> bool {
+    #[must_use]
+    pub const fn is_unclaimed_since_restore(&self) -> bool {
         self.attempt < self.attempt_floor
     }
 

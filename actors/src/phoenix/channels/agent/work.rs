@@ -138,6 +138,10 @@ impl ClientPush<'_> {
         held_claims: &[HeldClaim],
     ) -> Result<Vec<TaskId>, Refusal> {
         let witnesses = &self.socket.core.queues.witnesses;
+        witnesses
+            .warn_of_unmarked_restore(worker.caller().agent, held_claims)
+            .await?;
+
         let mut claims = Vec::new();
         for held in held_claims {
             witnesses.hear_worker(worker.caller().agent, held).await?;
