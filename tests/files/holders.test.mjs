@@ -216,17 +216,16 @@ describe("a task's files", () => {
     assert.equal(await readFile(folder.file("out/_loud.txt"), "utf8"), "HELLO");
   });
 
-  test("are reported if a worker reads them without `task_id` while it runs only other users' tasks", async () => {
+  test("are reported if a worker reads them without `task_id` while it runs another user's task", async () => {
     const { fleet, worker, as, ada, ben } = await working();
     const file = await as(ada).upload("contract");
     const warnings = () =>
       world.server.logs.split("\n").filter((line) => line.includes(file.id) && /task_id/.test(line));
     await new Chat(fleet, "ada", ada).send(saying(file));
     const adasTurn = await worker.next();
+    await as(worker.agent).read(file);
     const bensTurn = await new Chat(fleet, "ben", ben).send(`Read ${file.url}`);
     const bensClaim = await worker.next();
-    await as(worker.agent).read(file);
-    await act(worker, "complete", adasTurn);
     await as(worker.agent).read(file, { task_id: adasTurn.task.id });
 
     await as(worker.agent).read(file);
@@ -294,6 +293,34 @@ describe("a task's files", () => {
     await fleet.ok(fleet.client, `DELETE /${task.id}`);
     await passDays(0);
     assert.deepEqual(await Promise.all([whole, split].map(exists)), [false, false]);
+  });
+
+  test("stay while interleaved parts name them in pieces", async () => {
+    const { fleet, worker, as } = await working();
+    const [thought, called] = [await as(worker.agent).upload("a"), await as(worker.agent).upload("b")];
+    await fleet.give();
+    const claim = await worker.next();
+    const [texts, calls] = [thought, called].map(({ url }) => url.match(/.{1,12}/g));
+    for (const [index, text] of texts.entries()) {
+      const call = { type: "tool_call", id: "c", name: "read", arguments: calls[index] };
+      await write(worker, claim, { type: "reasoning", text }, call);
+    }
+    await act(worker, "complete", claim);
+
+    await passDays(2);
+    assert.deepEqual(await Promise.all([thought, called].map(exists)), [true, true]);
+  });
+
+  test("can be deleted while something refers to them, which the response says", async () => {
+    const { fleet, as } = await working();
+    const mine = as(fleet.client);
+    const [needed, spare] = [await mine.upload("a"), await mine.upload("b")];
+    await new Schedules(fleet).set("report", { every_ms: 30 * DAY_MS, task: { input: needed } });
+    await fleet.give({ input: `Read ${needed.url}.` });
+
+    const remove = async ({ id }) => (await mine.ask("DELETE", `/${id}`)).data;
+    assert.deepEqual(await remove(needed), { removed: true, referenced_by: ["schedule", "task"] });
+    assert.deepEqual(await remove(spare), { removed: true });
   });
 
   test("that an event, an answer or a step refers to reach the worker and a retry, and go with the task", async () => {

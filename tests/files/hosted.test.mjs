@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Files } from "../harness/files.mjs";
 import { World } from "../harness/hosted-world.mjs";
+import { until } from "../harness/server.mjs";
 import { DAY_MS } from "../harness/time.mjs";
 
 /** The part of a long value that one overflow page of a SQLite database stores. */
@@ -69,6 +70,16 @@ test("a deleted row does not keep its files", async (t) => {
   await world.ready("album", "one");
   await server.advanceClock(4 * DAY_MS, { purge: true });
   assert.deepEqual([await files.status(short), await files.status(long)], [404, 404]);
+});
+
+test("the log warns of a class that refers to another owner's file", async (t) => {
+  const world = await World.ofTest(t);
+  await world.host("albums.mjs");
+  const file = await new Files(world.server, await world.server.agent()).upload("a");
+  await (await world.ready("album", "one")).call("show", [file.url]);
+
+  const isWarning = (line) => line.includes("another owner's file") && line.includes(file.id);
+  await until("the warning", () => world.server.logs.split("\n").some(isWarning));
 });
 
 test("an instance does not keep the files of its class's former owner", async (t) => {

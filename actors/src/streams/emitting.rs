@@ -260,10 +260,10 @@ impl StreamService {
         chunk: &NewChunk,
     ) -> Result<(), Refusal> {
         let mut files = MentionedFiles::default();
-        let reference_before = {
-            let mut reference = handle.partial_reference.lock();
-            let before = *reference;
-            reference.scan_chunk(chunk.content.text.as_bytes(), &mut files);
+        let references_before = {
+            let mut references = handle.references.lock();
+            let before = references.clone();
+            references.scan(chunk, &mut files);
             before
         };
         let mut in_metadata = PartialReference::EMPTY;
@@ -276,7 +276,7 @@ impl StreamService {
         let held = Box::pin(hold_for_worker(context, worker, handle.task, files)).await;
         if held.is_err() {
             // The worker will send the chunk again.
-            *handle.partial_reference.lock() = reference_before;
+            *handle.references.lock() = references_before;
         }
         Ok(held?)
     }

@@ -57,7 +57,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamRequest;
-use muster_protocol::files::split_references::PartialReference;
+use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::Chunk;
@@ -112,8 +112,8 @@ struct StreamHandle {
     /// write's result must make sure that the inbox is processed.
     awaits_store: AtomicBool,
     rate_limit: Mutex<Option<TokenBucket>>,
-    /// The beginning of a file's reference, if the text that this node has received ends with one.
-    partial_reference: Mutex<PartialReference>,
+    /// The references to files with which the chunks that this node has received may end.
+    references: Mutex<StreamReferences>,
     tail: watch::Sender<StreamTail>,
     /// Whether this node is in a cluster and has taken ownership of the stream in the store.
     is_owned_here: AtomicBool,

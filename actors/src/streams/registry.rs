@@ -13,7 +13,7 @@ use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::files::split_references::PartialReference;
+use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::streams::log::LogMemoryLimits;
 use parking_lot::{Mutex, RwLock};
 use ractor::Actor;
@@ -176,7 +176,7 @@ impl StreamRegistry {
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
             awaits_store: AtomicBool::new(false),
             rate_limit: Mutex::default(),
-            partial_reference: Mutex::new(PartialReference::EMPTY),
+            references: Mutex::new(StreamReferences::EMPTY),
             tail: watch::Sender::new(tail),
             is_owned_here: AtomicBool::new(
                 is_owner && head.epoch != 0 && !self.context.cluster.is_alone(),

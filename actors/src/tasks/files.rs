@@ -468,7 +468,12 @@ impl TaskFiles {
     }
 
     /// Deletes a file. The caller must own the file, and the file must not be attached to a task.
-    pub async fn delete(&self, requester: TaskRequester<'_>, id: FileId) -> Result<(), Refusal> {
+    /// Returns the kinds of holders that still referred to the file.
+    pub async fn delete(
+        &self,
+        requester: TaskRequester<'_>,
+        id: FileId,
+    ) -> Result<Vec<String>, Refusal> {
         let file = self.load_readable(requester, id, None).await?;
         let is_owner = match file_party_for(requester)? {
             FileParty::Agent(agent) => agent == file.client,
@@ -484,6 +489,8 @@ impl TaskFiles {
             return Err(ErrorCode::Forbidden.into());
         }
 
+        let now = self.context.environment.now();
+        let holder_kinds = self.context.store.holder_kinds(id, now).await?;
         let deleted_count = self
             .files
             .erase(FileSelection::Unattached(id), vec![file.client])
@@ -493,6 +500,7 @@ impl TaskFiles {
             return Err(Refusal::with_message(ErrorCode::ErasureBlocked, message));
         }
 
-        Ok(self.context.journals.clear().await?)
+        self.context.journals.clear().await?;
+        Ok(holder_kinds)
     }
 }

@@ -4,13 +4,20 @@
 use std::collections::BTreeMap;
 
 use memchr::{memchr, memchr_iter};
+use serde::Deserialize;
 
 use super::references::{ID_BYTES, Mention, MentionedFiles, SCHEME};
 use crate::base::ids::FileId;
+use crate::base::json::Json;
+use crate::streams::chunk::NewChunk;
+use crate::streams::part::PartKind;
 
 const REFERENCE_BYTES: usize = SCHEME.len() + ID_BYTES;
 /// The first byte of a reference. The byte occurs nowhere else in a reference.
 const FIRST_BYTE: u8 = b'm';
+
+/// The number of interleaved parts, such as parallel tool calls, that may end in an unfinished reference.
+const UNFINISHED_PARTS_MAX: usize = 16;
 
 /// The beginning of a reference, which is empty for most texts.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +83,72 @@ impl PartialReference {
         let id = String::from_utf8_lossy(&self.bytes[SCHEME.len()..]);
         if let Ok(file) = id.parse::<FileId>() {
             files.add(file, Mention::Keep);
+        }
+    }
+}
+
+/// The fields with which a chunk extends a part.
+#[derive(Deserialize)]
+struct PartDelta {
+    id: Option<String>,
+    parent: Option<String>,
+    text: Option<String>,
+    arguments: Option<String>,
+}
+
+/// A part's kind, id and parent.
+type PartKey = (PartKind, Option<String>, Option<String>);
+
+/// The unfinished references of a stream's plain text and of its parts.
+#[derive(Clone, Debug)]
+pub struct StreamReferences {
+    in_text: PartialReference,
+    in_parts: Vec<(PartKey, PartialReference)>,
+}
+
+impl StreamReferences {
+    pub const EMPTY: Self = Self {
+        in_text: PartialReference::EMPTY,
+        in_parts: Vec::new(),
+    };
+
+    /// Adds the files whose references end in the chunk's text or in the text of its part.
+    pub fn scan(&mut self, chunk: &NewChunk, files: &mut MentionedFiles) {
+        self.in_text
+            .scan_chunk(chunk.content.text.as_bytes(), files);
+        if let Some(typed) = &chunk.part {
+            self.scan_part(&typed.part, files);
+        }
+    }
+
+    fn scan_part(&mut self, part: &Json, files: &mut MentionedFiles) {
+        let Some(kind @ (PartKind::Text | PartKind::Reasoning | PartKind::ToolCall)) =
+            PartKind::from_encoded(part.as_bytes())
+        else {
+            return;
+        };
+
+        // Most chunks neither begin nor continue a reference, and need not be parsed.
+        if self.in_parts.is_empty() && memchr(FIRST_BYTE, part.as_bytes()).is_none() {
+            return;
+        }
+        let Ok(delta) = part.parse::<PartDelta>() else {
+            return;
+        };
+
+        let key = (kind, delta.id, delta.parent);
+        let mut reference = match self.in_parts.iter().position(|(other, _)| *other == key) {
+            Some(index) => self.in_parts.remove(index).1,
+            None => PartialReference::EMPTY,
+        };
+        let text = delta.text.or(delta.arguments).unwrap_or_default();
+        reference.scan_chunk(text.as_bytes(), files);
+
+        if reference.length > 0 {
+            if self.in_parts.len() == UNFINISHED_PARTS_MAX {
+                self.in_parts.remove(0);
+            }
+            self.in_parts.push((key, reference));
         }
     }
 }

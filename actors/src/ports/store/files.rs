@@ -160,8 +160,8 @@ pub trait FileStore: Send + Sync + 'static {
     async fn file(&self, id: FileId, reader: Option<FileReader>)
     -> StoreResult<Option<StoredFile>>;
 
-    /// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has
-    /// no open task of the file's client. That task's client may have supplied the file's id.
+    /// If the agent has access to the file as a worker, returns one of its open tasks for another client
+    /// than the file's. That task's client may have supplied the file's id.
     async fn open_task_foreign_to_file(
         &self,
         file: FileId,
@@ -209,6 +209,9 @@ pub trait FileStore: Send + Sync + 'static {
 
     /// Lists the files that are attached to a task, oldest first.
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>>;
+
+    /// Returns the kinds of holders that keep the file at `now`.
+    async fn holder_kinds(&self, file: FileId, now: Timestamp) -> StoreResult<Vec<String>>;
 
     /// Makes files unreadable, and marks them for immediate deletion. Returns their number.
     async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize>;

@@ -117,6 +117,24 @@ pub async fn insert(
     Ok(())
 }
 
+/// Returns the kinds of the file's holders that exist at `now`.
+pub async fn holder_kinds(
+    sql: &Sql<'_>,
+    file: FileId,
+    now: Timestamp,
+) -> Result<Vec<String>, SqlFailure> {
+    let query = "SELECT DISTINCT CASE
+            WHEN h.class IS NOT NULL THEN 'hosted_agent'
+            WHEN EXISTS (SELECT 1 FROM tasks t WHERE t.id = h.holder) THEN 'task'
+            WHEN EXISTS (SELECT 1 FROM schedules s WHERE s.id = h.holder) THEN 'schedule'
+            WHEN EXISTS (SELECT 1 FROM messages m WHERE m.id = h.holder AND m.expires_at > ?2) THEN 'message'
+        END AS kind FROM file_holds h WHERE h.file = ?1 ORDER BY kind";
+    let kinds: Vec<Option<String>> = sql
+        .many(query, &values![file, now], |row| row.take())
+        .await?;
+    Ok(kinds.into_iter().flatten().collect())
+}
+
 /// Makes a schedule hold exactly these files. The schedule must be stored and locked.
 pub async fn replace(
     sql: &Sql<'_>,

@@ -396,6 +396,11 @@ impl FileStore for SqlStore {
             .await
     }
 
+    async fn holder_kinds(&self, file: FileId, now: Timestamp) -> StoreResult<Vec<String>> {
+        self.read(transaction!(|sql| holds::holder_kinds(sql, file, now).await))
+            .await
+    }
+
     async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize> {
         self.write(transaction!(|sql| deletion::discard(sql, &selection).await))
             .await

@@ -6,6 +6,8 @@
 //! because a start reads all of its data anyway. The job that deletes files removes any hold whose
 //! instance has gone in another way, or has passed to another owner.
 
+use std::collections::BTreeSet;
+
 use muster_actors::ports::store::files::HolderId;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::FileId;
@@ -15,10 +17,28 @@ use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::files::split_references::scan_pages;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages};
+use parking_lot::Mutex;
 
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::files::deletion;
 use crate::tables::files::holds::{self, CLASS_OWNER_OWNS_FILE, NewHold};
+
+/// The number of classes that the node remembers having warned of.
+const WARNED_CLASSES_MAX: usize = 1_000;
+
+/// Warns once for each class, because an instance repeats its references in every write.
+fn warn_of_foreign_file(class: &str, file: FileId) {
+    static WARNED_CLASSES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+    let mut warned_classes = WARNED_CLASSES.lock();
+    if warned_classes.len() == WARNED_CLASSES_MAX {
+        warned_classes.clear();
+    }
+    if warned_classes.insert(class.to_owned()) {
+        tracing::warn!(class, %file, "a hosted agent has stored a reference to another owner's file, \
+            which does not keep the file from being deleted. Upload a copy with an agent of the class's owner");
+    }
+}
 
 fn holder_id(class: &str, name: &str) -> HolderId {
     derive_id(&[b"hosted instance", class.as_bytes(), name.as_bytes()])
@@ -45,20 +65,29 @@ pub async fn add(
 
     let holder = holder_id(&key.class, &key.name);
     let select_missing = format!(
-        "SELECT f.id FROM files f JOIN agents a ON a.id = f.client JOIN hosted_classes c ON c.class = ?3
-        WHERE f.id = ANY(?1) AND {CLASS_OWNER_OWNS_FILE}
+        "SELECT f.id, coalesce({CLASS_OWNER_OWNS_FILE}, false)
+        FROM files f JOIN agents a ON a.id = f.client JOIN hosted_classes c ON c.class = ?3 WHERE f.id = ANY(?1)
             AND NOT EXISTS (SELECT 1 FROM file_holds h WHERE h.holder = ?2 AND h.file = f.id)"
     );
     let params = [Value::ids(files.ids()), holder.into(), (&*key.class).into()];
-    let missing_files: Vec<FileId> = sql.many(&select_missing, &params, |row| row.take()).await?;
-    if missing_files.is_empty() {
+    let missing_files: Vec<(FileId, bool)> = sql
+        .many(&select_missing, &params, |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
+
+    let mut missing = Vec::new();
+    for (file, has_same_owner) in missing_files {
+        if has_same_owner {
+            missing.push(NewHold::unshared(holder, file));
+        } else {
+            warn_of_foreign_file(&key.class, file);
+        }
+    }
+    if missing.is_empty() {
         return Ok(());
     }
 
-    let missing: Vec<_> = missing_files
-        .into_iter()
-        .map(|file| NewHold::unshared(holder, file))
-        .collect();
     holds::insert(sql, &missing, false, Timestamp::default()).await?;
 
     let name_instance =
