@@ -6,7 +6,6 @@
 mod accounts;
 pub(super) mod content;
 pub(super) mod former_owners;
-pub(super) mod keys;
 mod ledger;
 pub(super) mod pending;
 mod reports;
@@ -26,7 +25,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::RequestHash;
 
 use super::idempotency;
-use super::tasks::retries;
+use super::tasks::{erased_keys, retries};
 use crate::sql::{Value, transaction, values};
 use crate::{Backend, SqlStore};
 
@@ -140,7 +139,7 @@ impl ErasureStore for SqlStore {
     }
 
     async fn is_key_of_erased_task(&self, key: RequestHash, now: Timestamp) -> StoreResult<bool> {
-        let find = transaction!(|sql| keys::is_remembered(sql, &key, now).await);
+        let find = transaction!(|sql| erased_keys::is_remembered(sql, &key, now).await);
         self.read(find).await
     }
 

@@ -11,7 +11,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{EVENTS_AFTER_ERASURE, without_content};
 
-use super::{id_list_parameter, keys};
+use super::id_list_parameter;
 use crate::catalog::{self, ErasureRule};
 use crate::damage::Damage;
 use crate::logs::{journals, pending_segments};
@@ -19,7 +19,7 @@ use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
-use crate::tables::tasks::{boundary, cleanups, reads, retries};
+use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::usage::gaps::UsageGaps;
 use crate::tables::{files, idempotency, json_markers, messages};
 
@@ -255,7 +255,7 @@ pub async fn erase_next_tasks(
     // An erased account cannot submit another task, so its keys are not needed.
     if !matches!(selection, TaskSelection::OfClients(_)) {
         lock(sql, &leaves).await?;
-        keys::remember(sql, &leaves).await?;
+        erased_keys::remember(sql, &leaves).await?;
     }
 
     let (deleted, _) = Box::pin(delete(sql, &leaves)).await?;

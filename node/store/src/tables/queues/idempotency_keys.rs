@@ -11,7 +11,7 @@ use muster_protocol::tasks::lifecycle::job::FormerKeyHolder;
 use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Row, Sql, SqlFailure, values};
-use crate::tables::erasure::keys::SELECT_REMEMBERED;
+use crate::tables::tasks::erased_keys::SELECT_REMEMBERED;
 
 /// The keys of a batch that stored tasks already had.
 #[derive(Default)]

@@ -14,6 +14,7 @@ pub(crate) mod cleanups;
 pub(crate) mod columns;
 pub(crate) mod damaged;
 pub(crate) mod descendants;
+pub(crate) mod erased_keys;
 pub(crate) mod events;
 mod file_holds;
 pub(crate) mod hirings;

@@ -20,9 +20,9 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
-use super::stream_output;
+use super::{erased_keys, stream_output};
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::{erasure, webhooks};
+use crate::tables::webhooks;
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.
 /// Returns that older task.
@@ -55,7 +55,7 @@ pub async fn create_job(
     {
         let (old_task, was_erased) = try_join(
             release_expired_key(sql, &task),
-            erasure::keys::is_remembered(sql, key, task.created_at),
+            erased_keys::is_remembered(sql, key, task.created_at),
         )
         .await?;
         if let Some(old_task) = old_task {
