@@ -74,6 +74,25 @@ class SilentRepeats(HandlerTest):
         self.assertEqual(await self.task.attempt(order, is_strict=True), "release")
         self.assertEqual(self.task.warnings, ["step_restarted"])
 
+    async def test_only_a_slow_call_after_acquire_is_reported(self):
+        async def grant_slowly(*_):
+            await asyncio.sleep(0.08)
+
+        def outer(task, seconds):
+            task.acquire(requests=1)
+            threading.Event().wait(seconds)
+            task.step("draft", lambda: 1)
+            task.sleep(3600)
+
+        async def order(task, seconds):
+            await task.step("outer", lambda: outer(task.blocking(), seconds))
+
+        for seconds, warnings in ((0, []), (0.08, ["step_restarted"])):
+            task = StoredTask()
+            with mock.patch.object(meters, "_wait_for_capacity", grant_slowly):
+                self.assertEqual(await task.attempt(functools.partial(order, seconds=seconds)), "release")
+            self.assertEqual(task.warnings, warnings)
+
     async def test_keys_that_become_strings_are_reported(self):
         def annotated() -> dict[int, int]:
             return {1: 2}

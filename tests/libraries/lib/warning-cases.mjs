@@ -117,6 +117,8 @@ export const WARNING_CASES = {
     assert.deepEqual(await warningsWhenParked(afterBlockingCall), ["step_restarted"]);
     const afterLaterCall = step("outer", noting("draft"), ["block", 80], sleep);
     assert.deepEqual(await warningsWhenParked(afterLaterCall), ["step_restarted"]);
+    const afterAcquire = step("outer", ["acquire", { requests: 1 }], ["block", 80], noting("draft"), sleep);
+    assert.deepEqual(await warningsWhenParked(afterAcquire), ["step_restarted"]);
     const afterSlowInnerStep = step("outer", step("draft", ["block", 80]), sleep);
     assert.deepEqual(await warningsWhenParked(afterSlowInnerStep), []);
     const timed = ["stepWith", { name: "outer", timeoutMs: 60_000 }, [noting("mail"), sleep]];

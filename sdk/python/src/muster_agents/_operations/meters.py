@@ -107,6 +107,8 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     parkable_scope = None if scope and _follows_other_work(attempt, scope) else _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
+    if scope and scope.step_try and not scope.open_children:
+        scope.step_try.begin_stretch()
 
 
 async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:

@@ -90,13 +90,13 @@ class StepTry:
     # The number of AI agents that an adapter is running in this step. A framework awaits between its operations.
     running_agent_count: int = 0
     # When the function began its current *stretch*, which is the code before an operation or between two
-    # operations. It is None once the function has begun an operation, `acquire` or an AI agent.
+    # operations. It is None during an operation, `acquire` or an AI agent.
     stretch_began_at: float | None = field(default_factory=time.monotonic)
     # True if the function took long for any stretch.
     has_slow_stretch: bool = False
 
     def begin_stretch(self) -> None:
-        """Call this when the function has no open operation any more."""
+        """Call this when an operation or `acquire` has ended, and the function has no open operation."""
         if not self.running_agent_count:
             self.stretch_began_at = time.monotonic()
 
