@@ -21,6 +21,9 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 from muster_agents import TaskFailed
 
+# How far the parallel agents of each task have got. Data of a module is not tracked.
+PROGRESS = {}
+
 
 class Item:
     __slots__ = ("name",)
@@ -268,6 +271,33 @@ def check_parallel_agents_with_threads(comparison, call_tools):
 
     outcome = outcome_of(comparison, handler)
     assert outcome.result == [2, [{"items": ["tea"]}] * 2]
+    assert "run_state_changed" not in codes_of(outcome)
+
+
+def check_parallel_agents_that_share_a_context(comparison, call_tools):
+    async def handler(world, task):
+        context = {"items": []}
+        PROGRESS[task.id] = set()
+
+        async def wait_for_other_agent(_):
+            await until(lambda: "begun" in PROGRESS[task.id])
+
+        async def outlast_other_agent(context):
+            PROGRESS[task.id].add("begun")
+            await until(lambda: "ended" in PROGRESS[task.id])
+            await add_slowly(context)
+
+        async def ask(tool):
+            return await call_tools(world, task, context, [tool])
+
+        first = asyncio.create_task(ask(wait_for_other_agent))
+        first.add_done_callback(lambda _: PROGRESS[task.id].add("ended"))
+        await asyncio.gather(first, ask(outlast_other_agent))
+        await task.approve("Pay?")
+        return [task.attempt, context["items"]]
+
+    outcome = outcome_of(comparison, handler)
+    assert outcome.result == [2, ["tea"]]
     assert "run_state_changed" not in codes_of(outcome)
 
 
@@ -526,6 +556,7 @@ CHECKS = [
     check_edits_of_the_handler_beside_a_thread,
     check_heartbeat_beside_a_thread,
     check_parallel_agents_with_threads,
+    check_parallel_agents_that_share_a_context,
     check_uncommitted_rows,
     check_objects_of_a_library,
     check_cache_of_a_library,

@@ -189,6 +189,29 @@ def test_a_caught_rejection_hides_the_message_from_other_agents_unless_one_answe
     assert [text for role, text in said(world.requests[-1]) if role == "user"] == ["passed on", "last"]
 
 
+@pytest.mark.parametrize("uses_adapter", [True, False])
+def test_a_guardrail_that_shows_its_agents_output_causes_a_warning(comparison, uses_adapter):
+    world = ResponsesWorld(Pattern("", lambda _: say("Yes."), None, None))
+
+    async def screen(context, _agent, _items):
+        if uses_adapter:
+            await run(context.context, Agent("checker"), input="Fraud?", run_config=config(world))
+        else:
+            await agents.Runner.run(Agent("checker"), "Fraud?", run_config=config(world))
+        return GuardrailFunctionOutput(None, False)
+
+    async def handler(task):
+        support = Agent("support", input_guardrails=[agents.input_guardrail(screen)])
+        await run(task, support, run_config=config(world))
+
+    name, worker = uuid.uuid4().hex, Worker(strict=True)
+    worker.task(name)(handler)
+    comparison.server.serve(worker)
+    outcome = comparison.server.run(name, "Hello")
+    assert outcome.text.count("Yes.") == (2 if uses_adapter else 1)
+    assert [it["code"] for it in outcome.warnings] == (["guardrail_output_shown"] if uses_adapter else [])
+
+
 def test_a_hook_may_change_its_own_fields(converse):
     @dataclasses.dataclass
     class Noting(agents.AgentHooks):

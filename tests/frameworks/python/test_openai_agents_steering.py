@@ -60,24 +60,32 @@ def test_an_input_guardrail_keeps_a_message_from_this_turn_and_the_next(comparis
     assert chat.prompts == [["user: one"], ["user: two"]]
 
 
-@pytest.mark.parametrize("place", ["handoff", "config", "mapper"])
-def test_a_handoffs_filter_can_remove_a_message(comparison, place):
-    def other_items(items):
-        return [it for it in items if "tabs" not in str(it)]
+@pytest.mark.parametrize("place", ["input_filter", "handoff_input_filter", "handoff_history_mapper", "sdk"])
+@pytest.mark.parametrize("is_steered", [True, False])
+def test_a_message_bypasses_a_handoffs_filter_with_a_warning(comparison, place, is_steered):
+    def only_first(data):
+        return data.clone(input_history=data.input_history[:1])
 
-    def without_tabs(data):
-        return data.clone(input_history=tuple(other_items(data.input_history)))
+    def finish(_):
+        chat.replies = [say("Done.")]
 
     def hand_over(world, task, look, _pay):
-        second = handoff(Agent("second"), input_filter=without_tabs if place == "handoff" else None)
+        input_filter = {"input_filter": only_first, "sdk": remove_all_tools}.get(place)
+        second = handoff(Agent("second"), on_handoff=finish, input_filter=input_filter)
         run_config = config(world)
-        run_config.handoff_input_filter = without_tabs if place == "config" else None
-        run_config.nest_handoff_history = place == "mapper"
-        run_config.handoff_history_mapper = other_items
+        run_config.handoff_input_filter = only_first if place == "handoff_input_filter" else None
+        run_config.nest_handoff_history = place == "handoff_history_mapper"
+        run_config.handoff_history_mapper = lambda items: items[:1]
         agent = Agent("first", tools=[function_tool(look)], handoffs=[second])
         return run(task, agent, steering=True, run_config=run_config)
 
-    chat = SteeredChat(comparison, hand_over, [call("look"), call("transfer_to_second"), say("Done.")])
-    chat.send("one")
-    chat.send("two")
-    assert ["tabs" in str(prompt) for prompt in chat.prompts] == [False, True, False, False]
+    replies = [call("transfer_to_second")]
+    chat = SteeredChat(comparison, hand_over, [call("look"), *replies] if is_steered else replies)
+    outcome = chat.send("one")
+    assert "user: one" in chat.prompts[-1]
+    assert (STEERED[-1] in chat.prompts[-1]) == is_steered
+
+    messages = [warning["message"] for warning in outcome.warnings if warning["code"] == "option_ignored"]
+    assert [f"`{place}`" in message for message in messages] == (
+        [True] if is_steered and place != "sdk" else []
+    )

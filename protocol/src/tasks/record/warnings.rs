@@ -51,6 +51,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "event_ignored",
     "error_text_shared",
     "event_unread",
+    "guardrail_output_shown",
     "handler_restarted",
     "handoff_overlaps",
     "history_shortened",

@@ -302,6 +302,22 @@ def nested_memory_ignored() -> WorkerWarning:
     return option_ignored("memory", "run() was called inside a step or another run")
 
 
+def handoff_filter_bypassed(option: str) -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored",
+        f"The option `{option}` does not apply to steering messages, so the next agent has received them.",
+        "To change or remove steering messages, use `call_model_input_filter`.",
+    )
+
+
+def guardrail_output_shown(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "guardrail_output_shown",
+        f"A guardrail has passed the agent '{name}' to Muster's run(), so clients can read that agent's output.",
+        "Inside a guardrail, use the SDK's `Runner.run`, which keeps the output hidden.",
+    )
+
+
 def unknown_option(name: str, kind: str, nearest: str | None) -> WorkerWarning:
     remedy = f"Did you mean '{nearest}'?" if nearest else "Remove the option."
     return WorkerWarning("option_ignored", f"'{name}' is not an option of a {kind}.", remedy)

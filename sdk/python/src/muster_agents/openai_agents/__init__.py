@@ -33,6 +33,7 @@ from .._messages.files import File
 from .._shared import warnings
 from .._shared.errors import make_fatal
 from .._worker.task import Respondent, Task
+from ._callbacks import is_inside_guardrail
 from ._memory import Memory
 from ._recorder import Recorder
 from ._steps import Steps
@@ -94,6 +95,8 @@ async def run(
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)
 
+    if is_inside_guardrail(steps):
+        task._attempt.warn(warnings.guardrail_output_shown(agent.name))
     if isinstance(memory, str) and steps.is_inside_step and task._attempt.task.get("conversation_id"):
         task._attempt.warn(warnings.nested_memory_ignored())
     if memory is ...:

@@ -20,6 +20,15 @@ from ._steps import Steps, as_json, call_maybe_async, is_recordable
 
 Guardrail = TypeVar("Guardrail")
 
+# The name of a guardrail's step begins with this.
+_GUARDRAIL_PREFIX = "guardrail "
+
+
+def is_inside_guardrail(steps: Steps) -> bool:
+    return any(
+        scope.operation.label.startswith(_GUARDRAIL_PREFIX) for scope in steps.task._attempt.scope().path
+    )
+
 
 def recorded_guardrails(steps: Steps, guardrails: list[Guardrail] | None) -> list[Guardrail]:
     """Wraps each guardrail so that it runs as a step.
@@ -42,7 +51,7 @@ def _recorded_guardrail(steps: Steps, original: Any, index: int) -> Any:
 
     guardrail = copy.copy(original)
     guardrail.name = original.get_name()
-    guardrail.guardrail_function = steps.callback(f"guardrail {guardrail.name}", check, id_of)
+    guardrail.guardrail_function = steps.callback(_GUARDRAIL_PREFIX + guardrail.name, check, id_of)
     if hasattr(guardrail, "run_in_parallel"):
         # If an input guardrail ran in parallel, the model could stream its answer before the guardrail trips.
         guardrail.run_in_parallel = False

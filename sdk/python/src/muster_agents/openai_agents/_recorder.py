@@ -242,7 +242,7 @@ class Recorder:
 
         handoff = dataclasses.replace(original, on_invoke_handoff=invoke)
         if self._steering:
-            handoff.input_filter = self._steering.showing_messages_to(original.input_filter)
+            handoff.input_filter = self._steering.watched("input_filter", original.input_filter)
         if target:
             handoff._agent_ref = weakref.ref(self._recorded_agent(target))
         return handoff

@@ -10,21 +10,14 @@ just before it. That item is called the message's *anchor*.
 
 import dataclasses
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from agents import (
-    Agent,
-    HandoffInputData,
-    HandoffInputFilter,
-    InputGuardrail,
-    InputGuardrailTripwireTriggered,
-    ItemHelpers,
-    RunConfig,
-    RunContextWrapper,
-)
+from agents import Agent, InputGuardrail, InputGuardrailTripwireTriggered, RunConfig, RunContextWrapper
 from agents.run import CallModelData, ModelInputData
 
 from .._frameworks.steering import STEERING_STEP, take_steering
+from .._shared import warnings
 from .._shared.values import Object
 from ._steps import Steps, call_maybe_async
 from ._view import View
@@ -110,36 +103,25 @@ class Steering:
                 request = await call_maybe_async(config.call_model_input_filter, data)
             return request
 
-        mapper = config.handoff_history_mapper
         return dataclasses.replace(
             config,
-            handoff_history_mapper=mapper and (lambda items: mapper([*items, *self._hand_over_messages()])),
             call_model_input_filter=add_messages,
-            handoff_input_filter=self.showing_messages_to(config.handoff_input_filter),
+            handoff_history_mapper=self.watched("handoff_history_mapper", config.handoff_history_mapper),
+            handoff_input_filter=self.watched("handoff_input_filter", config.handoff_input_filter),
         )
 
-    def showing_messages_to(self, input_filter: HandoffInputFilter | None) -> HandoffInputFilter | None:
-        """Wraps a handoff's filter, so that the filter decides what the next agent sees of the steering messages.
+    def watched(self, option: str, handoff_filter: Callable[[Any], Any] | None) -> Any:
+        """Wraps a handoff's filter, so that the task gets a warning if steering messages bypass the filter."""
+        # The SDK's own filters keep every user message anyway.
+        if handoff_filter is None or str(getattr(handoff_filter, "__module__", "")).startswith("agents."):
+            return handoff_filter
 
-        The messages move to the end of the run's input, and are ordinary items from then on.
-        """
-        if input_filter is None:
-            return None
+        def warn_and_filter(data: Any) -> Any:
+            if self._messages:
+                self._steps.task._attempt.warn(warnings.handoff_filter_bypassed(option))
+            return handoff_filter(data)
 
-        def filter_with_messages(data: HandoffInputData) -> Any:
-            if added := self._hand_over_messages():
-                history = data.input_history
-                items = ItemHelpers.input_to_new_input_list(history) if isinstance(history, str) else history
-                data = data.clone(input_history=(*items, *added))
-            return input_filter(data)
-
-        return filter_with_messages
-
-    def _hand_over_messages(self) -> list[Any]:
-        """Returns the messages as items, and stops inserting them into requests."""
-        items = [_user_item(message.text) for message in self._messages]
-        self._messages = []
-        return items
+        return warn_and_filter
 
     def insert_messages(self, items: list[Any], fallback: int) -> list[Any]:
         """Returns the items with all steering messages inserted.

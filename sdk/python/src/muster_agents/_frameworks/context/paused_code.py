@@ -53,13 +53,12 @@ class PausedCode:
         """Returns the values that may lead to more of the handler's tasks."""
         frames: list[FrameType] = []
         pause = None
-        awaited_future = getattr(task, "_fut_waiter", None)
 
         coroutine: Any = task.get_coro()
         while inspect.iscoroutine(coroutine) and (frame := coroutine.cr_frame) and not coroutine.cr_running:
             if module_of(frame).startswith(_ADAPTERS):
-                awaited_future = None
-                break
+                # Parallel agents often share their context, and the end of one is no sign of an edit.
+                return variables_in(frames)
             if self._inspector.is_application_module(module_of(frame)):
                 frames.append(frame)
                 pause = _Pause(frames, coroutine, coroutine.cr_await)
@@ -67,7 +66,7 @@ class PausedCode:
 
         if pause:
             self._pauses.append(pause)
-        return [awaited_future, *variables_in(frames)]
+        return [getattr(task, "_fut_waiter", None), *variables_in(frames)]
 
 
 def module_of(frame: FrameType) -> str:
