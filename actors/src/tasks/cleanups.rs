@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use muster_protocol::admin::report::CleanupRow;
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::agents::handlers::is_relay_cleanup;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
@@ -53,6 +54,17 @@ impl TaskCleanups {
             .await?;
         let attempt = request.attempt;
         let cleanup = request.validate(worker, &task, &self.context.limits)?;
+
+        // A node from before undos would queue a relay's cleanup where no worker can claim it. The
+        // relay would retry after `upgrade_pending`, but must go on without the cleanup instead.
+        if is_relay_cleanup(&cleanup.capability)
+            && !self.context.upgrades.allows(Feature::Undos).await?
+        {
+            return Err(Refusal::with_message(
+                ErrorCode::InvalidPayload,
+                "a relay cannot register a cleanup until the upgrade is finalized",
+            ));
+        }
 
         let reader = reader_for(FileParty::Agent(worker.id), &task);
         require_readable(&self.context, &cleanup.input, &reader).await?;
