@@ -283,7 +283,7 @@ describe("a team", () => {
 
 describe("bounds of a team", () => {
   test("a full history gives up messages first, and names the other entries that it deletes", async (t) => {
-    const server = await Server.start({ set: [...SET, "limits.team_entries_max=2"] });
+    const server = await Server.start({ set: [...SET, "limits.team_entries_max=4"] });
     t.after(() => server.end());
     const { key } = await server.agent();
     const team = await server.ok("POST", "/api/v1/teams", { key, body: { name: "Crew", member_agent_ids: [] } });
@@ -297,14 +297,14 @@ describe("bounds of a team", () => {
     const say = async () => (await push(channel, "team_message", { content: "hello" })).response.id;
     const teach = async () => (await push(channel, "knowledge_add", { topic: "a", content: "b" })).response.id;
     const kept = async () => (await server.ok("GET", `/api/v1/teams/${team.id}/entries`, { key })).map(({ id }) => id);
-    const oldest = await teach();
+    const [oldest, older] = [await teach(), await teach()];
     await say();
-    const message = await say();
-    assert.deepEqual(await kept(), [message, oldest]);
+    const messages = [await say(), await say()];
+    assert.deepEqual(await kept(), [messages[1], messages[0], older, oldest]);
 
+    // Half of the limit is left to messages, so they no longer go first.
     const newer = await teach();
-    const newest = await say();
-    assert.deepEqual(await kept(), [newest, newer]);
+    assert.deepEqual(await kept(), [newer, messages[1], messages[0], older]);
     await until("the eviction is reported", () => evicted.length > 0);
     assert.deepEqual(evicted, [oldest]);
   });

@@ -257,8 +257,9 @@ pub struct Limits {
     /// The maximum size of one item that an agent sends to a team, such as a message or shared knowledge, as JSON.
     pub team_entry_bytes_max: usize,
     /// The maximum number of entries in one team's history. Each message, item of shared knowledge, escalated problem
-    /// and finished vote is one entry. At the limit, the oldest messages are deleted. If there are none, the oldest other
-    /// entries are deleted, the members receive `entries_evicted`, and the node logs a warning.
+    /// and finished vote is one entry. At the limit, the oldest messages are deleted, until 1,000 or half of the
+    /// limit remain, and then the oldest entries of any kind. Unless these are messages, the members receive
+    /// `entries_evicted`, and the node logs a warning.
     pub team_entries_max: usize,
     /// The maximum total size of one team's history, as JSON. At the limit, entries are deleted as for
     /// `team_entries_max`.

@@ -23,6 +23,9 @@ use crate::tables::json_markers;
 
 /// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
+/// Messages are evicted before older entries only while a team has more than this many, or more than
+/// half of its limit. Otherwise, a history full of knowledge would keep no message.
+const MESSAGES_FLOOR: usize = 1_000;
 
 /// Adds a team, unless its owner already has `teams_max`.
 pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), SqlFailure> {
@@ -210,8 +213,8 @@ pub async fn adjust_entry_totals(
 }
 
 /// Adds the new entries to the team's totals. If the totals then exceed the count or byte limit,
-/// evicts the oldest messages, and then the oldest other entries, whose ids it returns. The team must
-/// be locked.
+/// evicts the oldest messages down to a floor, and then the oldest entries of any kind. Returns the
+/// evicted entries that are not messages. The team must be locked.
 async fn evict_excess_entries(
     sql: &Sql<'_>,
     team: TeamId,
@@ -234,6 +237,7 @@ async fn evict_excess_entries(
     // One write evicts only a limited number of entries, and never the newest one. If the team is
     // far over a limit, for example because the limit was lowered, later writes evict the rest.
     let newest = new_entries.last().map(|entry| entry.id);
+    let messages_floor = MESSAGES_FLOOR.min(rows_max / 2);
     let mut evicted = Vec::new();
     for _ in 0..EVICTION_BATCH {
         let is_over_limit =
@@ -243,7 +247,10 @@ async fn evict_excess_entries(
         }
 
         let delete_oldest = "DELETE FROM team_entries WHERE team = ?1 AND id = COALESCE(
-                (SELECT id FROM team_entries WHERE team = ?1 AND kind = 'message' AND id < ?2 ORDER BY id LIMIT 1),
+                (SELECT id FROM team_entries WHERE team = ?1 AND kind = 'message' AND id < ?2
+                    AND EXISTS (SELECT 1 FROM team_entries WHERE team = ?1 AND kind = 'message'
+                        ORDER BY id LIMIT 1 OFFSET ?3)
+                    ORDER BY id LIMIT 1),
                 (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1))
             RETURNING octet_length(body)::bigint, id, kind";
         let read = |row: &mut Row<'_>| {
@@ -252,7 +259,7 @@ async fn evict_excess_entries(
             Ok((bytes, entry, row.parse_name(TeamEntryKind::parse)?))
         };
         let deleted = sql
-            .optional(delete_oldest, &values![team, newest], read)
+            .optional(delete_oldest, &values![team, newest, messages_floor], read)
             .await?;
         let Some((bytes, entry, kind)) = deleted else {
             break;
