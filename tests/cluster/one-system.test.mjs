@@ -9,7 +9,6 @@ import { muster, scratch } from "../harness/cli.mjs";
 import { FIXED_OWNERS, allHave, metas, onCluster, sync } from "../harness/cluster.mjs";
 import { listen } from "../harness/events.mjs";
 import { promised } from "../harness/exact-times.mjs";
-import { Files } from "../harness/files.mjs";
 import { connectByPolling, Poller } from "../harness/longpoll.mjs";
 import * as mcp from "../harness/mcp.mjs";
 import { join, resuming, VERSIONS } from "../harness/phoenix.mjs";
@@ -38,18 +37,6 @@ describe("streams on several nodes", () => {
 
   test("the tests' rendezvous score equals the nodes'", () => {
     assert.equal(score("muster-0", "00000000-0000-0000-0000-000000000000"), 11375039162614763010n);
-  });
-
-  test("a task keeps a file whose reference arrives in pieces on several nodes", async () => {
-    const { provider, task } = await world.cast(world.two);
-    const files = new Files(world.one, provider);
-    const file = await files.upload("a");
-    const ways = await everyWay(provider);
-    for (const [n, content] of file.url.match(/.{1,5}/g).entries()) await ways[n].emit(task, { content });
-    await ways[0].emit(task, { content: "." });
-    await complete(world.one, provider, task);
-
-    assert.deepEqual((await files.ask("DELETE", `/${file.id}`)).data.referenced_by, ["task"]);
   });
 
   test("whichever node takes a chunk, the stream's owner or another, one seq, and the same to readers everywhere", async () => {

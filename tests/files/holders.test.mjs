@@ -216,16 +216,17 @@ describe("a task's files", () => {
     assert.equal(await readFile(folder.file("out/_loud.txt"), "utf8"), "HELLO");
   });
 
-  test("are reported if a worker reads them without `task_id` while it runs another user's task", async () => {
+  test("are reported if a worker reads them without `task_id` while it runs only other users' tasks", async () => {
     const { fleet, worker, as, ada, ben } = await working();
     const file = await as(ada).upload("contract");
     const warnings = () =>
       world.server.logs.split("\n").filter((line) => line.includes(file.id) && /task_id/.test(line));
     await new Chat(fleet, "ada", ada).send(saying(file));
     const adasTurn = await worker.next();
-    await as(worker.agent).read(file);
     const bensTurn = await new Chat(fleet, "ben", ben).send(`Read ${file.url}`);
     const bensClaim = await worker.next();
+    await as(worker.agent).read(file);
+    await act(worker, "complete", adasTurn);
     await as(worker.agent).read(file, { task_id: adasTurn.task.id });
 
     await as(worker.agent).read(file);

@@ -136,8 +136,8 @@ impl Files {
             .ok_or(ErrorCode::NotFound)?)
     }
 
-    /// Warns if a worker that names no task reads one client's file while it runs a task of another
-    /// client. The read is still allowed, because it may be for the file's own client.
+    /// Warns if a worker that names no task reads one client's file while it runs only tasks of other
+    /// clients. The read is still allowed, because the agent may be archiving its earlier work.
     pub(crate) async fn warn_of_foreign_read(
         &self,
         file: &StoredFile,
@@ -155,7 +155,7 @@ impl Files {
         let now_ms = self.context.environment.monotonic_ms();
         if self.foreign_read_logs.take(agent, now_ms).is_ok() {
             tracing::warn!(%agent, file = %file.id, %open_task, "a worker has read one client's file \
-                while it runs a task of another client, who may have sent it the file's id. Read \
+                while it runs only tasks of other clients, who may have sent it the file's id. Read \
                 files with the task's methods, or add `task_id` to the request");
         }
         Ok(())

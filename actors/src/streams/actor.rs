@@ -35,15 +35,11 @@ mod unloading;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
 use muster_protocol::cluster::stream_ownership::{
     OwnershipEvent, OwnershipSetup, StreamAccess, StreamOwnership,
 };
-use muster_protocol::files::references::MentionedFiles;
-use muster_protocol::files::split_references::StreamReferences;
-use muster_protocol::streams::chunk::NewChunk;
 use ractor::ActorRef;
 
 use self::appending::ChunkWriter;
@@ -58,8 +54,6 @@ use super::command::StreamCommand;
 use super::losses::CheckedHead;
 use super::registry::StreamRegistry;
 use crate::context::settings::{Acknowledge, StreamOwner};
-use crate::files::holding::hold_for_worker;
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::inbox::Wake;
 
 pub(super) use self::scheduling::{ParkedStream, StreamActor};
@@ -75,8 +69,6 @@ pub(super) struct LoadedStream {
     writer: ChunkWriter,
     readers: StreamReaders,
     deferred: DeferredCommands,
-    /// The unfinished references to files among the chunks of all nodes.
-    references: StreamReferences,
     /// The size of the chunks in memory, as last added to the node's total.
     counted_bytes: usize,
     /// When the stream was last used, in monotonic milliseconds.
@@ -124,7 +116,6 @@ impl LoadedStream {
             task: CachedTask::new(head.task),
             readers: StreamReaders::default(),
             deferred: DeferredCommands::default(),
-            references: StreamReferences::EMPTY,
             io: StreamIo { handle, registry },
             counted_bytes: 0,
             active_at_ms: now_ms,
@@ -197,7 +188,6 @@ impl LoadedStream {
                     ack.refuse(&ErrorCode::StoreUnavailable.into());
                 }
                 StreamCommand::Emit { by, chunk, ack } if is_owner => {
-                    self.hold_files_across_nodes(by, &chunk);
                     self.appender().emit(by, chunk, ack, &stored_seqs);
                 }
                 StreamCommand::Emit { by, chunk, ack } => self.forward_chunk(by, chunk, ack),
@@ -228,27 +218,6 @@ impl LoadedStream {
         let may_move = self.io.registry.settings.owner == StreamOwner::Producer
             && self.writer.can_move(&self.ownership.replica().log);
         self.apply(OwnershipEvent::BatchEnded { may_move });
-    }
-
-    /// Makes the task keep a file whose reference has arrived in pieces on several nodes. Each node
-    /// scans the chunks that it receives, but only the owner sees all of them.
-    fn hold_files_across_nodes(&mut self, worker: AgentId, chunk: &NewChunk) {
-        static HOLDS: FailureLog = FailureLog::new("keeping the files that a stream names");
-        if self.io.context().cluster.is_alone() {
-            return;
-        }
-
-        let mut files = MentionedFiles::default();
-        self.references.scan(chunk, &mut files);
-        if files.is_empty() {
-            return;
-        }
-
-        let registry = self.io.registry.clone();
-        let task = self.io.handle.task;
-        crate::runtime::spawn(async move {
-            HOLDS.record(hold_for_worker(&registry.context, worker, task, files).await);
-        });
     }
 
     /// Converts a chunk that a follower has forwarded into a local `Emit`, and records which node

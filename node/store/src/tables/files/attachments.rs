@@ -167,8 +167,8 @@ pub async fn may_read(
         || is_shared_with(sql, file.id, reader).await?)
 }
 
-/// If the agent has access to the file as a worker, returns one of its open tasks whose client or end
-/// user has no task with the file. Returns `None` if the agent is such a client itself.
+/// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has no
+/// open task of the same client and end user. Returns `None` if the agent is such a client itself.
 pub async fn open_task_foreign_to_file(
     sql: &Sql<'_>,
     file: FileId,
@@ -177,11 +177,12 @@ pub async fn open_task_foreign_to_file(
     let tasks_of_file_where = "SELECT 1 FROM (SELECT task FROM task_files WHERE file = ?1
             UNION ALL SELECT holder FROM file_holds WHERE file = ?1 AND is_shared) f
         JOIN tasks t ON t.id = f.task JOIN tasks a ON a.id IN (t.id, t.parent, t.root) WHERE";
+    let open_tasks =
+        "SELECT o.id FROM tasks o WHERE o.provider = ?2 AND o.status IN ('pending', 'in_progress')";
     let query = format!(
-        "SELECT o.id FROM tasks o WHERE o.provider = ?2 AND o.status IN ('pending', 'in_progress')
-            AND EXISTS ({tasks_of_file_where} a.provider = ?2)
-            AND NOT EXISTS ({tasks_of_file_where} a.client = ?2
-                OR o.client = a.client AND coalesce(o.external_client, '') = coalesce(a.external_client, ''))
+        "{open_tasks} AND EXISTS ({tasks_of_file_where} a.provider = ?2)
+            AND NOT EXISTS ({tasks_of_file_where} a.client = ?2 OR EXISTS ({open_tasks}
+                AND o.client = a.client AND coalesce(o.external_client, '') = coalesce(a.external_client, '')))
             LIMIT 1"
     );
     sql.optional(&query, &values![file, agent], |row| row.take())
