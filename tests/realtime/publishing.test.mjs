@@ -34,6 +34,22 @@ describe("publishing", { concurrency: true }, () => {
       assert.equal(member.socket.readyState, 1);
     });
 
+    test("the log warns if a durable and a non-durable group have the same name", async () => {
+      const app = await App.make(world.server);
+      await app.namespace("jobs", { groups: true });
+      const join = async (group, slots) =>
+        (await connect(app, "member")).ask({ type: "subscribe", channel: `jobs?group=${group}`, slots });
+      const isWarned = (group) =>
+        world.server.logs.split("\n").some((line) => line.includes("non-durable") && line.includes(group));
+
+      for (const slots of [1, 1]) await join("all-durable", slots);
+      for (const slots of [undefined, undefined]) await join("all-plain", slots);
+      for (const slots of [1, undefined]) await join("durable-first", slots);
+      for (const slots of [undefined, 1]) await join("plain-first", slots);
+      await until("both warnings", () => isWarned("durable-first") && isWarned("plain-first"));
+      assert.ok(!isWarned("all-durable") && !isWarned("all-plain"));
+    });
+
     test("a peer answers more open questions at once than its rate of frames allows", async () => {
       const app = await App.make(world.server, { limits: { messages_per_second: 5 } });
       await inBatches(100, () =>
@@ -109,6 +125,24 @@ describe("publishing", { concurrency: true }, () => {
       for (const channel of ["kept?last=5&colour=red", "kept?last=5&slots=2"])
         assert.equal((await reader.ask({ type: "subscribe", channel })).code, "invalid_request");
     });
+  });
+
+  test("a member learns that its durable group is new, also after the group has expired", async (t) => {
+    const server = await Server.start({ set: ["drills.enabled=true"] });
+    t.after(() => server.end());
+    const app = await App.make(server);
+    await app.namespace("jobs", { groups: true });
+    const isCreatedBy = async (request, claims) => {
+      const member = await app.peer("member", claims);
+      const ack = await member.ask({ type: "subscribe", ...request });
+      await member.close();
+      return ack.group_created;
+    };
+    const request = { channel: "jobs?group=workers", slots: 1 };
+    assert.deepEqual([await isCreatedBy(request), await isCreatedBy(request)], [true, undefined]);
+
+    await server.advanceClock(25 * 3_600_000);
+    assert.equal(await isCreatedBy(request, { exp: Math.floor(Date.now() / 1_000) + 26 * 3_600 }), true);
   });
 
   test("a channel that was purged while idle goes on from its last seq, and a group's loss raises an alert", async (t) => {

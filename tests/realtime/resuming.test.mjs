@@ -270,6 +270,25 @@ describe("subscriptions across a close", () => {
     assert.equal((await publish("news/1", 1)).body.delivered, 3);
   });
 
+  test("a peer that keeps changing its subscriptions leaves a bounded number of positions", async () => {
+    await publish("runs/many", 1);
+    const count = async () => {
+      const endsAfter = Date.now() + aheadMs + HOUR_MS;
+      const query = `SELECT 'rows=' || count(*) FROM app_positions WHERE ends_at > ${endsAfter}`;
+      return Number(/rows=(\d+)/.exec(JSON.stringify(await world.cluster.postgres.query(query)))[1]);
+    };
+    await world.cluster.postgres.query("DELETE FROM app_positions");
+
+    for (const round of range(5)) {
+      const peer = await app.peer("restless", undefined, { at: world.one });
+      const subscribe = (n) => peer.ask({ type: "subscribe", channel: `runs/many?last=${round * 90 + n + 1}` });
+      for (const { type } of await Promise.all(range(90).map(subscribe))) assert.equal(type, "ack");
+      peer.socket.terminate();
+      await until("the node has noticed", async () => (await publish("runs/many", 1)).body.delivered === 0);
+    }
+    await becomes(count, 200 + 90);
+  });
+
   test("a peer that returns too late to resume is told of the gap, once", async () => {
     const request = { channel: "runs/late" };
     for (const n of range(31)) await publish("runs/late", n);

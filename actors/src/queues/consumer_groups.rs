@@ -45,6 +45,18 @@ const ABANDONED_AFTER_MS: i64 = 300_000;
 /// the clock skew plus the duration of a transaction.
 const LOOK_BACK_MS: i64 = 60_000;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupStatus {
+    /// The group has never existed, or has expired.
+    Unknown,
+    Active,
+    Abandoned,
+}
+
+fn lane_of(channel: &[u8], group: &str) -> Lane {
+    derive_id(&[channel, group.as_bytes()])
+}
+
 pub(crate) struct ConsumerGroups {
     state: Arc<QueueState>,
     hints: Arc<QueueHints>,
@@ -111,6 +123,19 @@ impl ConsumerGroups {
         Ok(())
     }
 
+    /// Returns what this node knows of a group, without asking the store.
+    pub(crate) fn status(&self, app: AppId, channel: &str, group: &str) -> GroupStatus {
+        let channel = channel_id(app, channel);
+        let lane = lane_of(&channel, group);
+        let groups = self.hints.groups.read();
+        let used_at = groups.get(&channel).and_then(|lanes| lanes.get(&lane));
+        match used_at.map(|at| self.state.now().ms_since(*at)) {
+            Some(idle_ms) if idle_ms < ABANDONED_AFTER_MS => GroupStatus::Active,
+            Some(idle_ms) if idle_ms <= MESSAGE_RETENTION_MS => GroupStatus::Abandoned,
+            _ => GroupStatus::Unknown,
+        }
+    }
+
     /// Marks a group as in use and returns its lane.
     pub(crate) async fn use_group(
         &self,
@@ -120,7 +145,7 @@ impl ConsumerGroups {
     ) -> Result<Lane, Problem> {
         let channel = channel_id(app, channel);
         let used_at = self.state.now();
-        let lane = derive_id(&[&channel, group.as_bytes()]);
+        let lane = lane_of(&channel, group);
 
         if let Some(channel_groups) = self.hints.groups.read().get(&channel) {
             match channel_groups.get(&lane) {

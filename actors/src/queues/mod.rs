@@ -67,6 +67,7 @@ use crate::streams::StreamService;
 pub(crate) use self::caller::into_task;
 pub use self::caller::{AppliedEvent, ClaimCaller};
 pub use self::calls::TaskCalls;
+pub(crate) use self::consumer_groups::GroupStatus;
 pub use self::dispatcher::QueueDispatcher;
 pub use self::hints::QueueHints;
 pub(crate) use self::notifier::BatchListener;

@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
+use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::frame::MessageEnvelope;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -21,11 +23,18 @@ use super::rooms::ChannelRooms;
 use crate::context::Context;
 use crate::presence::{Presence, TrackedMeta};
 use crate::runtime::cache::Cache;
+use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// How many times a message may be rerouted because the chosen member has left.
 const REROUTES_MAX: u8 = 3;
 /// The number of groups for which a round-robin counter is cached.
 const ROUND_ROBIN_COUNTERS_MAX: usize = 65_536;
+/// How often the log may warn that one app has two kinds of group with the same name.
+const SHARED_NAME_LOG_RATE: Rate = Rate {
+    tokens: 1,
+    period_ms: 60_000,
+    burst: 5,
+};
 
 /// A member of a group. All of its fields are encoded in its presence key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +93,7 @@ pub(super) struct GroupRouter {
     rooms: Arc<ChannelRooms>,
     /// Round-robin counter per group.
     round_robin_counters: Cache<SmolStr, usize>,
+    shared_name_logs: RateLimitBuckets<AppId>,
 }
 
 impl GroupRouter {
@@ -93,6 +103,7 @@ impl GroupRouter {
             presence,
             rooms,
             round_robin_counters: Cache::new(ROUND_ROBIN_COUNTERS_MAX),
+            shared_name_logs: RateLimitBuckets::new(SHARED_NAME_LOG_RATE),
         }
     }
 
@@ -116,6 +127,20 @@ impl GroupRouter {
             member.presence_key(),
             presence_meta(Json::empty_object()),
         )
+    }
+
+    /// Warns if a non-durable group has members. The caller knows of a durable group with that name.
+    pub fn warn_if_name_is_shared(&self, app: AppId, topic: &str, channel: &str, group: &str) {
+        let entries = self.presence.entries(&groups_topic(topic)).into_iter();
+        let has_members = entries
+            .filter_map(|(key, _)| GroupMember::from_presence_key(&key))
+            .any(|member| member.group == group);
+
+        let now_ms = self.context.environment.monotonic_ms();
+        if has_members && self.shared_name_logs.take(app, now_ms).is_ok() {
+            tracing::warn!(%app, channel, group, "a durable and a non-durable group have the same \
+                name, and each receives every message. Set `slots` for all members, or for none");
+        }
     }
 
     /// Returns the members of all of a channel's groups, except the connection that published

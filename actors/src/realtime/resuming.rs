@@ -14,13 +14,15 @@
 //! After a crash, a checkpoint (see `checkpoints`) serves as the position of a lost connection.
 //!
 //! A subscription that starts later than the peer's last confirmed message gets a `gap` frame. For
-//! that purpose, the *last end* of each subscription is stored for much longer than its positions.
+//! that purpose, the *last end* of a subscription to a channel is stored for much longer than its
+//! positions. Each new subscription removes the peer's oldest last ends, so that they stay bounded.
 //!
 //! A client can notice a dead connection before the node does. A new subscription therefore first
 //! pings the peer's other connections, and has the positions of the silent ones stored.
 //!
 //! A *peer* is a client of the realtime (publish/subscribe) channels.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +38,7 @@ use muster_protocol::wire::websocket::encoder;
 use super::checkpoints::{Checkpoints, LAPSED_TTL_MS, ProcessTag};
 use super::directory::PeerDirectory;
 use super::node_requests::{NodeRequest, NodeRequester};
-use super::resume_point::{ResumePoint, SentPosition};
+use super::resume_point::{ResumePoint, ResumedSource, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
 use crate::ports::store::{
@@ -60,6 +62,8 @@ const OTHER_CONNECTIONS_MAX: usize = 16;
 /// How long closing a connection may wait for the store.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const POSITIONS_PER_TRANSACTION: usize = 1_000;
+/// How many last ends a peer keeps, in addition to those that its open subscriptions will leave.
+const LAST_ENDS_MAX: usize = 200;
 
 /// Returns a key that is the same for identical subscription requests from one peer. `from` is the
 /// option in the channel's name.
@@ -91,8 +95,19 @@ fn position_keys(key: SubscriptionKey) -> PositionKeys {
     }
 }
 
-fn last_end_key(key: SubscriptionKey) -> SubscriptionKey {
-    derive_id(&[key.as_slice(), b"last end".as_slice()])
+/// All last ends of a peer have this key, so that one read finds them.
+fn last_ends_key(socket: &PeerSocket) -> SubscriptionKey {
+    derive_id(&[
+        socket.app().as_bytes(),
+        socket.grant.peer.as_bytes(),
+        b"last ends".as_slice(),
+    ])
+}
+
+/// Returns the value that identifies a subscription in the `connection` field of a last end. All of
+/// a peer's connections share that row, so that reconnecting adds none.
+fn last_end_id(key: SubscriptionKey) -> u64 {
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_default())
 }
 
 /// An anonymous peer gets a new id on each connection, and could never use a stored position.
@@ -149,9 +164,10 @@ impl ResumePositions {
         &self,
         peer: &dyn PeerHandle,
         key: SubscriptionKey,
+        source: ResumedSource,
         start: Option<u64>,
     ) -> Arc<ResumePoint> {
-        let point = ResumePoint::new(key, start);
+        let point = ResumePoint::new(key, source, start);
 
         let socket = peer.socket();
         if !is_anonymous(socket) {
@@ -213,19 +229,38 @@ impl ResumePositions {
         }))
     }
 
+    /// Returns the last end of a subscription, and removes the peer's last ends beyond the limit.
+    pub async fn read_last_end(
+        &self,
+        socket: &PeerSocket,
+        key: SubscriptionKey,
+    ) -> StoreResult<Option<SavedPosition>> {
+        let store = &self.context.store;
+        let now = self.context.environment.now();
+        let mut rows = store.positions_under(last_ends_key(socket), now).await?;
+        let id = last_end_id(key);
+        let last_end = rows.iter().find(|row| row.connection == id).copied();
+
+        if rows.len() > LAST_ENDS_MAX {
+            rows.sort_by_key(|row| Reverse(row.expires_at));
+            self.remove(rows.split_off(LAST_ENDS_MAX));
+        }
+        Ok(last_end)
+    }
+
     /// Sends a `gap` frame if a new subscription, which starts after `start`, skips messages that
-    /// an earlier connection had not confirmed. `taken` is the result of [`Self::take`].
+    /// an earlier connection had not confirmed. `taken` is the result of [`Self::take`], and
+    /// `last_end` that of [`Self::read_last_end`].
     pub async fn report_skipped(
         &self,
         socket: &PeerSocket,
         key: SubscriptionKey,
         label: &str,
         taken: Option<TakenPosition>,
+        last_end: Option<SavedPosition>,
         start: u64,
     ) -> StoreResult<()> {
-        let store = &self.context.store;
-        let now = self.context.environment.now();
-        let mut rows = store.positions_under(last_end_key(key), now).await?;
+        let mut rows = Vec::from_iter(last_end);
         if taken.is_none() {
             rows.extend(self.checkpoints.lapsed(key).await?);
         }
@@ -237,12 +272,17 @@ impl ResumePositions {
         }
 
         if !rows.is_empty() {
-            for row in &mut rows {
-                row.expires_at = now;
-            }
-            runtime::spawn(self.write(rows));
+            self.remove(rows);
         }
         Ok(())
+    }
+
+    fn remove(&self, mut rows: Vec<SavedPosition>) {
+        let now = self.context.environment.now();
+        for row in &mut rows {
+            row.expires_at = now;
+        }
+        runtime::spawn(self.write(rows));
     }
 
     /// Stores a taken position again, because the subscription that took it could not start.
@@ -313,7 +353,7 @@ impl ResumePositions {
                 expires_at: now.plus_ms(CLOSED_TTL_MS),
             });
 
-            rows.extend(self.rows_of_end(socket, point.key, seq));
+            rows.extend(self.rows_of_end(socket, point, seq));
 
             // A silent client may have lost its network, and may need longer to come back.
             if !has_answered {
@@ -336,7 +376,7 @@ impl ResumePositions {
         for SentPosition { point, .. } in positions {
             if let Some(seq) = point.end() {
                 rows.push(self.lost_position(socket, point.key, seq));
-                rows.extend(self.rows_of_end(socket, point.key, seq));
+                rows.extend(self.rows_of_end(socket, point, seq));
             }
         }
         if rows.is_empty() {
@@ -355,16 +395,15 @@ impl ResumePositions {
     fn rows_of_end(
         &self,
         socket: &PeerSocket,
-        key: SubscriptionKey,
+        point: &ResumePoint,
         seq: u64,
     ) -> Vec<SavedPosition> {
-        let mut rows = vec![self.checkpoints.removal(socket.id, key)];
+        let mut rows = vec![self.checkpoints.removal(socket.id, point.key)];
 
-        // All of a peer's connections share one row, so that reconnecting adds none.
-        if !is_anonymous(socket) {
+        if point.source == ResumedSource::Channel && !is_anonymous(socket) {
             rows.push(SavedPosition {
-                key: last_end_key(key),
-                connection: 0,
+                key: last_ends_key(socket),
+                connection: last_end_id(point.key),
                 seq,
                 expires_at: self.context.environment.now().plus_ms(LAPSED_TTL_MS),
             });

@@ -27,6 +27,7 @@
 use std::sync::Arc;
 
 use muster_protocol::realtime::app::AppPermission;
+use muster_protocol::realtime::frame;
 use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::namespace::{INVALID_SLOTS, ReplayStart, SubscribeOptions};
 use muster_protocol::realtime::pattern::Pattern;
@@ -42,7 +43,7 @@ use super::member::RoomMember;
 use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
 use super::replay::{ReplayRequest, StoredMessages};
-use super::resume_point::ResumePoint;
+use super::resume_point::{ResumePoint, ResumedSource};
 use super::resuming::{ResumePositions, subscription_key};
 use super::room::Room;
 use super::rooms::ChannelRooms;
@@ -52,8 +53,8 @@ use super::subscriptions::{
     SubscriptionTarget,
 };
 use super::usage::{AppMeter, ChannelFeatures};
-use crate::ports::store::{StoreResult, SubscriptionKey};
-use crate::queues::Queues;
+use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
+use crate::queues::{GroupStatus, Queues};
 
 /// The parts of the node that subscribing needs. All connections share them.
 pub(super) struct SubscriptionServices {
@@ -286,6 +287,8 @@ impl ChannelSubscriber<'_> {
         } = request;
         let socket = self.peer.socket();
 
+        let creates_durable_group = options.slots.is_some()
+            && self.durable_group_status(request) == Some(GroupStatus::Unknown);
         let group_worker = match self.register_group_worker(request).await {
             Ok(worker) => worker,
             Err(problem) => {
@@ -310,6 +313,8 @@ impl ChannelSubscriber<'_> {
             }
         };
 
+        let last_end = Box::pin(self.read_last_end(resume_key)).await;
+
         let mut member = RoomMember::new(&self.peer, request.with_metadata, receives_presence);
         if name != channel || options.group.is_some() {
             let own_id = u64::from_be_bytes(socket.context.environment.random());
@@ -324,7 +329,8 @@ impl ChannelSubscriber<'_> {
             let plan = room.enter(has_joined.then_some(member), stored, replay);
             if let Some(entry) = entry {
                 let start = plan.map(|plan| plan.resume_after);
-                let resume_point = resume_key.map(|key| self.resume_point(key, start));
+                let resume_point =
+                    resume_key.map(|key| self.resume_point(key, ResumedSource::Channel, start));
                 let membership =
                     self.membership(&room, member_id, request, group_worker, resume_point);
                 entry.target = SubscriptionTarget::Room(membership);
@@ -336,7 +342,21 @@ impl ChannelSubscriber<'_> {
         }
 
         self.services.barrier.wait().await;
-        socket.acknowledge_at(request_id, plan.map(|plan| plan.position));
+        if let Some(group) = &options.group
+            && self.durable_group_status(request) == Some(GroupStatus::Active)
+        {
+            let groups = &self.services.fanout.groups;
+            groups.warn_if_name_is_shared(socket.app(), &room.topic, channel, group);
+        }
+
+        let position = plan.map(|plan| plan.position);
+        match request_id {
+            Some(request_id) if creates_durable_group => {
+                let seq = position.map(|position| position.seq);
+                socket.write(&frame::new_group_ack(request_id, seq));
+            }
+            _ => socket.acknowledge_at(request_id, position),
+        }
         if has_joined {
             socket.pause_for_reader().await;
         }
@@ -355,12 +375,25 @@ impl ChannelSubscriber<'_> {
 
         if let (Some(key), Some(plan)) = (resume_key, plan) {
             let positions = &self.services.positions;
-            let report =
-                positions.report_skipped(socket, key, &request.label, replay.saved, plan.after);
+            let report = positions.report_skipped(
+                socket,
+                key,
+                &request.label,
+                replay.saved,
+                last_end,
+                plan.after,
+            );
             if let Err(error) = Box::pin(report).await {
                 tracing::warn!(%error, "cannot check whether a returning subscriber has skipped messages");
             }
         }
+    }
+
+    /// Returns the status of the durable group with the name in the request, if there is a name.
+    fn durable_group_status(&self, request: &ChannelSubscribeRequest) -> Option<GroupStatus> {
+        let group = request.options.group.as_ref()?;
+        let groups = &self.services.queues.groups;
+        Some(groups.status(self.peer.socket().app(), &request.channel, group))
     }
 
     /// Registers with the group's work queue, if the request has `slots`.
@@ -391,8 +424,25 @@ impl ChannelSubscriber<'_> {
             .then(|| subscription_key(socket, &request.name, request.options.from))
     }
 
-    fn resume_point(&self, key: SubscriptionKey, start: Option<u64>) -> Arc<ResumePoint> {
-        self.services.positions.new_point(&*self.peer, key, start)
+    fn resume_point(
+        &self,
+        key: SubscriptionKey,
+        source: ResumedSource,
+        start: Option<u64>,
+    ) -> Arc<ResumePoint> {
+        self.services
+            .positions
+            .new_point(&*self.peer, key, source, start)
+    }
+
+    /// Returns where the same subscription last ended. The subscription can do without that.
+    async fn read_last_end(&self, resume_key: Option<SubscriptionKey>) -> Option<SavedPosition> {
+        let positions = &self.services.positions;
+        let read = positions.read_last_end(self.peer.socket(), resume_key?);
+        read.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read where a returning subscriber stopped");
+            None
+        })
     }
 
     /// Takes the position that is saved under `resume_key`, and combines it with the request's
@@ -555,7 +605,8 @@ impl ChannelSubscriber<'_> {
 
         let last_seq = replay.map_err(|_| Problem::BackendError)?.stream_start();
         let position = BridgedStreamPosition {
-            resume_point: resume_key.map(|key| self.resume_point(key, last_seq)),
+            resume_point: resume_key
+                .map(|key| self.resume_point(key, ResumedSource::TaskStream, last_seq)),
             last_seq,
         };
         self.bridge()?

@@ -76,6 +76,16 @@ pub fn subscribe_ack(request_id: &str, seq: u64, recovered: Option<bool>) -> Vec
     format!(r#"{{"type":"ack","requestId":{request_id},"seq":{seq}{recovered}}}"#).into_bytes()
 }
 
+/// Encodes the ack for a subscription that has created a durable group. `seq` is set if the channel
+/// has history.
+#[must_use]
+pub fn new_group_ack(request_id: &str, seq: Option<u64>) -> Vec<u8> {
+    let seq = seq
+        .map(|seq| format!(r#","seq":{seq}"#))
+        .unwrap_or_default();
+    format!(r#"{{"type":"ack","requestId":{request_id}{seq},"group_created":true}}"#).into_bytes()
+}
+
 /// Encodes the ack for a new question.
 #[must_use]
 pub fn question_ack(request_id: &str, id: InterventionId) -> Vec<u8> {
