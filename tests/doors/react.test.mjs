@@ -96,29 +96,60 @@ test("a token is asked for once, and again shortly before its end or after a ref
   assert.equal(count, 3);
 });
 
-test("a check notices another user, but keeps the token in an outage and for a function that creates guests", async (t) => {
-  t.mock.timers.enable({ apis: ["Date"], now: 1_000_000 });
-  const jwt = (sub) => `app:h.${Buffer.from(JSON.stringify({ sub })).toString("base64url")}.s`;
-  let signedIn = () => "ada";
+const tokenOf = (sub) => `app:h.${Buffer.from(JSON.stringify({ sub })).toString("base64url")}.s`;
+
+test("a check notices another user and a sign-out, but keeps the token in an outage and among guests", async () => {
+  let source = () => tokenOf("ada");
   let changes = 0;
   const token = new Token(
-    async () => jwt(signedIn()),
+    async () => source(),
     () => changes++,
   );
   await token.current();
 
   let guests = 0;
-  for (const [user, expected] of [
-    [() => "ada", [jwt("ada"), 0]],
-    [() => assert.fail("down"), [jwt("ada"), 0]],
-    [() => "bob", [jwt("bob"), 1]],
-    [() => `guest${guests++}`, [jwt("bob"), 1]],
+  for (const [next, expected] of [
+    [() => tokenOf("ada"), [tokenOf("ada"), 0]],
+    [() => assert.fail("down"), [tokenOf("ada"), 0]],
+    [() => tokenOf(`guest${guests++}`), [tokenOf("ada"), 0]],
+    [() => tokenOf("bob"), [tokenOf("bob"), 1]],
+    [() => "Unauthorized", ["Unauthorized", 1]],
+    [() => tokenOf("ada"), [tokenOf("ada"), 2]],
+    [() => "Please sign in", ["unauthenticated", 2]],
   ]) {
-    signedIn = user;
-    t.mock.timers.tick(1_000);
-    token.checkUser();
-    assert.deepEqual([await token.current(), changes], expected);
+    source = next;
+    token.checkUser({ holdsRequests: true });
+    assert.deepEqual([await token.current().catch(({ code }) => code), changes], expected);
   }
+});
+
+test("requests wait for a check only when the first hook mounts", async (t) => {
+  const { UserClient } = await importWithReact("user-client.js");
+  t.mock.timers.enable({ apis: ["Date"], now: 1_000_000 });
+  const fetched = t.mock.method(globalThis, "fetch", async () => Response.json({}));
+  let answer = Promise.resolve(tokenOf("ada"));
+  const client = new UserClient({ url: "http://muster.test", token: () => answer });
+  const unmountFirst = client.addHook();
+  await client.json("/first");
+
+  const slow = Promise.withResolvers();
+  answer = slow.promise;
+  t.mock.timers.tick(1_000);
+  client.checkUser();
+  const unmountSecond = client.addHook();
+  const background = client.json("/background");
+  await new Promise(setImmediate);
+  assert.equal(fetched.mock.callCount(), 2);
+  await background;
+
+  unmountFirst();
+  unmountSecond();
+  client.addHook();
+  const held = client.json("/held");
+  await new Promise(setImmediate);
+  slow.resolve(tokenOf("bob"));
+  await assert.rejects(held, /another user has signed in/);
+  assert.equal(fetched.mock.callCount(), 2);
 });
 
 test("a token's function that fails is an outage, and one that gives nothing is a refusal", async () => {
@@ -200,7 +231,7 @@ test("a chat finds a wait for a budget that began before the page was loaded, an
   await seen;
 });
 
-test("a chat reports that it has earlier turns, and loads them", async (t) => {
+test("a chat reports that it has earlier turns, and loads one page at a time", async (t) => {
   const { CatchUp } = await importWithReact("catch-up.js");
   const mounted = new AbortController();
   t.after(() => mounted.abort());
@@ -210,7 +241,9 @@ test("a chat reports that it has earlier turns, and loads them", async (t) => {
   }
   async function json(path) {
     if (path.includes("/turns")) return { data: [] };
-    return path.endsWith("&cursor=a") ? { messages: [{ id: "a" }] } : { messages: [{ id: "b" }], cursor: "a" };
+    if (path.endsWith("&cursor=a")) return { messages: [{ id: "a" }] };
+    if (path.endsWith("&cursor=b")) return { messages: [{ id: "b" }], cursor: "a" };
+    return { messages: [{ id: "c" }], cursor: "b" };
   }
 
   const state = {};
@@ -219,9 +252,13 @@ test("a chat reports that it has earlier turns, and loads them", async (t) => {
   catchUp.onRender({ status: "ready", messages: [], setMessages, resumeStream() {}, clearError() {} });
   catchUp.run(mounted.signal, (changes) => Object.assign(state, changes));
 
-  await becomes(() => [state.ids, state.hasEarlier], [["b"], true]);
   catchUp.loadEarlier();
-  await becomes(() => [state.ids, state.hasEarlier], [["a", "b"], false]);
+  await becomes(() => [state.ids, state.hasEarlier], [["c"], true]);
+  catchUp.loadEarlier();
+  catchUp.loadEarlier();
+  await becomes(() => [state.ids, state.hasEarlier], [["b", "c"], true]);
+  catchUp.loadEarlier();
+  await becomes(() => [state.ids, state.hasEarlier], [["a", "b", "c"], false]);
 });
 
 test("a signed URL from the history is renewed before it expires, and another site's URL is not", async () => {
@@ -237,4 +274,25 @@ test("a signed URL from the history is renewed before it expires, and another si
   assert.match(String(await renewalOf(client.url, 1_000)), /^new .*files\/f\/url$/);
   assert.deepEqual(await renewalOf(client.url, 3_600_000), []);
   assert.deepEqual(await renewalOf("http://other.test", 1_000), []);
+});
+
+test("a URL that is signed for a week is renewed at its end, and shows an error only once it has expired", async (t) => {
+  const { followFileUrl } = await importWithReact("file-url.js");
+  t.mock.timers.enable({ apis: ["Date", "setTimeout"], now: 0 });
+  const mounted = new AbortController();
+  t.after(() => mounted.abort());
+  const weekMs = 7 * 86_400_000;
+  const client = { url: "http://muster.test", json: t.mock.fn(() => Promise.reject(new Error("refused"))) };
+  const update = t.mock.fn();
+  followFileUrl(client, `${client.url}/api/v1/files/f/content?expires=${weekMs}&signature=s`, mounted.signal, update);
+
+  for (const [time, expected] of [
+    [weekMs - 3_600_000, [0, 0]],
+    [weekMs - 300_000, [1, 0]],
+    [weekMs, [2, 1]],
+  ]) {
+    t.mock.timers.tick(time - Date.now());
+    await new Promise(setImmediate);
+    assert.deepEqual([client.json.mock.callCount(), update.mock.callCount()], expected);
+  }
 });

@@ -51,6 +51,8 @@ export class CatchUp<Message extends UIMessage> {
   #isBehind = false;
   /** How many pages of the history to show. */
   #pageCount = 1;
+  /** Whether all of those pages are shown, and the history has more. */
+  #canLoadEarlier = false;
   /** Whether events may have been missed. If so, an answer may be streaming that this class does not know about. */
   #mayHaveMissed = false;
   /**
@@ -89,6 +91,9 @@ export class CatchUp<Message extends UIMessage> {
   };
 
   readonly loadEarlier = (): void => {
+    if (!this.#canLoadEarlier) return;
+
+    this.#canLoadEarlier = false;
     this.#pageCount += 1;
     this.#isBehind = true;
     this.#wake();
@@ -181,7 +186,7 @@ export class CatchUp<Message extends UIMessage> {
   }
 
   /** Reads all pages again, because an edit on another device may have changed any of them. */
-  async #readHistory(signal: AbortSignal): Promise<Message[]> {
+  async #readHistory(signal: AbortSignal): Promise<{ stored: Message[]; hasEarlier: boolean }> {
     let messages: Message[] = [];
     let cursor: string | undefined;
     for (let count = 0; count < this.#pageCount; count += 1) {
@@ -195,8 +200,7 @@ export class CatchUp<Message extends UIMessage> {
       if (!cursor) break;
     }
 
-    this.#update({ hasEarlier: cursor !== undefined });
-    return messages;
+    return { stored: messages, hasEarlier: cursor !== undefined };
   }
 
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
@@ -210,7 +214,7 @@ export class CatchUp<Message extends UIMessage> {
 
     let isDone = false;
     try {
-      const stored = await this.#readHistory(signal);
+      const { stored, hasEarlier } = await this.#readHistory(signal);
       const isWaiting = this.#isWaiting(chat, stored);
       chat.setMessages((displayed) => {
         // The user may have sent a message or answered a question while the history was loading. In that case, keep the
@@ -221,6 +225,8 @@ export class CatchUp<Message extends UIMessage> {
       });
 
       if (!isDone) return await pause(RENDER_MS, signal);
+      this.#canLoadEarlier = hasEarlier;
+      this.#update({ hasEarlier });
       onLoaded();
       // The answer must resume even if this request fails. The next event or reconnection then sets the flag.
       if (mayHaveMissed && stored.length > 0) this.#loadBudgetWait().catch(() => {});

@@ -39,7 +39,10 @@ export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   isWaitingForBudget: boolean;
   /** True if the conversation has turns before those in `messages`. */
   hasEarlier: boolean;
-  /** Adds up to 50 earlier turns to `messages`. If an answer is streaming, they are added when it ends. */
+  /**
+   * Adds up to 50 earlier turns to `messages`. If an answer is streaming, they are added when it ends. Further calls do
+   * nothing until then.
+   */
   loadEarlier: () => void;
   /**
    * Uploads any attached files, and then sends the message with references to those files. You can call this function

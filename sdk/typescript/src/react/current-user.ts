@@ -5,13 +5,13 @@ import type { UserClient } from "./user-client.js";
 
 /**
  * Returns a number that changes with the client and with its user. Call this before any effect that sends a request,
- * so that the request waits for the check of the user. @internal
+ * so that the request can wait for the check of the user. @internal
  */
 export function useCurrentUser(client: UserClient): number {
+  useEffect(() => client.addHook(), [client]);
   useEffect(() => {
     const { window } = globalThis as { window?: Partial<EventTarget> };
     const check = (): void => client.checkUser();
-    check();
 
     // React Native has a `window` without events.
     window?.addEventListener?.("focus", check);

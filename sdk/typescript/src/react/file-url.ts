@@ -9,6 +9,8 @@ import type { UserClient } from "./user-client.js";
 const REFERENCE = "muster:file:";
 const LIFETIME_MS = 3_600_000;
 const RENEWAL_MS = 3_000_000;
+/** A timer with a longer delay would fire at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
 /** Matches a URL that Muster has signed, and captures the file's id and the expiry time. */
 const SIGNED_URL = /\/api\/v1\/files\/([^/?]+)\/content\?expires=(\d+)&signature=/;
 
@@ -27,15 +29,21 @@ export async function followFileUrl(
 ): Promise<void> {
   let id = url.startsWith(REFERENCE) ? url.slice(REFERENCE.length) : undefined;
   const signed = url.startsWith(client.url) ? SIGNED_URL.exec(url) : null;
+  const validUntil = Number(signed?.[2] ?? 0);
   if (signed) {
     id = signed[1];
-    const usableMs = Number(signed[2]) - Date.now() - (LIFETIME_MS - RENEWAL_MS);
-    await pause(Math.max(0, Math.min(usableMs, RENEWAL_MS)), signal);
+    const usableMs = validUntil - Date.now() - (LIFETIME_MS - RENEWAL_MS);
+    await pause(Math.max(0, Math.min(usableMs, TIMER_MS_MAX)), signal);
   }
   if (id === undefined) return;
 
+  // A failed renewal does not matter while the given URL still works.
+  const report = (status: LiveStatus): void => {
+    if (Date.now() >= validUntil) update(status);
+  };
+
   const path = `${pathOf("files", id)}/url`;
-  await repeat(signal, update, async () => {
+  await repeat(signal, report, async () => {
     const request = { method: "POST", body: { expires_in_ms: LIFETIME_MS }, signal };
     const { data } = await client.json<{ data: { url: string } }>(path, request);
     update({ ...LOADED, url: data.url });

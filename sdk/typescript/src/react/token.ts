@@ -1,6 +1,6 @@
 // Caches an end user's token until it expires or Muster rejects it, and notices when the user changes.
 
-import { MusterError, Unavailable } from "../client/errors.js";
+import { MusterError, Unauthorized, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/http/settings.js";
 
 /**
@@ -8,7 +8,7 @@ import { Key, type KeyFunction } from "../client/http/settings.js";
  * Muster rate-limits IP addresses that send invalid tokens.
  */
 const MARGIN_MS = 10_000;
-/** A token that is younger than this is not checked, so that the hooks of one page share a call. */
+/** The least time between background checks, so that the hooks of one page share a call. */
 const CHECK_AFTER_MS = 1_000;
 /** Requests wait at most this long for a check, because the cached token still works. */
 const CHECK_WAIT_MS = 3_000;
@@ -43,10 +43,9 @@ export class Token {
    */
   #pendingFetch: Promise<string> | undefined;
   #pendingCheck: Promise<void> | undefined;
+  #mustAwaitCheck = false;
   #nextCheckTime = 0;
   #user: string | undefined;
-  /** Whether each call of the token function has named a new user. A check would then replace the guest. */
-  #createsGuests = false;
   readonly #onUserChange: () => void;
 
   constructor(source: string | KeyFunction, onUserChange: () => void = () => {}) {
@@ -55,7 +54,7 @@ export class Token {
   }
 
   async current(): Promise<string> {
-    if (this.#pendingCheck) await this.#pendingCheck;
+    if (this.#mustAwaitCheck) await this.#pendingCheck;
     if (this.#cached !== undefined && Date.now() < this.#renewalTime) return this.#cached;
 
     this.#pendingFetch ??= this.#fetch().finally(() => (this.#pendingFetch = undefined));
@@ -68,12 +67,13 @@ export class Token {
     return this.current();
   }
 
-  /** Asks the token function whether another user has signed in. Requests wait for the answer. */
-  checkUser(): void {
-    if (this.#user === undefined || this.#createsGuests || this.#pendingFetch || this.#pendingCheck) return;
-    if (Date.now() < this.#nextCheckTime) return;
+  /** Asks the token function who is signed in. Requests wait for the answer only if `holdsRequests` is true. */
+  checkUser({ holdsRequests = false } = {}): void {
+    if (this.#user === undefined || this.#pendingFetch) return;
+    if (!holdsRequests && Date.now() < this.#nextCheckTime) return;
 
-    this.#pendingCheck = new Promise<void>((resolve) => {
+    this.#mustAwaitCheck ||= holdsRequests;
+    this.#pendingCheck ??= new Promise<void>((resolve) => {
       const timer = setTimeout(resolve, CHECK_WAIT_MS);
       const end = (): void => {
         clearTimeout(timer);
@@ -83,18 +83,32 @@ export class Token {
       this.#check().then(end, end);
     }).finally(() => {
       this.#pendingCheck = undefined;
+      this.#mustAwaitCheck = false;
       this.#nextCheckTime = Date.now() + CHECK_AFTER_MS;
     });
   }
 
   async #check(): Promise<void> {
-    const firstUser = claimsOf(await this.#key.current()).sub;
-    if (firstUser === undefined || firstUser === this.#user) return;
+    const user = await this.#signedInUser();
+    if (user === this.#user) return;
+    if (user === undefined) {
+      this.#cached = undefined;
+      return;
+    }
 
+    // Some functions create a new guest on each call, and a check must not replace the page's guest.
     const token = await this.#key.current();
-    const secondUser = claimsOf(token).sub;
-    if (secondUser === firstUser) this.#adopt(token);
-    else this.#createsGuests = secondUser !== undefined && secondUser !== this.#user;
+    if (claimsOf(token).sub === user) this.#adopt(token);
+  }
+
+  /** Returns `undefined` if the token function returns something other than a token, as it does after a sign-out. */
+  async #signedInUser(): Promise<string | undefined> {
+    try {
+      return claimsOf(await this.#key.current()).sub;
+    } catch (error) {
+      if (error instanceof Unauthorized) return undefined;
+      throw error;
+    }
   }
 
   async #fetch(): Promise<string> {

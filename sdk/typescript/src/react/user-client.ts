@@ -34,8 +34,8 @@ let clientCount = 0;
 /**
  * The connection to Muster for one end user. Pass this client to every hook.
  *
- * Create the client either outside your components or in `useMemo`. A hook resets its state when it receives a
- * different client, or when the `token` function returns the token of a different user.
+ * Create the client either outside your components or in `useMemo`, and create a new one when a different user signs
+ * in. A hook resets its state when it receives a different client, or when the client notices a different user.
  */
 export class UserClient {
   readonly url: string;
@@ -43,6 +43,7 @@ export class UserClient {
   number = ++clientCount;
   readonly #token: Token;
   readonly #userListeners = new Set<() => void>();
+  #hookCount = 0;
 
   constructor({ url, token }: UserClientOptions) {
     this.url = findUrl(url);
@@ -58,7 +59,19 @@ export class UserClient {
     return () => void this.#userListeners.delete(listener);
   };
 
-  /** @internal */
+  /**
+   * Checks the user for a hook that mounts, and returns a function to call when it unmounts. Only the first hook makes
+   * requests wait, because a page without hooks may have been a sign-in page. @internal
+   */
+  addHook(): () => void {
+    this.#token.checkUser({ holdsRequests: this.#hookCount === 0 });
+    this.#hookCount += 1;
+    return () => {
+      this.#hookCount -= 1;
+    };
+  }
+
+  /** Checks the user in the background. @internal */
   checkUser(): void {
     this.#token.checkUser();
   }
