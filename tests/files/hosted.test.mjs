@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { loadEngine, openDatabase } from "../../sdk/typescript/dist/hosted/sql/engine.js";
+import { PageFile } from "../../sdk/typescript/dist/hosted/sql/page-file.js";
 import { Files } from "../harness/files.mjs";
 import { World } from "../harness/hosted-world.mjs";
 import { until } from "../harness/server.mjs";
@@ -54,14 +56,14 @@ test("an instance keeps its owner's files until it no longer refers to them", as
   assert.equal(await files.status(other), 404);
 });
 
-test("a deleted row does not keep its files", async (t) => {
+test("a short deleted row does not keep its files", async (t) => {
   const world = await World.ofTest(t, ["drills.enabled=true"]);
   const { server, owner } = world;
   await world.host("albums.mjs");
   const files = new Files(server, await server.agent({ owner }));
-  const [short, long] = [await files.upload("a"), await files.upload("b")];
+  const file = await files.upload("a");
   const album = await world.ready("album", "one");
-  await album.call("store", [[`See ${short.url}`, `${" ".repeat(3 * OVERFLOW_BYTES)}${long.url}`, ""]]);
+  await album.call("store", [[`See ${file.url}`, ""]]);
   await album.call("forget");
 
   await Promise.all([world.hosting.kill(), server.kill()]);
@@ -69,7 +71,19 @@ test("a deleted row does not keep its files", async (t) => {
   await world.host("albums.mjs");
   await world.ready("album", "one");
   await server.advanceClock(4 * DAY_MS, { purge: true });
-  assert.deepEqual([await files.status(short), await files.status(long)], [404, 404]);
+  assert.equal(await files.status(file), 404);
+});
+
+test("deleting a long row does not rewrite its pages", async (t) => {
+  await loadEngine();
+  const file = new PageFile();
+  const database = openDatabase(file, 10_000_000);
+  t.after(() => database.close());
+  database.exec("CREATE TABLE notes (text); INSERT INTO notes VALUES (randomblob(2000000))");
+  file.takeChanges();
+
+  database.exec("DELETE FROM notes");
+  assert.ok(file.takeChanges().length < 10);
 });
 
 test("the log warns of a class that refers to another owner's file", async (t) => {

@@ -59,8 +59,9 @@ impl Database {
         };
         connection.deserialize_read_exact(MAIN_DB, image.as_slice(), image.len(), false)?;
         connection.pragma_update(None, "max_page_count", bytes_max / PAGE_BYTES)?;
-        // Otherwise deleted rows would stay in the stored pages, and keep the files that they name.
-        connection.pragma_update(None, "secure_delete", true)?;
+        // A deleted row that stays in its page keeps the files that it names. `ON` would also
+        // rewrite every freed page.
+        connection.pragma_update(None, "secure_delete", "FAST")?;
         Ok(connection)
     }
 

@@ -74,8 +74,8 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
       max_page_count: Math.floor(bytesMax / PAGE_BYTES),
       cache_size: CACHE_PAGES,
       foreign_keys: "ON",
-      // Otherwise deleted rows would stay in the stored pages, and keep the files that they name.
-      secure_delete: "ON",
+      // A deleted row that stays in its page keeps the files that it names. `ON` would also rewrite every freed page.
+      secure_delete: "FAST",
     };
 
     for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
