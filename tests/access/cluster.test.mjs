@@ -39,13 +39,13 @@ describe("audiences on a cluster", () => {
 describe("a staff token on a cluster", () => {
   test("works on every node, and its revocation on one node closes its stream on another", async () => {
     const { task } = await world.cast(world.one);
-    const viewer = await staffToken(world.one, "ada@example.com", "viewer");
-    const reader = await world.sse(world.two, viewer, task);
+    const staff = await staffToken(world.one, "ada@example.com", "operator");
+    const reader = await world.sse(world.two, staff, task);
     assert.equal(reader.ended, false);
 
-    const path = `/api/v1/admin/staff-tokens/${viewer.credential.id}`;
+    const path = `/api/v1/admin/staff-tokens/${staff.credential.id}`;
     await world.one.ok("DELETE", path, { token: world.one.adminToken });
-    assert.equal((await world.two.request("GET", "/api/v1/admin/overview", { token: viewer.token })).status, 401);
+    assert.equal((await world.two.request("GET", "/api/v1/admin/overview", { token: staff.token })).status, 401);
     await until("the stream ends", () => reader.ended);
   });
 });

@@ -221,7 +221,7 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     assertRefused(await world.ask("POST", "/admin/users", viewer, { name: "Once" }, { headers }), 403, "FORBIDDEN");
   });
 
-  test("the secrets in a task's data are masked for a viewer, in responses, streams and pages", async () => {
+  test("the secrets in a task's data are masked for a viewer, in responses and pages", async () => {
     const file = await parties.file();
     const signed = await world.ok("POST", `/files/${file.id}/url`, parties.client, {});
     const task = await parties.task({ input: { key: parties.client.key, link: signed.url, file } });
@@ -232,28 +232,42 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
       const cookie = await cookieOf(server, who.token);
       const texts = [(await page(`/console/tasks/${task.id}`, cookie)).text];
       texts.push((await livePage(`/console/tasks/${task.id}`, cookie)).html);
-      for (const path of [`/tasks/${task.id}`, `/tasks/${task.id}/stream`, `/admin/tasks/${task.id}`])
+      for (const path of [`/tasks/${task.id}`, `/admin/tasks/${task.id}`])
         texts.push((await world.ask("GET", path, who)).text);
-
-      const reader = await readByFetch(server, who, task);
-      await until("the chunk arrives", () => reader.seqs().length > 0);
-      reader.close();
-      texts.push(JSON.stringify(reader.events));
-
-      const headers = { cookie, accept: "text/event-stream" };
-      const tail = await fetch(`${server.url}/console/tasks/${task.id}/stream`, { headers });
-      let received = "";
-      for await (const part of tail.body.pipeThrough(new TextDecoderStream())) {
-        received += part;
-        if (received.includes("when you are done")) break;
-      }
-      return [...texts, received];
+      return texts;
     }
 
     for (const text of await everythingReadBy(ada)) assert.match(text, SECRET);
     for (const text of await everythingReadBy(viewer)) {
       assert.doesNotMatch(text, SECRET);
       assert.match(text, /(ap|cb)_\*{43}/);
+    }
+  });
+
+  test("a viewer reads a task's output only after its chunks are joined, because they may split a secret", async () => {
+    const task = await parties.task();
+    const { key } = parties.client;
+    for (const piece of [`The key is ${key.slice(0, 10)}`, key.slice(10)])
+      await server.emit(task, parties.provider, piece);
+
+    const path = `/console/tasks/${task.id}`;
+    const cookie = await cookieOf(server, viewer.token);
+    for (const html of [(await page(path, cookie)).text, (await livePage(path, cookie)).html]) {
+      assert.match(html, /The key is ap_\*{43}/);
+      assert.doesNotMatch(html, /data-source/);
+    }
+    assert.match((await page(path, await cookieOf(server, ada.token))).text, /data-source/);
+
+    assert.equal((await page(`${path}/stream`, cookie)).status, 403);
+    for (const route of [
+      `/api/v1/tasks/${task.id}/stream`,
+      "/ai-sdk/assistant/trip/stream",
+      `/openai/v1/responses/resp_${task.id}?stream=true`,
+    ]) {
+      const headers = { authorization: `Bearer ${viewer.token}`, "x-agent-id": parties.client.id };
+      const response = await fetch(server.url + route, { headers });
+      assert.equal(response.status, 403, route);
+      assert.match(await response.text(), /a viewer cannot read this/);
     }
   });
 
@@ -350,7 +364,7 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
 
     for (const end of endings) {
       const expires_at = new Date(Date.now() + 3_600_000).toISOString();
-      const who = await staffToken(server, "Grace", "viewer", { expires_at });
+      const who = await staffToken(server, "Grace", "operator", { expires_at });
       const cookie = await cookieOf(server, who.token);
       const live = await livePage("/console", cookie);
       const reader = await (await readByFetch(server, who, task)).joined();

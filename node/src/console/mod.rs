@@ -38,6 +38,7 @@ use http::StatusCode;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use muster_protocol::agents::account::{Scope, Scopes};
+use muster_protocol::agents::staff::hidden_from_viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
@@ -49,7 +50,6 @@ use crate::http::api_response::ApiRejection;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::endpoint::boxed;
 use crate::http::handshake;
-use crate::http::revealed_secret::mask_response;
 use crate::http::route_options::{RequestDuration, RouteOptions};
 use crate::http::routes::Routes;
 use crate::http::upgrade::header;
@@ -228,6 +228,11 @@ async fn stream(
     let administrator = session
         .authenticate(&app, origin.address, Scope::Read)
         .await?;
+    // Masking cannot find a secret that spans chunks, so a viewer reads only the rendered output.
+    if administrator.is_viewer() {
+        return Err(hidden_from_viewer().into());
+    }
+
     let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
     let mut principal = session.limit_expiry(caller.principal);
@@ -244,11 +249,7 @@ async fn stream(
     }
 
     let reader = principal.into();
-    let response = streams::read_stream(&app, &reader, &origin, &head.headers, id, &params).await?;
-    if administrator.is_viewer() {
-        return Ok(mask_response(response));
-    }
-    Ok(response)
+    streams::read_stream(&app, &reader, &origin, &head.headers, id, &params).await
 }
 
 fn sign_in_page(app: &App, status: StatusCode, back: &str) -> Response {

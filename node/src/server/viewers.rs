@@ -19,13 +19,18 @@ use crate::http::routes::RouteEntry;
 
 /// The routes that a viewer may not even read, together with all routes below them. Most may return
 /// secrets that masking cannot find. See also `Administrator::may_read_list`.
-const HIDDEN_ROUTES: [&str; 7] = [
+const HIDDEN_ROUTES: [&str; 10] = [
     // A hosted agent keeps its access tokens for other services in its state or database.
     "/api/v1/admin/instances",
     // Many services authenticate a webhook by its URL alone.
     "/api/v1/webhooks",
     // A file can have any format, and masking would corrupt it.
     "/api/v1/files",
+    // These three may stream a secret in several chunks, and masking sees one chunk at a time.
+    // All routes of a protocol endpoint share one name.
+    "/api/v1/tasks/{id}/stream",
+    "ai-sdk",
+    "openai",
     // These two have the headers with which other services called a task's callback URL.
     "/api/v1/tasks/{id}/events",
     "/api/v1/tasks/{id}/replay",
