@@ -43,6 +43,8 @@ test("doctor checks settings and descriptors, and creates nothing", async (t) =>
   assert.match(await doctor("--listen", "0.0.0.0:4000"), /fail configuration .*allow_plaintext/);
   assert.match(await doctor(...set("http.allow_plaintext=true")), /warn balancer no proxy/);
   assert.match(await doctor(...set("tasks.retention_ms=30")), /warn retention tasks.retention_ms is 30/);
+  assert.match(await doctor(...set("tasks.retention_ms=6h")), /warn retention .*idempotency key/);
+  assert.doesNotMatch(await doctor(...set("tasks.retention_ms=1d")), /warn retention/);
 });
 
 test("doctor reads the store of a running, killed or stopped node without changing it, and finds damage", async (t) => {

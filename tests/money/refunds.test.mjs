@@ -160,6 +160,19 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     assert.deepEqual((await asBuyer("DELETE /external-clients/u7")).waived_disputes, [usersTurn.id]);
   });
 
+  test("an erasure lists a task that it pays for, even if its first search has not found the task", async () => {
+    const market = await open();
+    await allowDisputes(market);
+    const asBuyer = (route, body) => market.ok(market.planner, route, body);
+    const target = { provider_agent_id: market.seller.id, capability: market.sellers.capability };
+    const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
+    const turn = await market.complete(await asBuyer("POST /conversations/chat/turns?external_client=u7", request));
+
+    // This hides the turn from the search, as if it had still been open.
+    await asBuyer("DELETE /conversations/chat?external_client=u7");
+    assert.deepEqual((await asBuyer("DELETE /external-clients/u7")).waived_disputes, [turn.id]);
+  });
+
   test("an erasure says when a list may be incomplete", async () => {
     const market = await open();
     await allowDisputes(market);

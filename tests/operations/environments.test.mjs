@@ -22,6 +22,7 @@ test("a misspelt setting stops a node, an unknown variable or a short retention 
     set: ["tasks.retention_ms=30"],
   });
   assert.match(server.logs, /tasks\.retention_ms is 30/);
+  assert.match(server.logs, /idempotency key can be forgotten/);
   assert.deepEqual(server.logs.match(/MUSTER_\w+(?= is not a setting)/g).sort(), ["MUSTER_DATA_DIR", "MUSTER_VERSION"]);
   assert.match(server.logs, /did you mean MUSTER_STORE_DATA_DIR/);
   assert.match(

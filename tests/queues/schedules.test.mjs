@@ -304,7 +304,7 @@ describe("schedules", () => {
 
     await act(worker, "complete", background);
     assert.equal((await declare("late")).status, 409);
-    await chat.ok("DELETE");
+    assert.equal((await chat.ok("DELETE")).schedules_deleted, 1);
     assert.deepEqual(await schedules.names(), ["plain"]);
     await world.server.ok("DELETE", "/api/v1/external-clients/ada", credentialOf(fleet.client));
     assert.deepEqual(await schedules.names(), []);

@@ -90,7 +90,7 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     worker.close();
   });
 
-  test("a backend hears how the turns of a deleted chat ended, without their content", async () => {
+  test("the events that are discarded with a deleted chat are counted", async () => {
     const fleet = await Fleet.make(world.server, []);
     const { hook } = await world.hooks({ hook: [fleet.client, ["task.completed", "task.failed"]] });
     const worker = await fleet.worker();
@@ -98,23 +98,32 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
       world.ok("POST", "/conversations/chat/turns", fleet.client, { capability: fleet.capability, message: "Hi" });
 
     hook.answer = () => 503;
-    const completed = await send();
-    await act(worker, "complete", await worker.next(), { output: "canary" });
-    const failed = await send();
-    await act(worker, "fail", await worker.next(), { error: { type: "Oops", message: "canary" }, retry: false });
+    await send();
+    await act(worker, "complete", await worker.next(), {});
+    await send();
+    await act(worker, "fail", await worker.next(), { error: { type: "Oops", message: "no" }, retry: false });
     await world.ok("DELETE", "/conversations/chat", fleet.client);
-    hook.answer = () => 200;
 
-    const outlines = [];
-    for (const event of ["task.completed", "task.failed"]) {
-      const { raw, body } = await hook.next(event, ({ body }) => body.data.erased);
-      assert.ok(!raw.includes("canary"));
-      outlines.push([body.data.task.id, body.data.output_omitted, body.data.task.error]);
-    }
-    assert.deepEqual(outlines, [
-      [completed.id, true, null],
-      [failed.id, false, { type: "erased" }],
-    ]);
+    const lostEvents = async () => (await world.ok("GET", "/webhooks", fleet.client))[0].lost_events;
+    assert.equal((await until("the loss is counted", lostEvents)).count, 2);
+    worker.close();
+  });
+
+  test("a receiver can delete an event's task before it responds", async () => {
+    const fleet = await Fleet.make(world.server, []);
+    const { hook } = await world.hooks({ hook: [fleet.client, ["task.completed"]] });
+    const [{ id }] = await world.ok("GET", "/webhooks", fleet.client);
+    const worker = await fleet.worker();
+    hook.answer = async ({ body }) => {
+      await world.ok("DELETE", `/tasks/${body.data.task.id}`, fleet.client);
+      return 200;
+    };
+
+    await fleet.give();
+    await act(worker, "complete", await worker.next(), {});
+    const attempts = () => world.ok("GET", `/webhooks/${id}/deliveries`, fleet.client);
+    await until("the delivery is recorded", async () => (await attempts()).length > 0);
+    assert.equal(await query(world.server, "SELECT count(*) FROM lost_deliveries"), "0");
     worker.close();
   });
 

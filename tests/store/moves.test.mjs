@@ -54,6 +54,16 @@ test("pg_upgrade changes nothing, although it sets the timeline back", async (t)
   assert.doesNotMatch(server.logs, POSSIBLE_LOSS);
 });
 
+test("mark-moved warns of a database that was copied before its node had stopped", async (t) => {
+  const { postgres, url, server } = await startWithClaimedTask(t);
+  const env = { MUSTER_STORE_URL: await moveRowsOnly(postgres, url) };
+  await server.stop();
+
+  const { code, stdout, stderr } = await muster(["store", "mark-moved"], { env });
+  assert.equal(code, 0, stderr);
+  assert.match(stdout, /may lack the last writes/);
+});
+
 for (const isMarked of [true, false]) {
   const outcome = isMarked ? "keeps its claims if it is marked as moved" : "otherwise counts as restored";
   test(`a database that was moved without its sequences accepts messages, and ${outcome}`, async (t) => {
@@ -63,8 +73,9 @@ for (const isMarked of [true, false]) {
 
     const env = { MUSTER_STORE_URL: await moveRowsOnly(postgres, url) };
     if (isMarked) {
-      const { code, stderr } = await muster(["store", "mark-moved"], { env });
+      const { code, stdout, stderr } = await muster(["store", "mark-moved"], { env });
       assert.equal(code, 0, stderr);
+      assert.doesNotMatch(stdout, /may lack the last writes/);
     }
     server.launch.env = env;
     await server.startAgain();

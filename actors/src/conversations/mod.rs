@@ -199,7 +199,8 @@ impl Conversations {
 
     /// Stops a conversation, and erases its schedules and the content of its turns and their
     /// descendants. Fails with `erasure_blocked` if the payment for one of those tasks is disputed.
-    pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
+    /// Returns the number of deleted schedules.
+    pub async fn delete(&self, id: ConversationId) -> Result<usize, Refusal> {
         // The store checks this again, but only after the schedules are gone.
         let disputed = self.store().disputed_tasks_of_conversation(id).await?;
         check_none_disputed(&disputed)?;
@@ -208,16 +209,17 @@ impl Conversations {
             self.store()
                 .delete_schedules(ScheduleSelection::InConversation(id))
         };
-        let had_schedules = delete_schedules().await? > 0;
+        let mut schedules = delete_schedules().await?;
         match self.delete_rows(id).await {
             // The conversation does not exist yet, because its first turn was only scheduled.
-            Err(refusal) if refusal.code == ErrorCode::NotFound && had_schedules => {}
+            Err(refusal) if refusal.code == ErrorCode::NotFound && schedules > 0 => {}
             deleted => deleted?,
         }
 
         // A turn may have created another schedule before it was cancelled.
-        delete_schedules().await?;
-        Ok(self.context.journals.clear().await?)
+        schedules += delete_schedules().await?;
+        self.context.journals.clear().await?;
+        Ok(schedules)
     }
 
     /// Deletes a conversation, but leaves its newest chunks in the store's journal. The caller must
@@ -243,7 +245,9 @@ impl Conversations {
             .await?
         {
             TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED_EVENT),
-            TurnRemoval::WasLast => self.delete(id).await?,
+            TurnRemoval::WasLast => {
+                self.delete(id).await?;
+            }
             TurnRemoval::Busy(open) => return Ok(open),
         }
         Ok(Vec::new())

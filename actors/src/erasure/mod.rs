@@ -31,7 +31,8 @@ use tokio::sync::Semaphore;
 use self::tasks::ErasureProgress;
 use crate::hosted::HostedAgents;
 use crate::ports::store::erasure::{
-    ErasureSubject, IdentifyingRecord, TaskSelection, UnattributedData, UnsettledFunds,
+    ErasureSubject, IdentifyingRecord, LISTED_RECORDS_MAX, TaskSelection, UnattributedData,
+    UnsettledFunds,
 };
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::schedules::ScheduleSelection;
@@ -62,6 +63,8 @@ pub struct ErasedCounts {
     /// Some cleanups of the erased tasks that have not completed. They are listed only when an end
     /// user is erased.
     pub remaining_cleanups: Vec<TaskId>,
+    /// Some tasks that the erasure has paid for, although their sellers allowed a dispute.
+    waived_disputes: Vec<TaskId>,
 }
 
 /// What is known about an erasure when its request returns.
@@ -166,7 +169,7 @@ impl Erasure {
         self.core.upgrades.require(Feature::Waits).await?;
 
         // Much of the report is found through the tasks, so read it first.
-        let report = if let ErasureSubject::EndUser(client, name) = &subject {
+        let mut report = if let ErasureSubject::EndUser(client, name) = &subject {
             self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))
                 .await?;
             Box::pin(self.report_on_end_user(*client, name)).await?
@@ -189,6 +192,15 @@ impl Erasure {
             .await
             .ok()
             .transpose()?;
+
+        // A task that was open when the report was read may have completed before it could be cancelled.
+        for task in counts.iter().flat_map(|counts| &counts.waived_disputes) {
+            if !report.waived_disputes.contains(task) {
+                report.waived_disputes.push(*task);
+            }
+        }
+        report.waived_disputes.truncate(LISTED_RECORDS_MAX);
+
         Ok(ErasureReport { counts, ..report })
     }
 
@@ -340,6 +352,7 @@ impl Erasure {
             files: erased.files,
             schedules,
             remaining_cleanups,
+            waived_disputes: erased.waived_disputes,
         })
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct ErasureProgress {
     /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
     /// have millions of tasks.
     pub tasks_with_cleanups: HashSet<TaskId>,
+    /// Some tasks that the erasure has paid for, although their sellers allowed a dispute.
+    pub waived_disputes: Vec<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -196,7 +198,7 @@ impl Erasure {
                 }
                 TaskErasureStep::Unsettled(unsettled) => {
                     for task in unsettled {
-                        ignore_if_gone(Box::pin(self.end_review(task)).await)?;
+                        ignore_if_gone(Box::pin(self.end_review(task, erased)).await)?;
                     }
                 }
                 TaskErasureStep::InConversation(id) => {
@@ -220,11 +222,17 @@ impl Erasure {
 
     /// Pays the provider of a task that is in review. The provider has done the work, and the client
     /// gives up the rest of the review period by deleting the result.
-    async fn end_review(&self, id: TaskId) -> Result<(), Refusal> {
+    async fn end_review(&self, id: TaskId, erased: &mut ErasureProgress) -> Result<(), Refusal> {
         self.require_no_disputes(TaskSelection::One(id)).await?;
         let task = self.core.store.task_without_input(id).await?;
         if task.payment.escrow != EscrowState::Held {
             return Ok(());
+        }
+
+        // A turn loses its right to dispute before this point, when its conversation is deleted.
+        let is_waived = task.disputable_until().is_some() || task.has_waived_dispute();
+        if is_waived && erased.waived_disputes.len() < LISTED_RECORDS_MAX {
+            erased.waived_disputes.push(id);
         }
 
         // Anything but a payment must stop the erasure, which would otherwise find this task again

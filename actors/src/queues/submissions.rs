@@ -97,8 +97,9 @@ impl Submission {
     /// Like [`Self::store_with`], where `store` returns the earlier task that has the same idempotency
     /// key, if there is one.
     ///
-    /// The store frees an expired key only for a task with a queue record, because only that record
-    /// can hold the warning `key_expired`. Any other task gets a record here, and is stored again.
+    /// The store lets a task reuse an expired key, or the key of an erased task, only if the task has
+    /// a queue record, because only that record can hold the warning `key_expired`. Any other task
+    /// gets a record here, and is stored again.
     pub async fn store_or_find_earlier<F>(
         &mut self,
         store: impl Fn(Self) -> F,
@@ -107,14 +108,16 @@ impl Submission {
         F: Future<Output = Result<Option<Task>, Refusal>>,
     {
         loop {
-            let Some(earlier) = self.store_with(&store).await? else {
-                return Ok(None);
-            };
+            let stored = self.store_with(&store).await;
 
             let now = self.task.created_at;
-            let has_key_expired = now.ms_since(earlier.created_at) > KEY_RETENTION_MS;
-            if !has_key_expired || self.task.queue.is_some() {
-                return Ok(Some(earlier));
+            let is_key_reusable = match &stored {
+                Ok(None) => false,
+                Ok(Some(earlier)) => now.ms_since(earlier.created_at) > KEY_RETENTION_MS,
+                Err(refusal) => refusal.code == ErrorCode::AnswerNotKept,
+            };
+            if !is_key_reusable || self.task.queue.is_some() {
+                return stored;
             }
 
             let task = Arc::make_mut(&mut self.task);

@@ -15,7 +15,6 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::admission::TaskAdmission;
@@ -53,8 +52,7 @@ impl Submitter {
             return Box::pin(self.children.create(client, parent, request, key)).await;
         }
 
-        let has_key_field = request.key.is_some();
-        let mut new_task = match self.factory.build(client, request, key, None).await {
+        let new_task = match self.factory.build(client, request, key, None).await {
             Ok(new_task) => new_task,
             Err(refusal) => {
                 let task = Box::pin(self.admission.earlier_task_or(key, refusal)).await?;
@@ -64,21 +62,6 @@ impl Submitter {
                 });
             }
         };
-
-        // The store warns a task that reuses the key of an erased task, but only a task with a queue
-        // record can hold the warning. A repeated `Idempotency-Key` header is rejected earlier.
-        let now = new_task.created_at;
-        if let Some(key) = key
-            && has_key_field
-            && new_task.queue.is_none()
-            && self.context.store.is_key_of_erased_task(key, now).await?
-        {
-            new_task.queue = Some(QueueRecord::for_named_provider(
-                new_task.provider,
-                now,
-                None,
-            ));
-        }
 
         let id = new_task.id;
         let task = self.submit(new_task.into()).await?;

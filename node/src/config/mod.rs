@@ -44,7 +44,7 @@ pub(crate) use self::layers::setting_names;
 pub use self::layers::{ConfigSources, combine, load, unknown_variables};
 pub use self::libpq_variables::{LIBPQ_ADVICE, ignored_libpq_variables};
 pub use self::oidc::{ClientSecret, OidcConfig, StaffSelector, is_secure_url};
-pub use self::retention::{RETENTION_ADVICE, short_period_warning};
+pub use self::retention::{FORGOTTEN_KEYS_WARNING, RETENTION_ADVICE, short_period_warning};
 pub use self::store_url::StoreUrl;
 
 /// The configuration of a node.
@@ -433,6 +433,9 @@ pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
             .iter()
             .map(|warning| format!("{warning} {RETENTION_ADVICE}")),
     );
+    if config.forgets_keys_early() {
+        warnings.push(FORGOTTEN_KEYS_WARNING.join(" "));
+    }
     Ok(warnings)
 }
 

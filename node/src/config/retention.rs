@@ -13,6 +13,13 @@ const TEAM_BYTES_MIN: usize = 1 << 20;
 pub const RETENTION_ADVICE: &str = "A number without a unit means milliseconds or bytes, and the unit m means minutes. If you meant a \
      larger value, write it like 30d or 256MiB.";
 
+/// The warning about [`Config::forgets_keys_early`], and its advice.
+pub const FORGOTTEN_KEYS_WARNING: [&str; 2] = [
+    "tasks.retention_ms is under a day, so a task's idempotency key can be forgotten before its 24 hours are over. \
+     A request that is repeated after that creates a second task.",
+    "If clients may repeat a request that late, set tasks.retention_ms to at least 1d.",
+];
+
 /// A setting that specifies how long something is retained.
 pub(super) struct RetentionPeriod {
     pub setting: &'static str,
@@ -76,6 +83,12 @@ pub fn short_period_warning(setting: &str, ms: u64, consequence: &str) -> Option
 }
 
 impl Config {
+    /// Returns whether retention can delete a task whose idempotency key has not expired yet.
+    #[must_use]
+    pub fn forgets_keys_early(&self) -> bool {
+        (1..DAY_MS).contains(&self.tasks.retention_ms)
+    }
+
     /// Returns a warning for each retention setting that is suspiciously low.
     #[must_use]
     pub fn retention_warnings(&self) -> Vec<String> {

@@ -25,6 +25,9 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
+/// The code of the warning about a right to dispute that a deletion has ended.
+const DISPUTE_WAIVED: &str = "dispute_waived";
+
 const REASON_CHARS_MAX: usize = 2_000;
 
 const RESULT_DELETED: &str = "the task's result was deleted with its conversation, so nobody could judge it. Ask the provider for a refund";
@@ -267,11 +270,22 @@ impl Task {
     pub fn waived_dispute_warning(&self) -> Option<TaskWarning> {
         self.disputable_until()?;
         Some(TaskWarning::from_server(
-            "dispute_waived",
+            DISPUTE_WAIVED,
             "The task's conversation was deleted during the review period, so the result can no longer be disputed.",
             "If the result was bad, ask the provider for a refund.",
             self.updated_at,
         ))
+    }
+
+    /// Returns whether the client has given up the right to dispute by deleting the task's conversation.
+    #[must_use]
+    pub fn has_waived_dispute(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| {
+            record
+                .warnings
+                .iter()
+                .any(|warning| warning.is_from_server(DISPUTE_WAIVED))
+        })
     }
 
     fn why_not_disputable(&self) -> &'static str {

@@ -518,21 +518,11 @@ impl<'a> PaymentData<'a> {
     }
 }
 
-/// The events that are still delivered after their task has been erased. The receiver may need them to
-/// charge for the task or to release what it has reserved, and may not know of the erasure.
-pub const EVENTS_AFTER_ERASURE: [WebhookEventKind; 5] = [
-    WebhookEventKind::TaskCompleted,
-    WebhookEventKind::TaskFailed,
-    WebhookEventKind::TaskCancelled,
-    WebhookEventKind::TaskDeadLetter,
-    WebhookEventKind::TaskRefunded,
-];
-
-/// Redacts the payload of one of the [`EVENTS_AFTER_ERASURE`]. The payload has the same fields as
-/// before, but those that may contain the task's content are null.
+/// Redacts the payload of a `task.cancelled` event whose task is being erased. The payload has the
+/// same fields as before, but those that may contain the task's content are null.
 #[must_use]
-pub fn without_content(event: &str, data: &Json) -> Json {
-    const RETAINED_FIELDS: [&str; 15] = [
+pub fn without_content(data: &Json) -> Json {
+    const RETAINED_FIELDS: [&str; 12] = [
         "id",
         "status",
         "capability",
@@ -541,9 +531,6 @@ pub fn without_content(event: &str, data: &Json) -> Json {
         "parent_task_id",
         "retry_of",
         "attempt",
-        "price",
-        "charged",
-        "refunded",
         "escrow",
         "created_at",
         "updated_at",
@@ -568,17 +555,8 @@ pub fn without_content(event: &str, data: &Json) -> Json {
         )
     };
     let mut task: serde_json::Map<_, _> = fields.map(redact).collect();
-
-    // A receiver may rely on an error in these cases, and must not take a missing output for a null one.
-    if event == WebhookEventKind::TaskCancelled.as_str() {
-        task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
-    } else if !data["task"]["error"].is_null() {
-        task.insert("error".into(), serde_json::json!({ "type": "erased" }));
-    }
-    let output_omitted = data["task"]["status"] == "completed";
-    Json::from_value(
-        &serde_json::json!({ "task": task, "output_omitted": output_omitted, "erased": true }),
-    )
+    task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
+    Json::from_value(&serde_json::json!({ "task": task, "output_omitted": false }))
 }
 
 /// The payload of a task event. Omits the input, which the client knows, and any large output.

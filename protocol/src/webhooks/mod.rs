@@ -20,7 +20,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 
-pub use self::events::{EVENTS_AFTER_ERASURE, WebhookEvent, without_content};
+pub use self::events::{WebhookEvent, without_content};
 
 text_forms! {
     /// The events to which a webhook can subscribe. A variant's position determines its bit in
@@ -167,8 +167,8 @@ pub struct Webhook {
     pub lost_events: Option<LostEvents>,
 }
 
-/// The events that a webhook will never receive, because its queue was full or their deliveries
-/// kept failing.
+/// The events that a webhook will never receive, because its queue was full, their deliveries
+/// kept failing, or their tasks were erased.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct LostEvents {
     /// How many events were lost since the webhook was created.

@@ -15,7 +15,6 @@ use muster_protocol::base::ids::{
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Serialize;
 use smol_str::SmolStr;
 
@@ -153,8 +152,6 @@ pub trait ErasureStore: Send + Sync + 'static {
         &self,
         accounts: Vec<AccountId>,
     ) -> StoreResult<Option<UnsettledFunds>>;
-    /// Returns whether an erased task had this idempotency key, and the key has not expired.
-    async fn is_key_of_erased_task(&self, key: RequestHash, now: Timestamp) -> StoreResult<bool>;
     /// Searches the data of the owner of the end user's agent.
     async fn unattributed_data(
         &self,

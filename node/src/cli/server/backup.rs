@@ -172,8 +172,15 @@ pub(crate) async fn mark_moved(config: &Config) -> Result<(), RunError> {
 
     let result = sql_store.mark_moved().await;
     sql_store.close().await;
-    result.map_err(backup::error_message)?;
-    crate::cli::print("The store is marked as moved. Start the nodes.");
+    let may_lack_writes = result.map_err(backup::error_message)?;
+
+    crate::cli::print(if may_lack_writes {
+        "The store is marked as moved, but it may lack the last writes, because it does not show that every node has shut \
+         down. If you killed a node before you copied the database, that is expected. Otherwise, copy the database \
+         again, or run `muster store mark-restored`, before you start the nodes."
+    } else {
+        "The store is marked as moved. Start the nodes."
+    });
     Ok(())
 }
 

@@ -115,6 +115,9 @@ pub struct RemovedTaskResponse {
 pub struct RemovedConversationResponse {
     /// Always true.
     removed: bool,
+    /// How many schedules were deleted with the conversation. Absent if it had none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedules_deleted: Option<usize>,
     /// The agents of other owners that keep child tasks of the conversation's turns. Lists at most 1,000 agents. Absent if
     /// there are none, or if the caller is an end user.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -127,9 +130,10 @@ pub struct RemovedConversationResponse {
 }
 
 impl RemovedConversationResponse {
-    pub(crate) fn new(sellers: Vec<AgentId>) -> Self {
+    pub(crate) fn new(sellers: Vec<AgentId>, schedules: usize) -> Self {
         Self {
             removed: true,
+            schedules_deleted: (schedules > 0).then_some(schedules),
             lists_truncated: is_any_list_full(&sellers, &[]),
             remaining_with_sellers: sellers,
         }

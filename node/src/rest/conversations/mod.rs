@@ -183,9 +183,9 @@ pub async fn remove(
         AccountOrEndUser::Account(_) => app.erasure.sellers_in(id).await?,
         AccountOrEndUser::EndUser(_) => Vec::new(),
     };
-    app.core.conversations.delete(id).await?;
+    let schedules = app.core.conversations.delete(id).await?;
 
-    let response = ApiResponse::ok(&RemovedConversationResponse::new(sellers))?;
+    let response = ApiResponse::ok(&RemovedConversationResponse::new(sellers, schedules))?;
     Ok(response.with_audited_record(oldest_turn.map(IdentifyingRecord::Task)))
 }
 

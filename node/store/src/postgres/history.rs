@@ -366,6 +366,14 @@ impl HistoryKeeper {
         Ok(report.map_or(CommitLoss::None, |report| report.loss))
     }
 
+    /// Returns whether the database lacks the proof that the last other processes have closed the store.
+    pub async fn has_unfinished_writer(&self, pool: &PostgresPool) -> StoreResult<bool> {
+        pool.run_idempotent(|connection| async move {
+            testimony::has_unfinished_writer(&Sql::Postgres(&connection), self.writer).await
+        })
+        .await
+    }
+
     /// Records that this process commits nothing more.
     pub async fn sign_off(&self, pool: &PostgresPool) -> StoreResult<()> {
         pool.run_idempotent(|connection| async move {

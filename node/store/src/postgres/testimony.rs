@@ -103,6 +103,15 @@ pub async fn active_writers(sql: &Sql<'_>, at_ms: u64) -> Result<Vec<u64>, SqlFa
         .await
 }
 
+/// Returns whether one of the last processes to write, apart from `own_writer`, has not closed the store.
+pub async fn has_unfinished_writer(sql: &Sql<'_>, own_writer: u64) -> Result<bool, SqlFailure> {
+    let select_last_write = "SELECT coalesce(extract(epoch FROM max(at)) * 1000, 0)::bigint
+        FROM writes WHERE writer <> ?1";
+    let last_write_ms = sql.count(select_last_write, &values![own_writer]).await?;
+    let writers = active_writers(sql, last_write_ms).await?;
+    Ok(writers.iter().any(|writer| *writer != own_writer))
+}
+
 /// Records that the process `writer` commits nothing more, so that no node waits for its testimony.
 pub async fn sign_off(sql: &Sql<'_>, writer: u64) -> Result<(), SqlFailure> {
     let insert = "INSERT INTO writes (writer, number) VALUES (?1, ?2) ON CONFLICT DO NOTHING";

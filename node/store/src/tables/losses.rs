@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::losses::{LossStore, TroubledAccounts};
-use muster_protocol::base::ids::{AppId, WebhookId};
+use muster_protocol::base::ids::{AppId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{LostEvents, first_attempt_due_ms};
 
@@ -49,6 +49,15 @@ pub async fn discard_deliveries(
 
     let delete = format!("DELETE FROM deliveries WHERE {condition}");
     sql.execute(&delete, params).await
+}
+
+/// Takes back the loss of a delivery that was discarded while its request was under way, and that has
+/// arrived. This has no effect once [`move_to_totals`] has taken the row.
+pub async fn retract(sql: &Sql<'_>, delivery: DeliveryId) -> Result<(), SqlFailure> {
+    // The caller has locked the webhook, so waiting for `move_to_totals` could deadlock.
+    let delete = "DELETE FROM lost_deliveries WHERE id = ANY(ARRAY(
+        SELECT id FROM lost_deliveries WHERE id = ?1 FOR UPDATE SKIP LOCKED))";
+    sql.defer(delete, &values![delivery]).await
 }
 
 /// Adds lost events to a webhook's totals. Returns whether the webhook exists.

@@ -169,17 +169,20 @@ async fn finish_recovery(sql: &Sql<'_>) -> Result<(), SqlFailure> {
 
 impl SqlStore {
     /// Records that a stopped PostgreSQL database was moved with all its data, so that no node
-    /// takes the move for a restore. An embedded store needs no such record.
+    /// takes the move for a restore. An embedded store needs no such record. Returns whether the
+    /// database may have been copied before all nodes had stopped.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn mark_moved(&self) -> StoreResult<()> {
-        match &self.database {
-            Backend::Embedded(_) => Ok(()),
-            Backend::Postgres(database) => {
-                Box::pin(database.history.update(&database.pool, Occasion::Moved)).await
-            }
-        }
+    pub async fn mark_moved(&self) -> StoreResult<bool> {
+        let Backend::Postgres(database) = &self.database else {
+            return Ok(false);
+        };
+
+        let may_lack_writes =
+            Box::pin(database.history.has_unfinished_writer(&database.pool)).await?;
+        Box::pin(database.history.update(&database.pool, Occasion::Moved)).await?;
+        Ok(may_lack_writes)
     }
 
     /// Only warns, because a copy may just as well be a move that has lost nothing.

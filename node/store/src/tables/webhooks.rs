@@ -565,8 +565,11 @@ pub async fn record_attempt(
             give_up(sql, webhook, "id = ?1", *delivery.as_bytes(), attempted_at).await?;
         }
         WebhookAttemptOutcome::Delivered => {
-            sql.execute("DELETE FROM deliveries WHERE id = ?1", &values![delivery])
-                .await?;
+            // A receiver may erase the event's task before it responds.
+            let delete = "DELETE FROM deliveries WHERE id = ?1";
+            if sql.execute(delete, &values![delivery]).await? == 0 {
+                losses::retract(sql, delivery).await?;
+            }
         }
         WebhookAttemptOutcome::Retry(at) => {
             let retry = "UPDATE deliveries SET attempts = ?1, due_at = ?2 WHERE id = ?3";

@@ -147,6 +147,10 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             for warning in config.retention_warnings() {
                 report.warn("retention", warning, config::RETENTION_ADVICE);
             }
+            if config.forgets_keys_early() {
+                let [detail, advice] = config::FORGOTTEN_KEYS_WARNING;
+                report.warn("retention", detail, advice);
+            }
 
             check_registration(&config, &mut report);
             if config.exposes_metrics() {

@@ -15,7 +15,7 @@ use crate::tables::tasks::boundary;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::selection::is_disputed;
 
-/// The maximum number of tasks in review that are read to find those that can be disputed.
+/// The maximum number of tasks in review that one query reads.
 const REVIEWED_TASKS_MAX: usize = 1_000;
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
@@ -69,9 +69,9 @@ fn with_erased_tree(condition: &str) -> String {
     let root_side = boundary::side("tasks");
     let child_side = boundary::side("c");
     format!(
-        "WITH RECURSIVE tree (id, side, escrow) AS (
-            SELECT id, {root_side}, escrow FROM tasks WHERE {condition}
-            UNION ALL SELECT c.id, tree.side, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
+        "WITH RECURSIVE tree (id, side, escrow, ended_at) AS (
+            SELECT id, {root_side}, escrow, ended_at FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, tree.side, c.escrow, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
                 WHERE {child_side} = tree.side)"
     )
 }
@@ -92,31 +92,39 @@ pub async fn find_disputed_tasks(
     sql.many(&query, &values, |row| row.take()).await
 }
 
-/// Returns some of the tasks that erasing the selection would delete, and that can still be disputed.
+/// Returns the tasks that erasing the selection would delete, and that can still be disputed. The list
+/// is complete unless it has [`LISTED_RECORDS_MAX`] entries.
 pub async fn find_disputable_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
 ) -> Result<Vec<TaskId>, SqlFailure> {
     let (condition, values) = selection_condition(selection);
-    let select_held = format!(
-        "{} SELECT id FROM tree WHERE escrow = 'held' LIMIT {REVIEWED_TASKS_MAX}",
+    let select_in_review = format!(
+        "{} SELECT id FROM tree WHERE escrow = 'held' AND ended_at IS NOT NULL",
         with_erased_tree(condition)
     );
-    let held: Vec<TaskId> = sql.many(&select_held, &values, |row| row.take()).await?;
-    if held.is_empty() {
-        return Ok(held);
-    }
+    let in_review: Vec<TaskId> = sql
+        .many(&select_in_review, &values, |row| row.take())
+        .await?;
 
     let select_tasks = format!(
         "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id",
         *WITHOUT_INPUT
     );
-    let mut tasks = sql
-        .many(&select_tasks, &id_list_parameter(&held), read_task)
-        .await?;
-    tasks.retain(|task| task.disputable_until().is_some());
-    tasks.truncate(LISTED_RECORDS_MAX);
-    Ok(tasks.iter().map(|task| task.id).collect())
+    let mut disputable = Vec::new();
+    for page in in_review.chunks(REVIEWED_TASKS_MAX) {
+        let mut tasks = sql
+            .many(&select_tasks, &id_list_parameter(page), read_task)
+            .await?;
+        tasks.retain(|task| task.disputable_until().is_some());
+        disputable.extend(tasks.iter().map(|task| task.id));
+        if disputable.len() >= LISTED_RECORDS_MAX {
+            break;
+        }
+    }
+
+    disputable.truncate(LISTED_RECORDS_MAX);
+    Ok(disputable)
 }
 
 /// Returns the next page of the ids of an account's ledger entries.

@@ -22,10 +22,9 @@ use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId, 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::payment::RequestHash;
 
 use super::idempotency;
-use super::tasks::{erased_keys, retries};
+use super::tasks::retries;
 use crate::sql::{Value, transaction, values};
 use crate::{Backend, SqlStore};
 
@@ -135,11 +134,6 @@ impl ErasureStore for SqlStore {
         accounts: Vec<AccountId>,
     ) -> StoreResult<Option<UnsettledFunds>> {
         let find = transaction!(|sql| ledger::find_unsettled_money(sql, &accounts).await);
-        self.read(find).await
-    }
-
-    async fn is_key_of_erased_task(&self, key: RequestHash, now: Timestamp) -> StoreResult<bool> {
-        let find = transaction!(|sql| erased_keys::is_remembered(sql, &key, now).await);
         self.read(find).await
     }
 

@@ -9,7 +9,7 @@ use muster_actors::ports::store::erasure::{
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::{EVENTS_AFTER_ERASURE, without_content};
+use muster_protocol::webhooks::{WebhookEventKind, without_content};
 
 use super::id_list_parameter;
 use crate::catalog::{self, ErasureRule};
@@ -21,7 +21,7 @@ use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::usage::gaps::UsageGaps;
-use crate::tables::{files, idempotency, json_markers, messages};
+use crate::tables::{files, idempotency, json_markers, losses, messages};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -328,32 +328,31 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFail
     erase_legacy_deliveries(sql, tasks).await
 }
 
-/// Deletes the pending webhook deliveries about these tasks, except that [`EVENTS_AFTER_ERASURE`] only
-/// lose their content.
+/// Deletes the pending webhook deliveries about these tasks, and counts them as lost. A
+/// cancellation is still delivered, without its content, because the receiver may need it to release
+/// resources that the task reserved.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
-    let kept_events = EVENTS_AFTER_ERASURE
-        .iter()
-        .map(|kind| kind.as_str())
-        .collect();
-    let values = [Value::ids(tasks.iter().copied()), Value::Texts(kept_events)];
-    sql.defer(
-        "DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ALL(?2)",
-        &values,
-    )
-    .await?;
+    let values = values![
+        Value::ids(tasks.iter().copied()),
+        WebhookEventKind::TaskCancelled.as_str()
+    ];
+    let select_any = "SELECT 1 FROM deliveries WHERE subject = ANY(?1) LIMIT 1";
+    if !sql.exists(select_any, &values[..1]).await? {
+        return Ok(());
+    }
+    losses::discard_deliveries(sql, "subject = ANY(?1) AND event <> ?2", &values).await?;
 
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
-        let event: String = row.take()?;
         let data = row
             .cell()?
             .json_or("{}", Damage::somewhere_in("deliveries"))
             .unwrap_or_else(Json::null);
-        Ok(Vec::from(values![id, without_content(&event, &data)]))
+        Ok(Vec::from(values![id, without_content(&data)]))
     };
     let blanked = sql
         .many(
-            "SELECT id, event, data FROM deliveries WHERE subject = ANY(?1)",
+            "SELECT id, data FROM deliveries WHERE subject = ANY(?1)",
             &values[..1],
             read,
         )

@@ -250,7 +250,7 @@ async fn decide(
         locks::lock_for_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, agents_without_claim_count),
-        idempotency_keys::look_up(sql, batch),
+        idempotency_keys::look_up(sql, &batch.new_jobs, batch.now),
     )
     .await?;
 

@@ -1,19 +1,18 @@
-//! Looks up the idempotency keys of the new tasks in a batch (one transaction that stores many
-//! tasks). The column `tasks.request` holds the hash of the key.
+//! Looks up the idempotency keys of new queued tasks.
+//! The column `tasks.request` holds the hash of the key.
 
 use std::collections::{HashMap, HashSet};
 
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::queues::batch::Batch;
-use muster_protocol::tasks::lifecycle::job::FormerKeyHolder;
+use muster_protocol::tasks::lifecycle::job::{FormerKeyHolder, Job};
 use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::tasks::erased_keys::SELECT_REMEMBERED;
 
-/// The keys of a batch that stored tasks already had.
+/// The keys of new tasks that stored tasks already had.
 #[derive(Default)]
 pub struct KnownKeys {
     pub used: HashSet<RequestHash>,
@@ -23,17 +22,20 @@ pub struct KnownKeys {
 
 /// Finds the keys that stored tasks already have, and releases the expired ones for reuse. The key
 /// of a child task never expires.
-pub async fn look_up(sql: &Sql<'_>, batch: &Batch) -> Result<KnownKeys, SqlFailure> {
-    let keys = batch
-        .new_jobs
+pub async fn look_up(
+    sql: &Sql<'_>,
+    new_jobs: &[Job],
+    now: Timestamp,
+) -> Result<KnownKeys, SqlFailure> {
+    let keys = new_jobs
         .iter()
         .filter_map(|job| job.task()?.payment.request_hash.as_ref());
-    let oldest_valid = batch.now.plus_ms(-KEY_RETENTION_MS);
+    let oldest_valid = now.plus_ms(-KEY_RETENTION_MS);
     let keys: Vec<_> = keys
         .map(|key| Vec::from(values![key, oldest_valid]))
         .collect();
 
-    // One statement looks in both tables, because most batches have keys. It returns no task for the
+    // One statement looks in both tables, because most tasks have keys. It returns no task for the
     // key of an erased task, and no time for the key of a child.
     let query = format!(
         "SELECT ?1::bytea, (SELECT id FROM tasks WHERE request = ?1),

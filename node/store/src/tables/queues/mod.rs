@@ -12,7 +12,7 @@ mod batch;
 mod blocked;
 mod consumer_groups;
 mod firings;
-mod idempotency_keys;
+pub(crate) mod idempotency_keys;
 mod reads;
 mod takeovers;
 mod workers;

@@ -4,10 +4,8 @@
 //! The hashes of the keys are stored in `keyed_requests`, whose rows are purged after the same period.
 //! A row is recognized by a `fingerprint` that equals its `key`, which no HTTP request can have.
 
-use muster_protocol::base::idempotency::{KEY_RETENTION_MS, KeyState};
+use muster_protocol::base::idempotency::KeyState;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Sql, SqlFailure, Value, values};
 
@@ -28,14 +26,4 @@ pub async fn remember(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure>
         KeyState::Completed.as_str()
     ];
     sql.defer(insert, &parameters).await
-}
-
-pub async fn is_remembered(
-    sql: &Sql<'_>,
-    key: &RequestHash,
-    now: Timestamp,
-) -> Result<bool, SqlFailure> {
-    let oldest_valid = now.plus_ms(-KEY_RETENTION_MS);
-    sql.exists(SELECT_REMEMBERED, &values![key, oldest_valid])
-        .await
 }

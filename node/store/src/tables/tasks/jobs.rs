@@ -21,7 +21,9 @@ mod strikes;
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::CREATED_EPOCH;
+use muster_actors::ports::store::{CREATED_EPOCH, StoreError};
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling::{returned_message, returned_tag_id};
@@ -33,9 +35,10 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{ASKED_PROVIDER, error_tag_ids, side_tag_value, tag_id};
 use muster_protocol::webhooks::WebhookEvent;
 
+use super::erased_keys::SELECT_REMEMBERED;
 use super::{cleanups, columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
-use crate::sql::{CombinedWrites, Dialect, Sql, SqlFailure, values};
+use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, values};
 use crate::tables::agents::outcomes;
 use crate::tables::agents::outcomes::OutcomeSnapshot;
 use crate::tables::money::ledger;
@@ -150,14 +153,7 @@ async fn write_common_rows(
             "0"
         };
 
-        let query = format!(
-            "SELECT EXISTS ({}), {version}",
-            webhooks::SELECT_ANY_WEBHOOK
-        );
-        return Ok(writes
-            .run_with(sql, &query, |row| row.take())
-            .await?
-            .unwrap_or(false));
+        return run_with_checks(sql, &writes, jobs, version, now).await;
     };
 
     let mut condition = format!("{} = ?1", rules_version::VERSION);
@@ -170,6 +166,45 @@ async fn write_common_rows(
     writes
         .run_if(sql, Some((&condition, rules_version)))
         .await?;
+    Ok(has_webhooks)
+}
+
+/// Runs the writes of a transaction that has no cached facts, and returns whether any webhook exists.
+/// The same statement evaluates `version`, and looks up the key of a new direct task.
+///
+/// # Errors
+/// Fails with `answer_not_kept` if an erased task had that key. A direct task cannot hold
+/// the warning about this, so the caller has to store the task again with a queue record.
+async fn run_with_checks(
+    sql: &Sql<'_>,
+    writes: &CombinedWrites<'_>,
+    jobs: &[Job],
+    version: &str,
+    now: Timestamp,
+) -> Result<bool, SqlFailure> {
+    let mut is_key_erased = "false".to_owned();
+    let mut parameters = Vec::new();
+    if let [job] = jobs
+        && job.is_direct()
+        && let Some(task) = &job.as_created
+        && let Some(key) = &task.payment.request_hash
+    {
+        is_key_erased = format!("EXISTS ({SELECT_REMEMBERED})");
+        parameters.extend(values![key, now.plus_ms(-KEY_RETENTION_MS)]);
+    }
+
+    let query = format!(
+        "SELECT EXISTS ({}), {is_key_erased}, {version}",
+        webhooks::SELECT_ANY_WEBHOOK
+    );
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let found: Option<(bool, bool)> = writes.run_with(sql, &query, &parameters, read).await?;
+
+    let (has_webhooks, reuses_erased_key) = found.unwrap_or_default();
+    if reuses_erased_key {
+        let refusal = Box::new(ErrorCode::AnswerNotKept.into());
+        return Err(StoreError::Refused(refusal).into());
+    }
     Ok(has_webhooks)
 }
 

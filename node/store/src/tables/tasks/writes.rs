@@ -8,20 +8,21 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::future::{BoxFuture, try_join};
+use futures_util::future::BoxFuture;
 use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
-use muster_protocol::tasks::lifecycle::job::{FormerKeyHolder, Job};
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
-use super::{erased_keys, stream_output};
+use super::stream_output;
 use crate::sql::{Sql, SqlFailure, values};
+use crate::tables::queues::idempotency_keys;
 use crate::tables::webhooks;
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.
@@ -53,15 +54,10 @@ pub async fn create_job(
     if !job.is_direct()
         && let Some(key) = &task.payment.request_hash
     {
-        let (old_task, was_erased) = try_join(
-            release_expired_key(sql, &task),
-            erased_keys::is_remembered(sql, key, task.created_at),
-        )
-        .await?;
-        if let Some(old_task) = old_task {
-            job.warn_of_expired_key(FormerKeyHolder::Old(old_task));
-        } else if was_erased {
-            job.warn_of_expired_key(FormerKeyHolder::Erased);
+        let look_up = idempotency_keys::look_up(sql, std::slice::from_ref(&job), task.created_at);
+        let known_keys = Box::pin(look_up).await?;
+        if let Some(earlier) = known_keys.expired.get(key) {
+            job.warn_of_expired_key(*earlier);
         }
     }
 
