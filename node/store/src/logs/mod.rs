@@ -13,7 +13,7 @@
 //! # Writing
 //! Chunks that trickle in, as a model's tokens do, wait until 3 ms after the previous commit of
 //! such chunks, so that more of them share a commit. A stream's first chunk and bursts of chunks do
-//! not wait. On SQLite, one commit includes up to 256 KiB of large appends, and other writes may
+//! not wait. On SQLite, one commit includes up to 128 KiB of large appends, and other writes may
 //! overtake the remaining large appends.
 //!
 //! On PostgreSQL, a stream's first few appends lock the stream's row. Normally the second append

@@ -63,8 +63,12 @@ impl QueuedWrite {
 
 /// The limit on the total size of the large appends in one transaction. Further large appends wait
 /// for a later transaction.
-const LARGE_APPENDS_BYTES: usize = 256 * 1024;
+const LARGE_APPENDS_BYTES: usize = 128 * 1024;
 const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
+/// After large appends of this total size, the write-ahead log is copied into the database before
+/// it is full. All writes wait for that copy. A long log only saves work for pages that change
+/// repeatedly, and large appends fill new pages.
+const EARLY_CHECKPOINT_BYTES: usize = 512 * 1024;
 
 /// Returns a filter that decides which queued writes join a batch. The filter limits the total size
 /// of large appends, and leaves the excess for a later batch. A flood of large chunks would
@@ -143,6 +147,7 @@ impl SqliteWriter {
             journal,
             needs_reload: false,
             clear_requests: Vec::new(),
+            large_append_bytes: 0,
         };
 
         let thread = std::thread::Builder::new()
@@ -200,6 +205,8 @@ struct WriterThread {
     /// Pending requests to clear the journal. Each request is paired with a journal row id, and is
     /// complete once all rows below that id have been deleted.
     clear_requests: Vec<(i64, Reply<bool, StoreError>)>,
+    /// The size of the large appends since the last early checkpoint.
+    large_append_bytes: usize,
 }
 
 impl WriterThread {
@@ -233,9 +240,15 @@ impl WriterThread {
             }
 
             let batch = timer.block_on(batches.next(large_append_filter()));
+            let sizes = batch.iter().map(|write| write.weight().bytes);
+            self.large_append_bytes += sizes
+                .filter(|size| *size > SMALL_APPEND_BYTES_MAX)
+                .sum::<usize>();
+
             // After a failed commit, stop compacting while idle, so that the failure is not retried
             // in a busy loop.
             compacts_while_idle &= self.commit(batch);
+            self.checkpoint_after_large_appends();
             self.complete_clear_requests();
             let is_clearing = !self.clear_requests.is_empty();
             compacts_while_idle |= is_clearing;
@@ -243,6 +256,19 @@ impl WriterThread {
         }
 
         self.shut_down();
+    }
+
+    fn checkpoint_after_large_appends(&mut self) {
+        if self.large_append_bytes < EARLY_CHECKPOINT_BYTES {
+            return;
+        }
+
+        self.large_append_bytes = 0;
+        let connection = self.connection.lock();
+        if let Err(error) = connection.execute_batch("PRAGMA wal_checkpoint(PASSIVE)") {
+            // The log keeps the data, and SQLite tries again when the log is full.
+            tracing::debug!(%error, "an early WAL checkpoint failed");
+        }
     }
 
     fn complete_clear_requests(&mut self) {

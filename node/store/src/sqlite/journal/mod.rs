@@ -13,8 +13,8 @@
 //! Moving the chunks to the permanent tables is called *compaction*. A compaction goes through the
 //! memtable's tasks in the order of the tables' key, and is spread over many transactions. Each
 //! transaction moves at least twice as many bytes as it appends. The memtable therefore shrinks
-//! under any load, and exceeds its limit by only a few transactions' worth of chunks. Once all
-//! chunks have been moved, the old journal rows are deleted, a few in each transaction.
+//! under any load. Once all chunks have been moved, the old journal rows are deleted, a few in each
+//! transaction and faster than new rows arrive.
 //!
 //! A compaction starts when the memtable reaches `limits.store_journal_bytes_max`, or after a
 //! minute if the writer is idle. Some operations, such as opening a stream or ending a task, need
@@ -51,12 +51,12 @@ use crate::sql::{Sql, ready};
 const SLICE_BYTES_MIN: usize = 64 * 1024;
 /// The capacity that the row buffer retains between transactions.
 const ROW_BUFFER_RETAINED_BYTES: usize = 1024 * 1024;
-/// The number of journal rows that one transaction deletes. A compaction uses larger batches if it
-/// would otherwise need more than [`DELETE_TRANSACTIONS_MAX`] transactions.
-const DELETE_BATCH_ROWS: i64 = 64;
-/// A compaction spreads the deletion of its journal rows over no more than about this many
-/// transactions, because the next compaction cannot start until the rows are gone.
-const DELETE_TRANSACTIONS_MAX: i64 = 16;
+/// The size of the journal rows that one transaction deletes. SQLite overwrites deleted rows, so a
+/// large deletion would delay other writes as much as a large insertion.
+const DELETE_BYTES_MIN: usize = 512 * 1024;
+/// A transaction deletes at least this many times as many bytes as it appends. The next compaction
+/// cannot start until the rows are gone, so this limits how far the memtable grows meanwhile.
+const DELETED_PER_APPENDED_BYTE: usize = 4;
 /// An append of at least this size ([`StreamAppend::weight`]) fills entire table pages, so it
 /// bypasses the journal.
 const BYPASS_JOURNAL_BYTES: usize = 16 * 1024;
@@ -102,8 +102,8 @@ struct Compaction {
     /// Once the compaction has moved all its chunks, it deletes the journal rows with ids below
     /// this value.
     rows_end: i64,
-    /// The number of journal rows that each transaction deletes.
-    delete_batch_rows: i64,
+    /// The average size of those rows, which is at least 1.
+    row_bytes: usize,
 }
 
 impl ChunkJournal {
@@ -337,12 +337,13 @@ impl ChunkJournal {
         // Sort in descending order. Tasks are popped from the end, so they are then compacted in
         // the order of the table's key.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
-        self.bytes_since_compaction = 0;
-        let drop_rows = DELETE_BATCH_ROWS.max(rows / DELETE_TRANSACTIONS_MAX);
+
+        let journal_bytes = std::mem::take(&mut self.bytes_since_compaction);
+        let row_count = usize::try_from(rows).unwrap_or(usize::MAX);
         self.compaction = Some(Compaction {
             tasks,
             rows_end: self.next_row,
-            delete_batch_rows: drop_rows,
+            row_bytes: journal_bytes / row_count.max(1) + 1,
         });
     }
 
@@ -370,9 +371,9 @@ impl ChunkJournal {
         };
 
         if compaction.tasks.is_empty() {
-            let end = compaction
-                .rows_end
-                .min(self.first_row + compaction.delete_batch_rows);
+            let bytes = DELETE_BYTES_MIN.max(appended_bytes * DELETED_PER_APPENDED_BYTE);
+            let rows = i64::try_from(bytes.div_ceil(compaction.row_bytes)).unwrap_or(i64::MAX);
+            let end = compaction.rows_end.min(self.first_row.saturating_add(rows));
             database
                 .lock()
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")

@@ -329,7 +329,7 @@ proptest! {
             // A slice is taken before what its transaction appends is known to the memtable.
             subject.commit(bytes);
             let held = subject.bytes();
-            let most = bytes_max + largest * (usize::try_from(DELETE_TRANSACTIONS_MAX).unwrap() + 2);
+            let most = bytes_max + largest * 4;
             prop_assert!(held <= most, "{} bytes held", held);
         }
     }
@@ -340,7 +340,7 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
     let mut subject = Subject::new(usize::MAX);
     for seq in 1..=200 {
         subject
-            .append(appended(task(1), 1, vec![chunk(seq, None, 10)]))
+            .append(appended(task(1), 1, vec![chunk(seq, None, 10_400)]))
             .unwrap();
         subject.commit(0);
     }
@@ -356,12 +356,20 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
     assert_eq!(rows(&subject), 200);
     subject.journal.begin_compaction(true);
 
-    let mut counts = Vec::new();
-    while subject.journal.is_compacting() {
+    while rows(&subject) == 200 {
         subject.commit(0);
-        counts.push(rows(&subject));
     }
-    assert_eq!(counts, [200, 136, 72, 8, 0]);
+    assert_eq!(subject.bytes(), 0);
+    let deleted_while_idle = 200 - rows(&subject);
+    assert!((49..=51).contains(&deleted_while_idle));
+
+    // A transaction that appends more deletes more.
+    subject.commit(DELETE_BYTES_MIN / 2);
+    assert!((46..=54).contains(&rows(&subject)));
+
+    subject.commit(DELETE_BYTES_MIN / 2);
+    assert_eq!(rows(&subject), 0);
+    assert!(!subject.journal.is_compacting());
 }
 
 #[test]
