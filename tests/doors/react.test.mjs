@@ -98,7 +98,8 @@ test("a token is asked for once, and again shortly before its end or after a ref
 
 const tokenOf = (sub) => `app:h.${Buffer.from(JSON.stringify({ sub })).toString("base64url")}.s`;
 
-test("a check notices another user and a sign-out, but keeps the token in an outage and among guests", async () => {
+test("a check notices another user, warns if it gets no token, and stops among guests", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
   let source = () => tokenOf("ada");
   let changes = 0;
   const token = new Token(
@@ -111,16 +112,17 @@ test("a check notices another user and a sign-out, but keeps the token in an out
   for (const [next, expected] of [
     [() => tokenOf("ada"), [tokenOf("ada"), 0]],
     [() => assert.fail("down"), [tokenOf("ada"), 0]],
-    [() => tokenOf(`guest${guests++}`), [tokenOf("ada"), 0]],
     [() => tokenOf("bob"), [tokenOf("bob"), 1]],
-    [() => "Unauthorized", ["Unauthorized", 1]],
-    [() => tokenOf("ada"), [tokenOf("ada"), 2]],
-    [() => "Please sign in", ["unauthenticated", 2]],
+    [() => "Unauthorized", [tokenOf("bob"), 1]],
+    [() => "502 Bad Gateway", [tokenOf("bob"), 1]],
+    [() => tokenOf(`guest${guests++}`), [tokenOf("bob"), 1]],
+    [() => tokenOf(`guest${guests++}`), [tokenOf("bob"), 1]],
   ]) {
     source = next;
     token.checkUser({ holdsRequests: true });
-    assert.deepEqual([await token.current().catch(({ code }) => code), changes], expected);
+    assert.deepEqual([await token.current(), changes], expected);
   }
+  assert.deepEqual([warn.mock.callCount(), guests], [3, 2]);
 });
 
 test("requests wait for a check only when the first hook mounts", async (t) => {

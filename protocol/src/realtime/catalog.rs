@@ -84,7 +84,7 @@ pub const SERVER_FRAMES: &[FrameEntry] = &[
     frame(
         "ack",
         "Confirms that a request with a requestId succeeded.",
-        r#"{"type":"object","required":["type","requestId"],"properties":{"type":{"const":"ack"},"requestId":{"type":"string"},"id":{"type":"string","format":"uuid","description":"Id of a stored message, or of a question."},"seq":{"type":"integer","description":"The sequence number of the message. For a subscription, live messages start after this number."},"ts":{"type":"integer"},"recovered":{"type":"boolean","description":"Whether all messages after since were still available."},"group_created":{"const":true,"description":"The subscription has created its durable group, so no earlier message is queued for the group."}}}"#,
+        r#"{"type":"object","required":["type","requestId"],"properties":{"type":{"const":"ack"},"requestId":{"type":"string"},"id":{"type":"string","format":"uuid","description":"Id of a stored message, or of a question."},"seq":{"type":"integer","description":"The sequence number of the message. For a subscription, live messages start after this number."},"ts":{"type":"integer"},"recovered":{"type":"boolean","description":"Whether all messages after since were still available."},"group_created":{"const":true,"description":"The subscription has created its durable group, so the group has missed the messages that were published while it did not exist."}}}"#,
     ),
     frame(
         "error",

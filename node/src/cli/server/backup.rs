@@ -176,8 +176,9 @@ pub(crate) async fn mark_moved(config: &Config) -> Result<(), RunError> {
 
     crate::cli::print(if may_lack_writes {
         "The store is marked as moved, but it may lack the last writes, because it does not show that every node has shut \
-         down. If you killed a node before you copied the database, that is expected. Otherwise, copy the database \
-         again, or run `muster store mark-restored`, before you start the nodes."
+         down. That is expected if you killed a node before you copied the database, or if the nodes ran an older \
+         release. Otherwise, copy the database again, or run `muster store mark-restored`, before you start the \
+         nodes."
     } else {
         "The store is marked as moved. Start the nodes."
     });

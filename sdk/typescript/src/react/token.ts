@@ -1,6 +1,6 @@
 // Caches an end user's token until it expires or Muster rejects it, and notices when the user changes.
 
-import { MusterError, Unauthorized, Unavailable } from "../client/errors.js";
+import { MusterError, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/http/settings.js";
 
 /**
@@ -12,6 +12,9 @@ const MARGIN_MS = 10_000;
 const CHECK_AFTER_MS = 1_000;
 /** Requests wait at most this long for a check, because the cached token still works. */
 const CHECK_WAIT_MS = 3_000;
+const NO_TOKEN_WARNING =
+  "The `token` function gave Muster's client no token, so the client keeps using the previous one. If the user has " +
+  "signed out, create a new client.";
 
 /** Returns no claims if the token is unreadable. */
 function claimsOf(token: string): { exp?: number; sub?: string } {
@@ -46,6 +49,8 @@ export class Token {
   #mustAwaitCheck = false;
   #nextCheckTime = 0;
   #user: string | undefined;
+  /** Whether each call of the token function has named a new user. Further checks would only create more guests. */
+  #createsGuests = false;
   readonly #onUserChange: () => void;
 
   constructor(source: string | KeyFunction, onUserChange: () => void = () => {}) {
@@ -69,7 +74,7 @@ export class Token {
 
   /** Asks the token function who is signed in. Requests wait for the answer only if `holdsRequests` is true. */
   checkUser({ holdsRequests = false } = {}): void {
-    if (this.#user === undefined || this.#pendingFetch) return;
+    if (this.#user === undefined || this.#createsGuests || this.#pendingFetch) return;
     if (!holdsRequests && Date.now() < this.#nextCheckTime) return;
 
     this.#mustAwaitCheck ||= holdsRequests;
@@ -79,7 +84,6 @@ export class Token {
         clearTimeout(timer);
         resolve();
       };
-      // An outage of the backend is no reason to give up a valid token.
       this.#check().then(end, end);
     }).finally(() => {
       this.#pendingCheck = undefined;
@@ -90,24 +94,26 @@ export class Token {
 
   async #check(): Promise<void> {
     const user = await this.#signedInUser();
-    if (user === this.#user) return;
     if (user === undefined) {
-      this.#cached = undefined;
+      // A sign-out looks like an outage of the backend, which is no reason to give up a valid token.
+      console.warn(NO_TOKEN_WARNING);
       return;
     }
+    if (user === this.#user) return;
 
     // Some functions create a new guest on each call, and a check must not replace the page's guest.
     const token = await this.#key.current();
-    if (claimsOf(token).sub === user) this.#adopt(token);
+    const secondUser = claimsOf(token).sub;
+    if (secondUser === user) this.#adopt(token);
+    else this.#createsGuests = secondUser !== undefined && secondUser !== this.#user;
   }
 
-  /** Returns `undefined` if the token function returns something other than a token, as it does after a sign-out. */
+  /** Returns `undefined` if the token function fails, or returns something other than a token. */
   async #signedInUser(): Promise<string | undefined> {
     try {
       return claimsOf(await this.#key.current()).sub;
-    } catch (error) {
-      if (error instanceof Unauthorized) return undefined;
-      throw error;
+    } catch {
+      return undefined;
     }
   }
 

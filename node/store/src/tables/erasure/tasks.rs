@@ -390,11 +390,9 @@ pub async fn erase_legacy_deliveries(
     if delivery_ids.is_empty() {
         return Ok(());
     }
-    sql.defer(
-        "DELETE FROM deliveries WHERE id = ANY(?1)",
-        &[Value::Ids(delivery_ids)],
-    )
-    .await
+    losses::discard_deliveries(sql, "id = ANY(?1)", &[Value::Ids(delivery_ids)])
+        .await
+        .map(drop)
 }
 
 /// Locks tasks and their streams. If another transaction is saving an API response about one of the

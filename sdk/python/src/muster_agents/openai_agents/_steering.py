@@ -71,6 +71,7 @@ class Steering:
         self._steps = steps
         self._view = view
         self._messages: list[_Message] = []
+        self._has_own_input_filter = False
         # Guardrails need the run's context wrapper, which the SDK does not give to an input filter.
         self.context: RunContextWrapper[Any] = RunContextWrapper(None)
 
@@ -80,6 +81,7 @@ class Steering:
         If the application has its own input filter, that filter runs afterwards and sees the messages.
         """
         config: RunConfig = options["run_config"]
+        self._has_own_input_filter = config.call_model_input_filter is not None
         sends_only_new_items = any(options.get(name) for name in _SERVER_HISTORY_OPTIONS)
 
         async def add_messages(data: CallModelData[Any]) -> ModelInputData:
@@ -117,7 +119,7 @@ class Steering:
             return handoff_filter
 
         def warn_and_filter(data: Any) -> Any:
-            if self._messages:
+            if self._messages and not self._has_own_input_filter:
                 self._steps.task._attempt.warn(warnings.handoff_filter_bypassed(option))
             return handoff_filter(data)
 
