@@ -371,7 +371,8 @@ impl ChunkJournal {
         };
 
         if compaction.tasks.is_empty() {
-            let bytes = DELETE_BYTES_MIN.max(appended_bytes * DELETED_PER_APPENDED_BYTE);
+            let bytes =
+                DELETE_BYTES_MIN.max(appended_bytes.saturating_mul(DELETED_PER_APPENDED_BYTE));
             let rows = i64::try_from(bytes.div_ceil(compaction.row_bytes)).unwrap_or(i64::MAX);
             let end = compaction.rows_end.min(self.first_row.saturating_add(rows));
             database

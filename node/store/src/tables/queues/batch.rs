@@ -31,7 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, idempotency_keys, takeovers, workers};
+use super::{blocked, takeovers, workers};
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
@@ -40,7 +40,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, descendants, events, holds, steps, waits};
+use crate::tables::tasks::{cleanups, descendants, events, holds, idempotency_keys, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.

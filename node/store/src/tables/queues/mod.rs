@@ -12,7 +12,6 @@ mod batch;
 mod blocked;
 mod consumer_groups;
 mod firings;
-pub(crate) mod idempotency_keys;
 mod reads;
 mod takeovers;
 mod workers;

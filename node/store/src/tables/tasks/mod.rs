@@ -19,6 +19,7 @@ pub(crate) mod events;
 mod file_holds;
 pub(crate) mod hirings;
 pub(crate) mod holds;
+pub(crate) mod idempotency_keys;
 pub(crate) mod jobs;
 pub(crate) mod lists;
 pub(crate) mod missed_changes;

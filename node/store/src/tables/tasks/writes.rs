@@ -20,9 +20,8 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
-use super::stream_output;
+use super::{idempotency_keys, stream_output};
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::queues::idempotency_keys;
 use crate::tables::webhooks;
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.

@@ -9,8 +9,8 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::{FormerKeyHolder, Job};
 use muster_protocol::tasks::record::payment::RequestHash;
 
+use super::erased_keys::SELECT_REMEMBERED;
 use crate::sql::{Row, Sql, SqlFailure, values};
-use crate::tables::tasks::erased_keys::SELECT_REMEMBERED;
 
 /// The keys of new tasks that stored tasks already had.
 #[derive(Default)]
