@@ -184,17 +184,6 @@ describe("clients", () => {
     assert.deepEqual([...oldest.messages, ...newest.messages].map(uiText), chat.messages.map(uiText));
   });
 
-  test("a Chat Completions client gets a link to the worker's file", async () => {
-    const fleet = await world.fleet();
-    const file = { type: "file", url: "https://example.test/a.pdf", media_type: "application/pdf", name: "a.pdf" };
-    await scriptedWorker(fleet, { scripts: { report: ({ write }) => write("Here.", file) } });
-
-    const doors = await doorsOf(fleet);
-    const { choices } = await doors.openai().chat.completions.create(doors.completion("report"));
-    const link = { url: file.url, title: "a.pdf", start_index: 5, end_index: 5 };
-    assert.deepEqual(choices[0].message.annotations, [{ type: "url_citation", url_citation: link }]);
-  });
-
   test("an AG-UI client is told if its answer came after a different one, or after the task's end", async () => {
     const { doors, fleet, worker } = await setUp("ada");
     async function ignoredAfter(closeQuestion, payload, followUp) {

@@ -46,8 +46,13 @@ export const CLEANUP_CASES = {
         const task = await begin(project, [REPORT_OUTCOME, BEGAN, instruction], { conversation });
         if (instruction === WAIT) await project.parked(task);
         await (conversation ? project.client.conversation(conversation).delete() : task.cancel());
-        const [[id, status, output, error], ...others] = await outputsOf(project, task);
-        assert.deepEqual([id, status, output, others], [task.id, "cancelled", null, []]);
+        const [cleanup, ...others] = await cleanupsOf(project, task);
+        assert.deepEqual([cleanup.status, others], ["completed", []]);
+        // A periodic job erases the completed cleanups of a deleted conversation, and may already have done so.
+        if (conversation && cleanup.output === null) continue;
+
+        const [id, status, output, error] = cleanup.output;
+        assert.deepEqual([id, status, output], [task.id, "cancelled", null]);
         if (conversation) assert.equal(error, null);
       }
     }

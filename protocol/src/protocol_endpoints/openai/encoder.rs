@@ -152,9 +152,8 @@ impl CompletionEncoder {
         );
     }
 
-    /// Returns the citations that came from other protocols, and links to the worker's files, for
-    /// which this protocol has no other place. They are all sent in one chunk, because clients keep
-    /// only the last list of annotations that they receive.
+    /// Returns the citations that came from other protocols. They are all sent in one chunk,
+    /// because clients keep only the last list of annotations that they receive.
     fn annotations(&self, parts: &[StreamPart]) -> Vec<Object> {
         let mut annotations = Vec::new();
         let mut text_start = 0;
@@ -166,14 +165,6 @@ impl CompletionEncoder {
             if part.is_answer_text() && !is_model_refusal(part) {
                 text_start = text_end;
                 text_end += part.text().chars().count();
-            } else if part.kind == PartKind::File {
-                let link = object! {
-                    "url": part.get("url"),
-                    "title": part.string("name").unwrap_or_else(|| "file".into()),
-                    "start_index": text_end,
-                    "end_index": text_end,
-                };
-                annotations.push(object! { "type": URL_CITATION, "url_citation": link });
             } else if OPENAI.raw_event(part).is_none() {
                 for citation in citations_in(part)
                     .into_iter()
