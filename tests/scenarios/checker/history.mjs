@@ -73,7 +73,13 @@ export class History {
   /** The cleanup tasks that had been seen up to an entry, each in its latest state. */
   cleanupsUpTo({ index }) {
     const seen = this.entries.slice(0, index + 1).flatMap(({ cleanups = [] }) => cleanups);
-    return [...new Map(seen.map((cleanup) => [cleanup.id, cleanup])).values()];
+    const latest = new Map(seen.map((cleanup) => [cleanup.id, cleanup]));
+    return [...latest.values()].map((cleanup) => ({ ...cleanup, op: cleanup.op ?? this.#printedOperation(cleanup) }));
+  }
+
+  /** An erased task's cleanup loses its input once it has completed, so only its worker's lines still name its operation. */
+  #printedOperation({ id }) {
+    return this.entries.find(({ type, task }) => type === "returned" && task === id)?.op.split("/")[0];
   }
 
   /** A task in the first snapshot after an entry. It is undefined if the task was deleted, or if the run ended first. */
