@@ -12,7 +12,6 @@ import { PYTHON } from "../libraries/lib/project.mjs";
 import { testDoors } from "./lib/cases.mjs";
 import { a2aMessage, approve, contents, endsWith, readA2a, resume, say, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { inspecting } from "./lib/http.mjs";
-import { scriptedWorker } from "./lib/worker.mjs";
 import { doorsOf, start, withWorker } from "./lib/world.mjs";
 
 const world = onQueues();
