@@ -160,8 +160,8 @@ pub trait FileStore: Send + Sync + 'static {
     async fn file(&self, id: FileId, reader: Option<FileReader>)
     -> StoreResult<Option<StoredFile>>;
 
-    /// If the agent has access to the file as a worker, returns one of its open tasks for another client
-    /// than the file's. That task's client may have supplied the file's id.
+    /// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has
+    /// no open task of the file's client. That task's client may have supplied the file's id.
     async fn open_task_foreign_to_file(
         &self,
         file: FileId,

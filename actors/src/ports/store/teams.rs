@@ -27,8 +27,9 @@ pub trait TeamStore: Send + Sync + 'static {
         since: Timestamp,
     ) -> StoreResult<Option<Team>>;
     /// Stores the next version of a team and adds `entries`. To stay within `count_max` and
-    /// `bytes_max`, evicts the oldest messages, and then the oldest other entries, whose ids it
-    /// returns. Fails with `Conflict` if the stored version is not the preceding one.
+    /// `bytes_max`, evicts the oldest messages down to a floor, and then the oldest entries of any
+    /// kind. Returns the evicted entries that are not messages. Fails with `Conflict` if the stored
+    /// version is not the preceding one.
     async fn save_team(
         &self,
         team: Team,

@@ -61,12 +61,12 @@ impl UsageGaps {
     }
 }
 
-/// Returns the time of the first gap that may reach into the selection's period.
-pub(super) async fn first_in_period(
+/// Returns whether a gap may reach into the selection's period.
+pub(super) async fn any_in_period(
     sql: &Sql<'_>,
     owner: Option<[u8; 16]>,
     selection: &CommonTaskFilters,
-) -> Result<Option<i64>, SqlFailure> {
+) -> Result<bool, SqlFailure> {
     let owner = owner.unwrap_or(ALL_OWNERS);
     let from_ms = selection.created_after.unwrap_or_default().unix_ms();
     let before_ms = selection
@@ -75,10 +75,8 @@ pub(super) async fn first_in_period(
 
     // The deleted usage may have begun at any time of its day.
     let query = format!(
-        "SELECT min(at) FROM task_usage WHERE task = ?1 AND at >= ?2 AND at / {DAY_MS} * {DAY_MS} < ?3"
+        "SELECT 1 FROM task_usage WHERE task = ?1 AND at >= ?2 AND at / {DAY_MS} * {DAY_MS} < ?3 LIMIT 1"
     );
-    sql.one(&query, &values![owner, from_ms, before_ms], |row| {
-        row.take()
-    })
-    .await
+    sql.exists(&query, &values![owner, from_ms, before_ms])
+        .await
 }

@@ -219,8 +219,8 @@ pub async fn grouped_totals(
     }
 
     let selection = query.selection.clone();
-    let first_gap_ms = store
-        .read(transaction!(|sql| gaps::first_in_period(
+    let is_incomplete = store
+        .read(transaction!(|sql| gaps::any_in_period(
             sql, owner, &selection
         )
         .await))
@@ -233,6 +233,6 @@ pub async fn grouped_totals(
     };
     Ok(UsageTotals {
         sums: sums.into_iter().map(sum).collect(),
-        is_incomplete: first_gap_ms.is_some(),
+        is_incomplete,
     })
 }
