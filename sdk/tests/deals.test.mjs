@@ -1,4 +1,4 @@
-// Amounts, the vectors of docs/signing.md, and the bounds that a buyer and a seller keep against any opponent.
+// Amounts, the vectors of docs/protocol/payments.md, and the bounds that a buyer and a seller keep against any opponent.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -16,7 +16,7 @@ import {
   offerStatement,
 } from "../typescript/dist/client/agents/statements.js";
 
-const manual = readFileSync(new URL("../../docs/signing.md", import.meta.url), "utf8");
+const manual = readFileSync(new URL("../../docs/protocol/payments.md", import.meta.url), "utf8");
 const VECTORS = [...manual.matchAll(/signed by (A|B|the server):\s+```text\n([^`]+)\n```\s+Signature: `(.+?)`/g)];
 const SEEDS = { A: 1, B: 2, "the server": 3 };
 

@@ -15,7 +15,7 @@ from muster_agents._deals.statements import accept_statement, canonical_json, of
 from muster_agents._replay.outbox import Outbox
 from muster_agents._shared.amounts import format_amount, micros_of
 
-MANUAL = (Path(__file__).parents[2] / "docs/signing.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/protocol/payments.md").read_text()
 SESSION = "7c9e6679-7425-40de-944b-e07fc1f90ae7"
 SIGNER = "01a00000-0000-7000-8000-00000000000a"
 SEEDS = range(2_000)

@@ -1,4 +1,4 @@
-// The npm package as users get it: packed, installed into an empty folder, and run as docs/agents.md says.
+// The npm package as users get it: packed, installed into an empty folder, and run as docs/hosted-agents.md says.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -27,7 +27,7 @@ describe("the package muster-agents", { concurrency: true }, () => {
   });
 
   test("the guide's blocks lead from an empty folder to two browsers that share state", async (t) => {
-    const [build, ...blocks] = await codeBlocks("docs/agents.md", "Build a shared counter");
+    const [build, ...blocks] = await codeBlocks("docs/hosted-agents.md", "Build a shared counter");
     assert.match(
       build.code,
       /cargo build.*PACKAGE=\$\(scripts\/package npm\)/s,
@@ -77,7 +77,7 @@ describe("the package muster-agents", { concurrency: true }, () => {
   });
 
   test("the guide's agent of the marketplace does a task", async () => {
-    const [{ code }] = await codeBlocks("docs/agents.md", "Handle tasks and messages");
+    const [{ code }] = await codeBlocks("docs/hosted-agents.md", "Handle tasks and messages");
     await writeFile(temporary.file("shouter.mjs"), code);
     await world.host(temporary.file("shouter.mjs"));
     const { server, owner, agent } = world;

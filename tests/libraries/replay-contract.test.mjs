@@ -1,4 +1,4 @@
-// Runs the test vectors of docs/replay-contract.md: each library writes the stated records, and replays them unchanged.
+// Runs the test vectors of docs/protocol/replay-contract.md: each library writes the stated records, and replays them unchanged.
 
 import assert from "node:assert/strict";
 import { createHash, randomUUID } from "node:crypto";

@@ -7,13 +7,25 @@ import path from "node:path";
 import { test } from "node:test";
 import { codeBlocks, inRepository, manualPages, parseBlocks } from "../harness/manual.mjs";
 import clients from "./claims/clients.mjs";
+import durability from "./claims/durability.mjs";
+import fleets from "./claims/fleets.mjs";
+import frameworks from "./claims/frameworks.mjs";
 import operations from "./claims/operations.mjs";
 import project from "./claims/project.mjs";
 import protocols from "./claims/protocols.mjs";
 import workers from "./claims/workers.mjs";
 
 /** Each page lists its blocks in order, as [second-level heading, the blocks' languages, the test file or { cannotRun }]. */
-const CLAIMS = { ...clients, ...operations, ...project, ...protocols, ...workers };
+const CLAIMS = {
+  ...clients,
+  ...durability,
+  ...fleets,
+  ...frameworks,
+  ...operations,
+  ...project,
+  ...protocols,
+  ...workers,
+};
 
 /** These pages are generated from doc comments. The tests of the libraries check those examples. */
 const LIBRARY_REFERENCE = /^docs\/reference\/(python|typescript[\w-]*)\.md$/;

@@ -1,4 +1,4 @@
-// Follows docs/connect.md from top to bottom in one shell, and disturbs its programs. Each test builds on those before it.
+// Follows docs/protocol/sockets.md from top to bottom in one shell, and disturbs its programs. Each test builds on those before it.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -11,7 +11,7 @@ import { inRepository, INSTALL_MS, Terminal } from "../harness/manual.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { until } from "../harness/server.mjs";
 
-const PAGE = "docs/connect.md";
+const PAGE = "docs/protocol/sockets.md";
 
 describe(PAGE, () => {
   let terminal, proxy, browser, setup, key;
@@ -27,7 +27,7 @@ describe(PAGE, () => {
       MUSTER_QUEUE_GRACE_MS: "1000",
     });
     [proxy, browser] = [await Proxy.before(terminal), await launchBrowser()];
-    [setup] = await terminal.examples("docs/rest.md", "Walkthrough");
+    [setup] = await terminal.examples("docs/protocol/rest.md", "Walkthrough");
     await terminal.paste(`${setup}NODE_PID=$!`);
     key = await terminal.variable("CLIENT_KEY");
   });

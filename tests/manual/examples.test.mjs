@@ -25,11 +25,11 @@ const ready = (node) =>
 describe("the manual's examples", { concurrency: 2 }, () => {
   const { start } = trackServers();
 
-  test("docs/tasks.md: the stream is whole although a worker is killed", async (t) => {
+  test("docs/protocol/tasks.md: the stream is whole although a worker is killed", async (t) => {
     const terminal = await openTerminal(t, { MUSTER_QUEUE_GRACE_MS: "1000" });
     await cp(inRepository("examples/workers"), terminal.home.file("examples/workers"), { recursive: true });
-    await terminal.paste((await terminal.examples("docs/rest.md", "Walkthrough"))[0]);
-    const [commands] = await terminal.examples("docs/tasks.md", "Try it");
+    await terminal.paste((await terminal.examples("docs/protocol/rest.md", "Walkthrough"))[0]);
+    const [commands] = await terminal.examples("docs/protocol/tasks.md", "Try it");
     const printed = await terminal.paste(commands, INSTALL_MS);
     const chunks = [...printed.matchAll(/"content":"(.*?)"/g)].map(([, content]) => content);
     assert.equal(chunks.join("").trim(), /"text":"(.*?)"/.exec(commands)[1].toUpperCase());
@@ -135,8 +135,8 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     assert.equal(await terminal.paste("python3 verify.py"), "True\nFalse\n");
   });
 
-  test("docs/signing.md: the program produces the signature of the test vector", async () => {
-    const page = "docs/signing.md";
+  test("docs/protocol/payments.md: the program produces the signature of the test vector", async () => {
+    const page = "docs/protocol/payments.md";
     const [[program], [vector]] = [await codeBlocks(page, ""), await codeBlocks(page, "`payment.close`")];
     const inputs = `const seed = Buffer.alloc(32, 1), [, , channel, lastNonce, balanceA, balanceB] = ${JSON.stringify(vector.code.split("\n"))};`;
     const { signature } = await import(

@@ -67,7 +67,7 @@ describe("docs/realtime.md", () => {
 
   test("an app is made in a shell, and agents in Node and Python work for it", async () => {
     await symlink(path.resolve(binary()), path.join(folder, "muster"));
-    const walkthrough = await readFile(new URL("../../docs/rest.md", import.meta.url), "utf8");
+    const walkthrough = await readFile(new URL("../../docs/protocol/rest.md", import.meta.url), "utf8");
     const value = walkthrough.split("\n").find((line) => line.startsWith("value() {"));
     const { token: userToken } = await server.user();
     const agent = await server.agent({ owner: { token: userToken } });

@@ -20,7 +20,7 @@ describe("the REST walkthrough", () => {
     const blocks = await codeBlocks(page, heading);
     return blocks.filter(({ language }) => language === wanted).map(({ code }) => code.replaceAll(":4000", `:${port}`));
   }
-  const walkthrough = (language) => examples("docs/rest.md", "Walkthrough", language);
+  const walkthrough = (language) => examples("docs/protocol/rest.md", "Walkthrough", language);
   const run = async (program, args) =>
     (await promisify(execFile)(program, args, { cwd: home.folder, env, timeout: PATIENCE_MS })).stdout;
   const paste = (lines) => run("bash", ["-ec", lines]);
@@ -77,9 +77,9 @@ describe("the REST walkthrough", () => {
   });
 
   for (const [page, heading, expected] of [
-    ["docs/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
+    ["docs/protocol/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
     ["docs/reference/conversations.md", "Without a library", /"type":"text","text":"To Lisbon\.".*And when\?/],
-    ["docs/waiting.md", "Try it", /"state":\{"order":7\}.*"type":"answer".*"status":"completed"/],
+    ["docs/protocol/waiting.md", "Try it", /"state":\{"order":7\}.*"type":"answer".*"status":"completed"/],
     ["docs/reference/end-users.md", "Without a library", /"external_client":"user-17","title":"Where is my order\?"/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],

@@ -65,7 +65,7 @@ describe("one store, through an upgrade and a rollback", () => {
     await rules.set("older", { running: 5 });
     assert.equal((await rules.ask("PUT", "newer", { open: 5 })).error?.code, "UPGRADE_PENDING");
     await assert.rejects(staffToken(server, "Ada", "viewer"), /UPGRADE_PENDING/);
-    await terminal.paste((await terminal.examples("docs/operations.md", "Finalize an upgrade"))[0]);
+    await terminal.paste((await terminal.examples("docs/upgrade.md", "Finalize an upgrade"))[0]);
     await rules.set("newer", { open: 5 });
     await staffToken(server, "Ada", "viewer");
   });

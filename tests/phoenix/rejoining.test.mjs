@@ -128,9 +128,9 @@ describe("coming back with many topics", () => {
     assert.deepEqual(await reasons(socket, [`task:${id}`, `task:${id.toUpperCase()}`]), ["ok", "rate_limited"]);
   });
 
-  test("the reader that docs/streams.md shows has each chunk once, over lost connections", async () => {
+  test("the reader that docs/protocol/streams.md shows has each chunk once, over lost connections", async () => {
     await agents();
-    const page = await readFile(new URL("../../docs/streams.md", import.meta.url), "utf8");
+    const page = await readFile(new URL("../../docs/protocol/streams.md", import.meta.url), "utf8");
     const [shown] = /let last;[^]*?"output_stream"[^\n]*\n/.exec(page);
     const read = new Function("socket", "task", "got", shown.replace("…", "got.push(chunk);") + "return channel;");
     const task = await server.task(client, provider);

@@ -52,7 +52,7 @@ async function ask(socket) {
 
 describe("a project's folder", () => {
   const world = World.ofSuite(async () => {
-    const [bindings] = await codeBlocks("docs/projects.md", "Bindings");
+    const [bindings] = await codeBlocks("docs/cloudflare.md", "Bindings");
     const model = await listen(world, (request, response) => request.pipe(response));
     await world.hostProject(
       await copyWith(world, {

@@ -1,4 +1,4 @@
-// Follows docs/restore.md while workers and readers keep running.
+// Follows docs/backup.md while workers and readers keep running.
 
 import assert from "node:assert/strict";
 import { cp, rename } from "node:fs/promises";
@@ -20,7 +20,7 @@ const RESOLVE_REACT = `export const resolve = (name, context, next) =>
 register(`data:text/javascript,${encodeURIComponent(RESOLVE_REACT)}`);
 const { Follower } = await import("../../sdk/typescript/dist/react/task.js");
 
-const PAGE = "docs/restore.md";
+const PAGE = "docs/backup.md";
 const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
 
 /** Starts a node, and returns the manual's procedures for its store. */

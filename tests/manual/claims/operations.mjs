@@ -1,8 +1,8 @@
 // The tests that run the code blocks of the pages about running Muster.
 // ../code-blocks.test.mjs describes the format.
 
-const REST = "tests/manual/rest.test.mjs";
 const EXAMPLES = "tests/manual/examples.test.mjs";
+const REST = "tests/manual/rest.test.mjs";
 
 export default {
   "docs/cluster.md": [
@@ -16,7 +16,7 @@ export default {
     ["TLS and origins", "sh", EXAMPLES],
     ["Backup and restore", "sh", REST],
   ],
-  "docs/operations.md": [
+  "docs/upgrade.md": [
     ["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"],
     ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
   ],
@@ -25,7 +25,7 @@ export default {
     ["Sign in with OpenID Connect", "toml", "tests/console/oidc.test.mjs"],
   ],
   "docs/reference/postgresql.md": [["Migrating as a separate step", "sh", "tests/store/separate-migration.test.mjs"]],
-  "docs/restore.md": [
+  "docs/backup.md": [
     ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
     ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
     ["Snapshots", "sh", "tests/store/restore.test.mjs"],

@@ -753,7 +753,7 @@ pub async fn set_public_key(
                 (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
                 (Some(_), None) => {
                     let message = "is required to replace a public key. Sign the change with the old \
-                        private key. For the text to sign, see `agent.public_key` in docs/signing.md";
+                        private key. For the text to sign, see `agent.public_key` in docs/protocol/payments.md";
                     return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
                 }
                 (None, _) => {}

@@ -1,4 +1,4 @@
-//! Tests statements against the test vectors and `docs/signing.md`, and that invalid ones are
+//! Tests statements against the test vectors and `docs/protocol/payments.md`, and that invalid ones are
 //! rejected.
 
 use std::collections::HashMap;
@@ -232,9 +232,9 @@ fn documents_that_are_read_alike_have_one_hash() {
     }
 }
 
-/// The examples in `docs/signing.md` by purpose: signer, text, signature.
+/// The examples in `docs/protocol/payments.md` by purpose: signer, text, signature.
 fn examples() -> HashMap<&'static str, (&'static str, &'static str, &'static str)> {
-    let document = include_str!("../../../../docs/signing.md");
+    let document = include_str!("../../../../docs/protocol/payments.md");
     let sections = document.split("\n## `").skip(1).map(|section| {
         let (purpose, section) = section.split_once('`').unwrap();
         let (_, section) = section.split_once("Example, signed by ").unwrap();
@@ -250,7 +250,7 @@ fn the_examples_of_the_document_are_written_and_verified() {
     use crate::base::ids::AgentId;
     use crate::signing::{ServerKey, public_key_statement, signature_bytes};
 
-    let document = include_str!("../../../../docs/signing.md");
+    let document = include_str!("../../../../docs/protocol/payments.md");
     let [a, b, server] = [1, 2, 3].map(|byte| ServerKey::from_seed([byte; 32]));
     for key in [&a, &b, &server] {
         assert!(document.contains(&key.public().to_base64()));

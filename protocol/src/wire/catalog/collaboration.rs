@@ -12,7 +12,7 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
     pattern: "payment:{channel_id}",
     mounts: &[Mount::Main],
     description: "A payment channel. Only its two agents may join. The signed statements and their fields are \
-                  described in docs/signing.md.",
+                  described in docs/protocol/payments.md.",
     join_payload: EMPTY_OBJECT,
     join_reply: CHANNEL,
     inbound: &[

@@ -83,7 +83,7 @@ fn rows(page: &'static str, heading: &str) -> Vec<Vec<&'static str>> {
 #[test]
 fn the_table_of_topics_is_the_catalogs() {
     let rows = rows(
-        include_str!("../../../../docs/connect.md"),
+        include_str!("../../../../docs/protocol/sockets.md"),
         "## Topics and their sockets",
     );
     assert_eq!(rows.len(), TOPICS.len());

@@ -1,4 +1,4 @@
-"""Builds the texts that agents sign in price negotiations and messages, as docs/signing.md defines them.
+"""Builds the texts that agents sign in price negotiations and messages, as docs/protocol/payments.md defines them.
 
 The library builds these texts itself, so that a server cannot choose what is signed.
 

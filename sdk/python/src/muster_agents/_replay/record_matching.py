@@ -5,7 +5,7 @@ sequence, the nth step gets the nth record, whatever its arguments are. Once the
 step gets the record with the same *digest* (the hash of its arguments), or a new record.
 
 Steps that charge money or send a message (*effects*) have stricter rules, because they must not be repeated.
-"Matching" in docs/replay-contract.md has all the rules. This module does no I/O.
+"Matching" in docs/protocol/replay-contract.md has all the rules. This module does no I/O.
 """
 
 import math

@@ -2,7 +2,7 @@
 //!
 //! After a crash or a long wait, a handler runs again from its beginning, which is called a replay.
 //! Each operation, such as a step or a question, then gets its result from the record that an
-//! earlier attempt stored. Start with `engine`. `docs/replay-contract.md` specifies the records.
+//! earlier attempt stored. Start with `engine`. `docs/protocol/replay-contract.md` specifies the records.
 
 pub mod checkpoint;
 pub mod digests;

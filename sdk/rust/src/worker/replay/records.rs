@@ -173,7 +173,7 @@ pub struct Marks {
     pub scopes: BTreeMap<String, Option<String>>,
 }
 
-/// A step record. `docs/replay-contract.md` describes the fields.
+/// A step record. `docs/protocol/replay-contract.md` describes the fields.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {

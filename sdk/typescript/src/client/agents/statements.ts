@@ -1,5 +1,5 @@
 // Builds the texts that an agent signs in a negotiation or a message. They are built locally, so that the server cannot
-// make an agent sign something else. docs/signing.md has their format.
+// make an agent sign something else. docs/protocol/payments.md has their format.
 
 import { createHash } from "node:crypto";
 import { isFields } from "../values.js";
