@@ -78,9 +78,9 @@ describe("the REST walkthrough", () => {
 
   for (const [page, heading, expected] of [
     ["docs/protocol/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
-    ["docs/reference/conversations.md", "Without a library", /"type":"text","text":"To Lisbon\.".*And when\?/],
+    ["docs/conversations.md", "Without a library", /"type":"text","text":"To Lisbon\.".*And when\?/],
     ["docs/protocol/waiting.md", "Try it", /"state":\{"order":7\}.*"type":"answer".*"status":"completed"/],
-    ["docs/reference/end-users.md", "Without a library", /"external_client":"user-17","title":"Where is my order\?"/],
+    ["docs/end-users.md", "Without a library", /"external_client":"user-17","title":"Where is my order\?"/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],
     ["docs/node.md", "Backup and restore", /restored/],

@@ -128,7 +128,7 @@ pub struct StoreConfig {
     /// starts. Listing a role grants it nothing.
     pub trusted_roles: Vec<String>,
     /// Whether the node migrates the store when it starts. Turn this off if you run `muster migrate`
-    /// [as a separate step](reference/postgresql.md#migrating-as-a-separate-step). The node then
+    /// [as a separate step](cluster.md#migrating-as-a-separate-step). The node then
     /// does not start on a store that needs a migration.
     pub migrate: bool,
 }

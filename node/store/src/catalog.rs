@@ -2,7 +2,7 @@
 //! they count towards a storage quota. Retention, erasure, storage accounting and
 //! `muster store copy` all work from this list.
 //!
-//! A test fails for a table that is missing here or in `docs/reference/tables.md`.
+//! A test fails for a table that is missing here or in `docs/data.md`.
 
 #[cfg(test)]
 mod tests;

@@ -137,7 +137,7 @@ fn deleting_a_task_reads_no_whole_table() {
 fn the_manual_lists_every_table() {
     let page = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/tables.md"
+        "/../../docs/data.md"
     ))
     .unwrap();
     let rows: String = page
@@ -148,7 +148,7 @@ fn the_manual_lists_every_table() {
     for table in known(&ONLY_SQLITE).union(&known(&ONLY_POSTGRES)) {
         assert!(
             rows.contains(&format!("`{table}`")),
-            "docs/reference/tables.md says nothing of {table}"
+            "docs/data.md says nothing of {table}"
         );
     }
 }
