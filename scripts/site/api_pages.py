@@ -40,7 +40,7 @@ def _rest_overview(document: Json, names: list[str]) -> str:
     return paragraphs(
         "# REST API reference",
         prose(document["info"]["description"]),
-        "For a walkthrough with examples, see the [REST guide](../rest.md).",
+        "For a walkthrough with examples, see the [REST guide](../protocol/rest.md).",
         "\n".join(f"* [{name.capitalize()}]({name}.md)" for name in names),
         "## Credentials",
         table(("Name", "Header", "Description"), credentials),
@@ -116,7 +116,7 @@ def event_pages(document: Json) -> dict[str, str]:
     overview = paragraphs(
         "# Socket events reference",
         "These pages list the events that a client can send and receive on each topic. "
-        "The [socket guide](../connect.md) shows how to connect and join a topic with a Phoenix client. "
+        "The [socket guide](../protocol/sockets.md) shows how to connect and join a topic with a Phoenix client. "
         "The `/v1` endpoint uses [a separate protocol](../realtime.md).",
         "If the server rejects an event, the reply contains a code from the [error reference](../errors.md).",
         table(("Topic", "Description"), topics),

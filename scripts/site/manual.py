@@ -65,7 +65,7 @@ def title_of(text: str) -> str:
 
 
 def contents() -> dict[str, list[Entry]]:
-    """Returns the table of contents by section. Unlisted reference pages join "Detailed reference"."""
+    """Returns the table of contents by section."""
     sections = {}
     for section in read(CONTENTS).split("\n## ")[1:]:
         rows = re.findall(r"^\| \[(.+?)\]\((.+?)\) \| (.+) \|$", section, re.MULTILINE)
@@ -73,12 +73,6 @@ def contents() -> dict[str, list[Entry]]:
             Entry(title.replace("`", ""), posixpath.normpath(f"docs/{link}"), summary)
             for title, link, summary in rows
         ]
-    listed = {entry.source for entries in sections.values() for entry in entries}
-    sections["Detailed reference"] += [
-        Entry(title_of(read(source)), source)
-        for source in find("docs/reference/*.md")
-        if source not in listed
-    ]
     return sections
 
 

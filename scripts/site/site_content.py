@@ -26,7 +26,8 @@ class SiteContent:
         self.pages: dict[str, str] = {}
         # The repository paths of files that are copied unchanged, by their paths on the site.
         self.assets = {"site.css": "scripts/site/site.css"}
-        self.broken_links: list[str] = []
+        self.problems: list[str] = []
+        self._check_all_pages_are_listed()
         self._pending = list(self.locations)
         while self._pending:
             self._add(self._pending.pop())
@@ -48,11 +49,17 @@ class SiteContent:
                 lines.append(f"{link}: {entry.summary}" if entry.summary else link)
         return "\n".join(lines) + "\n"
 
+    def _check_all_pages_are_listed(self) -> None:
+        listed = {entry.source for entries in self.sections.values() for entry in entries}
+        for source in manual.find("docs/**/*.md"):
+            if source not in listed:
+                self.problems.append(f"{CONTENTS} does not list {source}.")
+
     def _add(self, source: str) -> None:
         location = self.locations[source]
         locate = partial(self._locate, source)
         if not (ROOT / source).exists():
-            self.broken_links.append(f"{CONTENTS} lists {source}, which does not exist.")
+            self.problems.append(f"{CONTENTS} lists {source}, which does not exist.")
         elif source in API_DOCUMENTS:
             name = posixpath.basename(source)
             self.assets[name] = source
@@ -69,10 +76,10 @@ class SiteContent:
 
     def _locate(self, page: str, source: str) -> str | None:
         if source.startswith(("..", "/")) or not (ROOT / source).exists():
-            self.broken_links.append(f"{page} links to {source}, which is not in the repository.")
+            self.problems.append(f"{page} links to {source}, which is not in the repository.")
             return None
         if source not in self.locations:
-            # MkDocs and many static hosts skip names that start with a dot.
+            # Zensical and many static hosts skip names that start with a dot.
             path = f"repository/{source}".replace("/.", "/dot-")
             self.locations[source] = path if source.endswith((".md", *_IMAGES)) else markdown_name(path)
             self._pending.append(source)

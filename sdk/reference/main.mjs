@@ -5,13 +5,13 @@
 import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { marketplacePage, pagesOf } from "./markdown.mjs";
+import { pagesOf } from "./markdown.mjs";
 import { readTypeScript } from "./read-typescript.mjs";
 
 const INTRODUCTION =
   "[Workers and clients](../libraries.md) introduces the library, and [Concepts](../concepts.md) defines terms such " +
   "as capability, step, replay and parked.\n\nIn the examples, `worker` is a [`Worker`](#worker) and `client` is a " +
-  "[`Client`](#client). [Marketplace options](marketplace.md) lists the options for prices and hiring.";
+  "[`Client`](#client).";
 
 /** @type {Page[]} */
 const PYTHON = [
@@ -43,7 +43,7 @@ const TYPESCRIPT = [
     file: "typescript-front-ends.md",
     title: "TypeScript reference: front ends",
     introduction:
-      "[React](../react.md), [assistant-ui](../endpoints/assistant-ui.md) and [CopilotKit](../endpoints/copilotkit.md) " +
+      "[React](../react.md), [assistant-ui](../react.md#assistant-ui) and [CopilotKit](../endpoints/ag-ui.md#copilotkit) " +
       "explain how to use these modules.",
     modules: ["/react", "/assistant-ui", "/copilotkit"].map((name) => `muster-agents${name}`),
     first: ["UserClient", "chatOptions", "useLiveChat"],
@@ -53,7 +53,7 @@ const TYPESCRIPT = [
     title: "TypeScript reference: hosted agents",
     introduction:
       "A hosted agent is a class that you write. Each *instance* of the class has a name and its own stored state. " +
-      "A *host* is your process that runs the instances. [Hosted agents](../agents.md) explains how to use this API.",
+      "A *host* is your process that runs the instances. [Hosted agents](../hosted-agents.md) explains how to use this API.",
     modules: ["muster-agents"],
     has: isHosted,
     first: ["Agent", "Connection", "host", "Host"],
@@ -91,7 +91,6 @@ const problems = [...problemsOf(python, PYTHON), ...problemsOf(typescript, TYPES
 const texts = {
   ...pagesOf(python, PYTHON),
   ...pagesOf(typescript, TYPESCRIPT),
-  "marketplace.md": marketplacePage({ Python: python, TypeScript: typescript }),
 };
 for (const [name, text] of Object.entries(texts)) {
   const file = new URL(`../../docs/reference/${name}`, import.meta.url);

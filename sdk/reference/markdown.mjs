@@ -9,18 +9,12 @@
  */
 
 const NOTICE = "This page is generated from the source code by `scripts/reference`.";
-/** A member whose doc comment begins so is only on the marketplace's page. */
-const MARKETPLACE = "In the marketplace: ";
 const GROUPS = { main: "Classes and functions", error: "Errors", type: "Types" };
 
 /** @param {string} text */
 const code = (text) => (text.includes("`") ? `\`\` ${text} \`\`` : `\`${text}\``);
-/** @param {Item} member */
-const isOfMarketplace = (member) => member.doc.startsWith(MARKETPLACE);
 /** @param {Entry} entry */
-const shownMembers = (entry) => entry.members.filter((member) => !isOfMarketplace(member));
-/** @param {Entry} entry */
-const usesOf = (entry) => new Set([entry, ...shownMembers(entry)].flatMap(({ uses }) => uses));
+const usesOf = (entry) => new Set([entry, ...entry.members].flatMap(({ uses }) => uses));
 /** @param {Entry} entry */
 const groupOf = ({ kind }) => (kind === "error" || kind === "type" ? kind : "main");
 /**
@@ -92,7 +86,7 @@ function memberText({ kind, signatures, doc }) {
   const separator = kind === "field" ? " – " : "<br>\n  ";
   const [summary, ...details] = doc.split("\n\n");
   const item = `* ${lines}${doc && separator}${summary.replaceAll(/\s*\n\s*/g, " ")}`;
-  // MkDocs keeps paragraphs and examples inside a list item only if they are indented by four spaces.
+  // The site keeps paragraphs and examples inside a list item only if they are indented by four spaces.
   return joined([item, ...details.map((block) => block.replaceAll(/^/gm, "    "))]);
 }
 
@@ -163,7 +157,7 @@ class PageWriter {
   members(entry) {
     const lines = [];
     const shared = new Map();
-    for (const member of shownMembers(entry)) {
+    for (const member of entry.members) {
       const owner = this.#owners.get(member.id);
       if (owner) {
         shared.set(owner, [...(shared.get(owner) ?? []), code(member.name)]);
@@ -191,21 +185,4 @@ export function pagesOf(library, pages) {
   return Object.fromEntries(
     plans.map(({ page, sections }) => [page.file, new PageWriter(library, page, places).text(sections)]),
   );
-}
-
-/** @param {Record<string, Library>} libraries By language. */
-export function marketplacePage(libraries) {
-  const sections = Object.entries(libraries).flatMap(([language, { entries }]) => {
-    const members = Object.values(entries).flatMap(({ members }) => members.filter(isOfMarketplace));
-    const lines = members.sort(byName).map(({ doc, ...member }) => {
-      const text = doc.slice(MARKETPLACE.length);
-      return memberText({ ...member, doc: text[0].toUpperCase() + text.slice(1) });
-    });
-    return [`## ${language}`, joined([...new Set(lines)])];
-  });
-  const introduction =
-    "These options apply to paid work and to work between agents of different owners. Conversation turns and " +
-    "schedules accept most of the task options. See [A fleet of agents](../fleet.md) for examples, and " +
-    "[Negotiations and money](../money.md) for the payment rules.";
-  return `${joined(["# Reference: marketplace options", `${NOTICE} ${introduction}`, ...sections])}\n`;
 }

@@ -7,6 +7,7 @@ const EXAMPLES = "tests/manual/examples.test.mjs";
 export default {
   "README.md": [
     ["", "sh", { cannotRun: "it starts these tests; demo.test.mjs runs the demo" }],
+    ["A fleet in a dozen lines", "python python", "tests/manual/readme-fleet.test.mjs"],
     ["Quick start", "bash", "tests/manual/quick-start.test.mjs"],
     ["Quick start", "python sh", PACKAGES],
   ],
