@@ -334,7 +334,8 @@ async function openHooks(t) {
     const expiresInMs = tokens.length === 0 ? 2_000 : undefined;
     return tokens[tokens.push(await project.client.userToken(session.user, { targets: ["shout"], expiresInMs })) - 1];
   };
-  const code = (await codeBlocks("docs/react.md")).map((block) => block.code).join("");
+  const blocks = (await codeBlocks("docs/react.md")).filter(({ heading }) => heading !== "assistant-ui");
+  const code = blocks.map((block) => block.code).join("");
   const page = await browser.newPage();
   t.after(() => page.close());
   const [problems, requests] = [problemsOf(page), new Set()];
@@ -552,18 +553,18 @@ test("the README's worker answers each door's program", async (t) => {
   const project = await Project.open(t, server);
   await symlink(path.join(import.meta.dirname, "node_modules"), project.home.file("node_modules"));
   await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[1].code]).says(/Serving/);
-  for (const page of [
-    "docs/endpoints/ag-ui.md",
-    "docs/endpoints/a2a.md",
-    "docs/endpoints/openai.md",
-    "docs/endpoints/responses.md",
-    "docs/endpoints/mcp.md",
+  for (const [page, heading] of [
+    ["docs/endpoints/ag-ui.md", ""],
+    ["docs/endpoints/a2a.md", ""],
+    ["docs/endpoints/openai.md", "Chat Completions"],
+    ["docs/endpoints/openai.md", "Responses"],
+    ["docs/mcp.md", "Calling a worker as a tool"],
   ]) {
-    await writeFile(project.home.file("client.mjs"), (await codeBlocks(page))[0].code);
+    await writeFile(project.home.file("client.mjs"), (await codeBlocks(page, heading))[0].code);
     assert.equal(
       (await project.start([...NODE, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(),
       "HELLO THERE",
-      page,
+      `${page} ${heading}`,
     );
   }
 

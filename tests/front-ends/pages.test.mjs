@@ -1,5 +1,5 @@
-// assistant-ui and CopilotKit in a real browser, with the code of their pages in the manual. TEST_SCREENSHOTS names a
-// folder for pictures.
+// assistant-ui and CopilotKit in a real browser, with the code of their sections in the manual. TEST_SCREENSHOTS names
+// a folder for pictures.
 
 import assert from "node:assert/strict";
 import path from "node:path";
@@ -192,10 +192,10 @@ const CASES = {
 };
 
 /** Runs the cases, and gives a function that opens a page for more. */
-function testFrontEnd(page, driver, makeBackend) {
-  const site = { name: path.basename(page, ".md"), driver };
+function testFrontEnd(page, heading, driver, makeBackend) {
+  const site = { name: heading.toLowerCase(), driver };
   before(async () => {
-    site.url = await serve(open, await bundlePage(page, server.url), fleet, await makeBackend?.(fleet));
+    site.url = await serve(open, await bundlePage(page, heading, server.url), fleet, await makeBackend?.(fleet));
     site.context = await browser.newContext({ viewport: { width: 900, height: 640 }, reducedMotion: "reduce" });
   });
   for (const [title, run] of Object.entries(CASES)) test(title, async (t) => run(await visit(t, site)));
@@ -203,7 +203,7 @@ function testFrontEnd(page, driver, makeBackend) {
 }
 
 describe("assistant-ui", () => {
-  const openPage = testFrontEnd("docs/endpoints/assistant-ui.md", assistantUi);
+  const openPage = testFrontEnd("docs/react.md", "assistant-ui", assistantUi);
 
   test("the worker's files and data are shown once after a reload, and the chat goes on", async (t) => {
     const chat = await openPage(t);
@@ -249,5 +249,5 @@ describe("assistant-ui", () => {
 });
 
 describe("CopilotKit", () => {
-  testFrontEnd("docs/endpoints/copilotkit.md", copilotKit, startBackend);
+  testFrontEnd("docs/endpoints/ag-ui.md", "CopilotKit", copilotKit, startBackend);
 });

@@ -1,4 +1,4 @@
-// The backend of docs/endpoints/copilotkit.md, in this process.
+// The CopilotKit backend of docs/endpoints/ag-ui.md, in this process.
 
 import { registerHooks } from "node:module";
 import { codeBlocks } from "../../harness/manual.mjs";
@@ -25,7 +25,7 @@ export async function startBackend(fleet) {
     MUSTER_URL: fleet.node.url,
     MUSTER_CLIENT_KEY: fleet.client.key,
   });
-  const [{ code }] = await codeBlocks("docs/endpoints/copilotkit.md", "The backend");
+  const [{ code }] = await codeBlocks("docs/endpoints/ag-ui.md", "CopilotKit");
   const { createCopilotNodeHandler } = await import("@copilotkit/runtime/v2/node");
   return createCopilotNodeHandler((await import(asModule(code))).handler);
 }

@@ -15,7 +15,7 @@ const HTML = `<!doctype html><meta charset="utf-8"><link rel="icon" href="data:,
 /** The user is whom the cookie names. */
 export const userIn = (cookie) => /user=([\w-]+)/.exec(cookie)[1];
 
-/** `manual:<n>` is a code block of the front end's page in the manual. */
+/** `manual:<n>` is a code block of the front end's section in the manual. */
 function manual(blocks, musterUrl) {
   const setup = (bundler) => {
     bundler.onResolve({ filter: /^manual:/ }, ({ path: name }) => ({ path: name.slice(7), namespace: "manual" }));
@@ -42,11 +42,11 @@ const WITHOUT_LAZY_MODULES = {
   },
 };
 
-export async function bundlePage(page, musterUrl) {
-  const name = path.basename(page, ".md");
+export async function bundlePage(page, heading, musterUrl) {
+  const name = heading.toLowerCase();
   const { outputFiles } = await build({
     entryPoints: [program(`${name}.jsx`)],
-    plugins: [manual(await codeBlocks(page), musterUrl), WITHOUT_LAZY_MODULES],
+    plugins: [manual(await codeBlocks(page, heading), musterUrl), WITHOUT_LAZY_MODULES],
     // The library is a link, so it would not find its peers, or find a second React.
     nodePaths: [path.join(FOLDER, "node_modules")],
     alias: { react: "react", "@/components/assistant-ui": "./programs" },

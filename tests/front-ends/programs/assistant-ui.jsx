@@ -1,4 +1,4 @@
-// The page of docs/endpoints/assistant-ui.md.
+// The assistant-ui page of docs/react.md.
 
 import { Chat } from "manual:0";
 import { mount } from "./mount.jsx";

@@ -1,4 +1,4 @@
-// The page of docs/endpoints/copilotkit.md, with a tool of its own and a view of all calls.
+// The CopilotKit page of docs/endpoints/ag-ui.md, with a tool of its own and a view of all calls.
 
 import { useDefaultRenderTool, useFrontendTool } from "@copilotkit/react-core/v2";
 import { Chat } from "manual:1";

@@ -8,24 +8,31 @@ const FRONT_ENDS = "tests/front-ends/pages.test.mjs";
 const TUTORIAL = "tests/manual/tutorial.test.mjs";
 
 export default {
-  "docs/conversations.md": [["State across turns", "python", "tests/manual/states.test.mjs"]],
-  "docs/reference/conversations.md": [["Without a library", "sh", REST]],
-  "docs/react.md": ["The client", "A chat", "The user's conversations", "A task and its children"].map((heading) => [
-    heading,
-    "jsx",
-    DOORS,
-  ]),
-  "docs/reference/end-users.md": [["Without a library", "sh", REST]],
+  "docs/conversations.md": [
+    ["State across turns", "python", "tests/manual/states.test.mjs"],
+    ["Without a library", "sh", REST],
+  ],
+  "docs/end-users.md": [["Without a library", "sh", REST]],
+  "docs/react.md": [
+    ["The client", "jsx", DOORS],
+    ["A chat", "jsx", DOORS],
+    ["The user's conversations", "jsx", DOORS],
+    ["A task and its children", "jsx", DOORS],
+    ["assistant-ui", "jsx", FRONT_ENDS],
+  ],
+  "docs/mcp.md": [
+    ["Configuration", "json", TUTORIAL],
+    ["Calling a worker as a tool", "js", DOORS],
+  ],
   "docs/webhooks.md": [["Receiving", "json python", EXAMPLES]],
   "docs/endpoints/ai-sdk.md": [["", "jsx", DOORS]],
-  ...Object.fromEntries(
-    ["ag-ui", "a2a", "openai", "responses", "mcp"].map((door) => [`docs/endpoints/${door}.md`, [["", "js", DOORS]]]),
-  ),
-  "docs/endpoints/assistant-ui.md": [["", "jsx", FRONT_ENDS]],
-  "docs/endpoints/copilotkit.md": [
-    ["The backend", "js", FRONT_ENDS],
-    ["The page", "jsx", FRONT_ENDS],
-    ["A list of threads", "jsx", FRONT_ENDS],
+  "docs/endpoints/ag-ui.md": [
+    ["", "js", DOORS],
+    ["CopilotKit", "js jsx jsx", FRONT_ENDS],
   ],
-  "docs/mcp.md": [["Configuration", "json", TUTORIAL]],
+  "docs/endpoints/a2a.md": [["", "js", DOORS]],
+  "docs/endpoints/openai.md": [
+    ["Chat Completions", "js", DOORS],
+    ["Responses", "js", DOORS],
+  ],
 };
