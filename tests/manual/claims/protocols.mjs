@@ -21,7 +21,7 @@ export default {
   "docs/protocol/rest.md": [["Walkthrough", "sh python sh ts", REST]],
   "docs/realtime.md": [
     ["Channels in the libraries", "ts ts python", REALTIME],
-    ["Getting started", "sh sh js python html", REALTIME],
+    ["Connect without Muster's libraries", "sh sh js python html", REALTIME],
     ["History and groups", "sh", REALTIME],
     ["Questions to people", "sh", REALTIME],
     ["Agents and tasks", "sh", REALTIME],
