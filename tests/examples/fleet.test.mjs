@@ -10,7 +10,7 @@ import { Project, PYTHON } from "../libraries/lib/project.mjs";
 import { inExample } from "./lib/fleet.mjs";
 
 test("the guide's command prints the README's article and balances, and leaves nothing behind", async (t) => {
-  const [command] = await codeBlocks("docs/fleet.md", "Next steps");
+  const [command] = await codeBlocks("docs/fleet.md", "A larger example");
   const [sameCommand, output] = await codeBlocks("examples/fleet/README.md");
   assert.equal(sameCommand.code, command.code);
   const project = await Project.empty(t);

@@ -15,7 +15,7 @@ const VECTORS = [
 ];
 
 export default {
-  "docs/fleet.md": [["Next steps", "sh", "tests/examples/fleet.test.mjs"]],
+  "docs/fleet.md": [["A larger example", "sh", "tests/examples/fleet.test.mjs"]],
   "docs/messages.md": [
     ["Sending and receiving", "sh", REST],
     ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],
