@@ -165,7 +165,7 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     assert.deepEqual(container.readinessProbe.httpGet, { path: "/ready", port: "probes" });
     assert.deepEqual(container.livenessProbe.httpGet, { path: "/live", port: "probes" });
     assert.ok(pod.terminationGracePeriodSeconds >= Number(env.MUSTER_DRAIN_SECONDS) + 20);
-    assert.ok((await text("../docs/node.md")).includes(scaler.spec.triggers[0].metadata.query));
+    assert.ok((await text("../docs/monitoring.md")).includes(scaler.spec.triggers[0].metadata.query));
   });
 
   for (const overlay of OVERLAYS) {

@@ -414,7 +414,7 @@ describe("cargo install --git", () => {
       CARGO_TERM_COLOR: "never",
       RUSTC_WRAPPER: files.file("wrapper"),
     };
-    const [install] = await documented("From source");
+    const [install] = await documented("From a git URL");
     await assert.rejects(run("bash", ["-c", install], { cwd: files.folder, env }), {
       stderr: /Installing muster v.*reached the compiler/s,
     });

@@ -90,7 +90,7 @@ test("new connections to PostgreSQL use a rotated password and a rotated authori
     await until(`the ${reloaded} is reloaded`, () => server.logs.includes(`reloaded the database ${reloaded}`));
   };
 
-  const [procedure] = await terminal.examples("docs/upgrade.md", "Rotate the database password");
+  const [procedure] = await terminal.examples("docs/node.md", "Rotate the database password");
   await terminal.paste(`ADMIN_URL=${postgres.url} NEW_PASSWORD=second-password\n${procedure}`);
   postgres.password = "second-password";
   await assertReconnects("password");

@@ -132,7 +132,7 @@ test("after a restore, a device is told to load its conversation again, however 
 test("Litestream's replica restores a store, as the manual shows", async (t) => {
   const terminal = await Terminal.open();
   t.after(() => terminal.close());
-  const [replicate, restore] = await terminal.examples("docs/data.md", "Continuous backup");
+  const [replicate, restore] = await terminal.examples("docs/backup.md", "Continuous backup");
   const server = await start(terminal.home.file("muster-data"));
   const { client, provider, task } = await cast(server);
   await terminal.paste(replicate);

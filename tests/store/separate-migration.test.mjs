@@ -118,7 +118,7 @@ describe("on PostgreSQL", () => {
     await db.sql(`REVOKE ALL ON DATABASE ${db.name} FROM PUBLIC`);
     const terminal = await Terminal.open({ ADMIN_URL: postgres.url, OWNER_URL: db.ownerUrl, NODE_PASSWORD: "pw" });
     t.after(() => terminal.close());
-    await terminal.paste((await terminal.examples("docs/reference/postgresql.md", "Migrating as a separate step"))[0]);
+    await terminal.paste((await terminal.examples("docs/cluster.md", "Migrating as a separate step"))[0]);
     const traces =
       "SELECT (SELECT count(*) FROM cluster_members), (SELECT count(*) FROM clocks), (SELECT count(*) FROM writes)";
     assert.equal(await db.sql(traces), "0|0|0", "the command does not count as a node");

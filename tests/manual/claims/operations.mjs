@@ -5,29 +5,27 @@ const EXAMPLES = "tests/manual/examples.test.mjs";
 const REST = "tests/manual/rest.test.mjs";
 
 export default {
+  "docs/backup.md": [
+    ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
+    ["Continuous backup", "sh sh", "tests/store/files.test.mjs"],
+    ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
+    ["Snapshots", "sh", "tests/store/restore.test.mjs"],
+  ],
   "docs/cluster.md": [
     ["Trying it locally", "sh", "tests/chaos/dev-cluster.test.mjs"],
     ["Setup", "sh", EXAMPLES],
     ["From one node to a cluster", "sh", EXAMPLES],
+    ["Migrating as a separate step", "sh", "tests/store/separate-migration.test.mjs"],
   ],
-  "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
   "docs/node.md": [
     ["", "sh", EXAMPLES],
     ["TLS and origins", "sh", EXAMPLES],
     ["Backup and restore", "sh", REST],
-  ],
-  "docs/upgrade.md": [
-    ["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"],
     ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
   ],
   "docs/staff.md": [
     ["Staff tokens", "sh", "tests/access/staff.test.mjs"],
     ["Sign in with OpenID Connect", "toml", "tests/console/oidc.test.mjs"],
   ],
-  "docs/reference/postgresql.md": [["Migrating as a separate step", "sh", "tests/store/separate-migration.test.mjs"]],
-  "docs/backup.md": [
-    ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
-    ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
-    ["Snapshots", "sh", "tests/store/restore.test.mjs"],
-  ],
+  "docs/upgrade.md": [["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"]],
 };
