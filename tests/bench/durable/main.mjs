@@ -1,5 +1,5 @@
 // What steps and children cost: Muster in turns with a rival on each store, and Muster at ten times the size.
-// run.sh starts this. docs/benchmarks.md has the method and the arguments.
+// run.sh starts this. docs/benchmarks.md has the method, and tests/bench/README.md has the arguments.
 
 import { realpathSync, statfsSync } from "node:fs";
 import os from "node:os";

@@ -1,4 +1,4 @@
-// What handled messages and charges cost beside plain tasks and steps. docs/benchmarks.md has the method and the arguments.
+// What handled messages and charges cost beside plain tasks and steps. tests/bench/README.md has the method.
 
 import path from "node:path";
 import { Server } from "../../harness/server.mjs";

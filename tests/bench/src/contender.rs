@@ -1,6 +1,6 @@
 //! The servers that a run compares with the floor: this build, other builds of Muster, and peers.
 //!
-//! A peer is any server that speaks the generator's few frames; `docs/benchmarks.md` lists them. It
+//! A peer is any server that speaks the generator's few frames; `tests/bench/README.md` lists them. It
 //! needs no accounts, so its agents and tasks are made up here.
 
 use std::path::PathBuf;
