@@ -312,6 +312,23 @@ describe("a task's files", () => {
     assert.deepEqual(await Promise.all([thought, called].map(exists)), [true, true]);
   });
 
+  test("stay wherever a part's reference is split", async () => {
+    const { fleet, worker, as } = await working();
+    await fleet.give();
+    const claim = await worker.next();
+    const files = [];
+    for (const split of [0, 1, 7, 11, 12, 13]) {
+      const file = await as(worker.agent).upload(String(split));
+      const texts = [`my mum must see ${file.url.slice(0, split)}`, `${file.url.slice(split)}.`];
+      await write(worker, claim, ...texts.map((text) => ({ type: "reasoning", text })));
+      files.push(file);
+    }
+    await act(worker, "complete", claim);
+
+    await passDays(2);
+    assert.deepEqual(await Promise.all(files.map(exists)), Array(files.length).fill(true));
+  });
+
   test("can be deleted while something refers to them, which the response says", async () => {
     const { fleet, as } = await working();
     const mine = as(fleet.client);

@@ -129,7 +129,8 @@ impl StreamReferences {
         };
 
         // Most chunks neither begin nor continue a reference, and need not be parsed.
-        if self.in_parts.is_empty() && memchr(FIRST_BYTE, part.as_bytes()).is_none() {
+        let may_continue_reference = self.in_parts.iter().any(|(key, _)| key.0 == kind);
+        if !may_continue_reference && !may_begin_reference(part.as_bytes()) {
             return;
         }
         let Ok(delta) = part.parse::<PartDelta>() else {
@@ -151,6 +152,19 @@ impl StreamReferences {
             self.in_parts.push((key, reference));
         }
     }
+}
+
+/// Returns whether a string in an encoded part contains the scheme of a reference, or ends in the
+/// beginning of that scheme. The encoding of a part escapes none of the scheme's characters.
+fn may_begin_reference(encoded: &[u8]) -> bool {
+    for start in memchr_iter(FIRST_BYTE, encoded) {
+        let mut reference = PartialReference::EMPTY;
+        let rest = reference.extend(&encoded[start..]);
+        if reference.length >= SCHEME.len() || rest.starts_with(b"\"") {
+            return true;
+        }
+    }
+    false
 }
 
 /// Adds the files that these pages of a SQLite database mention. The first page has the key 0.
