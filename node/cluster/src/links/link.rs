@@ -34,8 +34,26 @@ use super::peer::{
     ArrivalTransport, DirectConnectionState, LinkMessage, OpenSession, RemoteNode, RemoteNodeState,
 };
 
-/// The only reason for a node to go down that loses no messages.
-const SAID_GOODBYE: &str = "the node announced that it is shutting down";
+/// Why a link regards its peer as gone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DownReason {
+    /// The only reason that loses no messages.
+    SaidGoodbye,
+    Restarted,
+    Silent,
+    LinkCrashed,
+}
+
+impl DownReason {
+    const fn description(self) -> &'static str {
+        match self {
+            Self::SaidGoodbye => "the node announced that it is shutting down",
+            Self::Restarted => "the node has restarted",
+            Self::Silent => "it is silent",
+            Self::LinkCrashed => "its link crashed",
+        }
+    }
+}
 
 /// Returns an empty frame, for sending to a process with which this node has no session yet.
 fn sessionless_frame() -> OutgoingFrame {
@@ -161,7 +179,7 @@ impl LinkActor {
                     live_key.map(MembershipChange::Up),
                 ];
                 for change in changes.into_iter().flatten() {
-                    self.apply_membership_change(change, "its link crashed");
+                    self.apply_membership_change(change, DownReason::LinkCrashed);
                 }
             }
         }
@@ -201,9 +219,9 @@ impl LinkActor {
         match self.nodes.record_liveness(&report, now_ms) {
             Ok(changes) => {
                 let why = if header.goodbye {
-                    SAID_GOODBYE
+                    DownReason::SaidGoodbye
                 } else {
-                    "the node has restarted"
+                    DownReason::Restarted
                 };
                 for change in changes {
                     self.apply_membership_change(change, why);
@@ -334,7 +352,7 @@ impl LinkActor {
         }
     }
 
-    fn apply_membership_change(&self, change: MembershipChange, why: &'static str) {
+    fn apply_membership_change(&self, change: MembershipChange, why: DownReason) {
         match change {
             MembershipChange::Up(key) => {
                 tracing::info!(peer = %key, "a node is up");
@@ -351,7 +369,7 @@ impl LinkActor {
                 self.nodes.raise(ClusterEvent::Up(key));
             }
             MembershipChange::Down(key) => {
-                tracing::info!(peer = %key, why, "a node is gone");
+                tracing::info!(peer = %key, why = why.description(), "a node is gone");
                 let mut state = self.peer.state.lock();
                 if let Some(mut open) = state.session.take() {
                     self.nodes.metrics.dropped(open.session.drop_all());
@@ -364,7 +382,7 @@ impl LinkActor {
 
                 drop(state);
                 self.nodes.raise(ClusterEvent::Down(key.clone()));
-                if why != SAID_GOODBYE {
+                if why != DownReason::SaidGoodbye {
                     self.nodes.raise(ClusterEvent::Lost(key));
                 }
             }
@@ -376,7 +394,7 @@ impl LinkActor {
         if let Some(change) = self.nodes.tick(&self.peer.name, now_ms) {
             tracing::warn!(peer = %self.peer.name, "a node has been silent for too long. Check that the node is running and \
              reachable");
-            self.apply_membership_change(change, "it is silent");
+            self.apply_membership_change(change, DownReason::Silent);
         }
 
         let mut state = self.peer.state.lock();
