@@ -18,7 +18,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::tasks::cleanups::progress::{
-    check_only_undos_submitted, progress_of, repeat_warning, undone_steps,
+    check_only_undos_submitted, repeat_warning, undone_steps,
 };
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
@@ -187,18 +187,10 @@ impl TaskContinuation {
             tasks.extend(store.current_retry(previous.id).await?);
         }
 
-        let mut cleanups = Vec::new();
-        for id in &tasks {
-            cleanups.extend(store.cleanups(*id).await?);
+        if tasks.is_empty() {
+            return Ok(());
         }
-        let mut progress = progress_of(&cleanups, needs_undos);
-        for id in &tasks {
-            if progress == CleanupProgress::Ended
-                && let Some(undo) = store.open_undo_of_descendant(*id).await?
-            {
-                progress = CleanupProgress::Open(undo);
-            }
-        }
+        let progress = store.cleanup_progress(tasks.clone(), needs_undos).await?;
         if progress == CleanupProgress::Ended {
             return Ok(());
         }

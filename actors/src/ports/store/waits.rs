@@ -12,7 +12,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::ServerPart;
 use muster_protocol::tasks::record::Side;
-use muster_protocol::tasks::record::hold::AwaitedCleanup;
+use muster_protocol::tasks::record::hold::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
@@ -37,8 +37,13 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Returns an open descendant that cancelling the open task `task` would not reach, because a
     /// task between the two has completed. Another owner's descendants do not count.
     async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// Returns an undo that has yet to end among the descendants of a failed or cancelled task.
-    async fn open_undo_of_descendant(&self, task: TaskId) -> StoreResult<Option<AwaitedCleanup>>;
+    /// Returns how far the cleanups of `tasks`, and then the undos of their descendants, have come. If
+    /// `needs_undos` is false, a failed undo counts as ended.
+    async fn cleanup_progress(
+        &self,
+        tasks: Vec<TaskId>,
+        needs_undos: bool,
+    ) -> StoreResult<CleanupProgress>;
 
     /// After a task's parent has ended, a client can still retry that task on its own. Given the
     /// ended task `task`, this looks for a descendant that is open again because of such a retry.

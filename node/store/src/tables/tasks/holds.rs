@@ -45,23 +45,35 @@ async fn review_one(
             job.review_cleanups_ahead(ended_task, is_any_ahead, now);
         }
         Hold::Cleanups(wait) => {
-            let mut awaited = Vec::new();
-            for task in &wait.tasks {
-                awaited.extend(cleanups::list(sql, *task).await?);
-            }
-
-            let mut progress = progress_of(&awaited, wait.needs_undos);
-            for task in wait.tasks {
-                if progress == CleanupProgress::Ended
-                    && let Some(undo) = descendants::open_undo(sql, task, None).await?
-                {
-                    progress = CleanupProgress::Open(undo);
-                }
-            }
+            let progress = cleanup_progress(sql, &wait.tasks, wait.needs_undos).await?;
             job.review_cleanups_hold(progress, now);
         }
     }
     Ok(())
+}
+
+/// Returns how far the cleanups of `tasks`, and then the undos of their descendants, have come.
+pub async fn cleanup_progress(
+    sql: &Sql<'_>,
+    tasks: &[TaskId],
+    needs_undos: bool,
+) -> Result<CleanupProgress, SqlFailure> {
+    let mut awaited = Vec::new();
+    for task in tasks {
+        awaited.extend(cleanups::list(sql, *task).await?);
+    }
+
+    let progress = progress_of(&awaited, needs_undos);
+    if progress != CleanupProgress::Ended {
+        return Ok(progress);
+    }
+
+    for task in tasks {
+        if let Some(undo) = descendants::open_undo(sql, *task, None).await? {
+            return Ok(CleanupProgress::Open(undo));
+        }
+    }
+    Ok(CleanupProgress::Ended)
 }
 
 /// Returns whether a cleanup that must run before `cleanup` is open, or was cancelled and has yet to

@@ -25,14 +25,14 @@ use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
-use muster_protocol::tasks::record::hold::AwaitedCleanup;
+use muster_protocol::tasks::record::hold::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{boundary, channels, descendants, reads, steps, task_messages};
+use super::{boundary, channels, descendants, holds, reads, steps, task_messages};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -409,11 +409,18 @@ impl WaitStore for SqlStore {
         .await
     }
 
-    async fn open_undo_of_descendant(&self, task: TaskId) -> StoreResult<Option<AwaitedCleanup>> {
-        self.read(transaction!(
-            |sql| descendants::open_undo(sql, task, None).await
-        ))
-        .await
+    async fn cleanup_progress(
+        &self,
+        tasks: Vec<TaskId>,
+        needs_undos: bool,
+    ) -> StoreResult<CleanupProgress> {
+        self.read(transaction!(|sql| holds::cleanup_progress(
+            sql,
+            &tasks,
+            needs_undos
+        )
+        .await))
+            .await
     }
 
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
