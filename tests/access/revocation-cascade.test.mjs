@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import http from "node:http";
 import { after, before, describe, test } from "node:test";
-import { deliveriesSent } from "../harness/admin.mjs";
+import { deliveriesSent, list } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { credentialOf, restAt } from "../harness/rest.mjs";
@@ -16,6 +16,7 @@ const SETTINGS = [
   "webhooks.poll_ms=50",
   "webhooks.retry_base_ms=100",
   "drills.enabled=true",
+  "alerts.every_ms=200",
 ];
 
 /** An HTTP server that notes the events it is sent. */
@@ -116,7 +117,8 @@ describe("what was made with a credential", () => {
     const [agent, provider] = [await server.agent(), await server.agent()];
     const issued = await key(agent, agent);
     const kept = await hook(agent);
-    const { api_key, credential } = await ok("POST", "/auth/rotate-key", agent, {});
+    const { api_key, credential, ...preserved } = await ok("POST", "/auth/rotate-key", agent, {});
+    assert.deepEqual(preserved, { surviving_keys: [issued.id], webhooks_to_review: [kept.webhook.id] });
     const next = { key: api_key, id: agent.id };
     const task = await server.task(next, provider);
     await until("it goes on", () => kept.of(task) === 1);
@@ -232,6 +234,11 @@ describe("what was made with a credential", () => {
     const { api_key } = await ok("POST", `/agents/${agent.id}/credentials`, issuer, { expires_at });
     const outliving = await hook({ key: api_key });
     assert.equal(outliving.webhook.expires_at, null);
+    const isAlerted = async () =>
+      (await list(server, operator(), "alerts")).some(
+        (alert) => alert.type === "webhook_maker_expired" && alert.agent?.id === agent.id,
+      );
+    assert.equal(await isAlerted(), false);
 
     // The purge deletes this credential, which has no webhook.
     const { credential: unused } = await ok("POST", `/agents/${agent.id}/credentials`, agent, { expires_at });
@@ -240,8 +247,10 @@ describe("what was made with a credential", () => {
     await until("the purge has run", async () => !(await credentials()).some(({ id }) => id === unused.id));
     const task = await server.task(agent, provider);
     await until("the webhook goes on", () => outliving.of(task) === 1);
+    await until("the alert is raised", isAlerted);
 
     await ok("DELETE", `/agents/${agent.id}/credentials/${issuer.id}`, agent);
     assert.deepEqual(await ok("GET", "/webhooks", agent), []);
+    await until("the alert clears", async () => !(await isAlerted()));
   });
 });

@@ -120,7 +120,7 @@ impl AccountService {
             let page = match self.context.store.webhooks(scope, request).await {
                 Ok(page) => page,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot list the webhooks that a revocation removes");
+                    tracing::warn!(%error, "cannot list the webhooks that a revocation or rotation affects");
                     return makers;
                 }
             };

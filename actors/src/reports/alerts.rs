@@ -157,6 +157,7 @@ const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::StrandedMoney,
     AlertKind::WebhookBehind,
     AlertKind::WebhookEventsLost,
+    AlertKind::WebhookMakerExpired,
     AlertKind::GroupMessagesLost,
 ];
 

@@ -136,6 +136,8 @@ text_forms! {
         WebhookBehind = "webhook_behind",
         /// A webhook has lost events recently, or was disabled.
         WebhookEventsLost = "webhook_events_lost",
+        /// A webhook still delivers, although the credential that created it has expired.
+        WebhookMakerExpired = "webhook_maker_expired",
         /// A durable group of a realtime app has lost messages recently.
         GroupMessagesLost = "group_messages_lost",
     }
@@ -193,6 +195,9 @@ impl AlertKind {
             }
             Self::WebhookEventsLost => {
                 "A webhook has lost events. Its field `lost_events` says how many, and from which period."
+            }
+            Self::WebhookMakerExpired => {
+                "A webhook still delivers, although the credential in its `made_by` has expired. Delete it, or create it again with a valid credential."
             }
             Self::GroupMessagesLost => {
                 "A durable group has lost messages, because it has no members or its members keep failing."

@@ -8,11 +8,13 @@ use muster_protocol::base::time::Timestamp;
 
 use super::StoreResult;
 
-/// The accounts whose deliveries are late or lost.
+/// The accounts whose deliveries are late or lost, or may go to somebody whose access has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TroubledAccounts {
     pub with_late_webhooks: Vec<CredentialOwner>,
     pub with_lost_events: Vec<CredentialOwner>,
+    /// The accounts with an active webhook that was created by a credential that has expired.
+    pub with_expired_webhook_makers: Vec<CredentialOwner>,
     pub with_lost_group_messages: Vec<UserId>,
 }
 
@@ -35,6 +37,7 @@ pub trait LossStore: Send + Sync + 'static {
         &self,
         late_before: Timestamp,
         lost_since: Timestamp,
+        now: Timestamp,
         limit: usize,
     ) -> StoreResult<TroubledAccounts>;
 }

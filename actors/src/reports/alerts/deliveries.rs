@@ -1,5 +1,5 @@
-//! Alerts the accounts whose webhooks are behind, or whose webhooks or durable groups have lost
-//! something.
+//! Alerts the accounts whose webhooks are behind or have outlived their credentials, or whose
+//! webhooks or durable groups have lost something.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ impl Alerts {
         let troubled = self
             .context
             .store
-            .troubled_accounts(late_before, lost_since, AGENTS_MAX)
+            .troubled_accounts(late_before, lost_since, now, AGENTS_MAX)
             .await?;
 
         let app_owners = troubled
@@ -40,6 +40,11 @@ impl Alerts {
                 AlertKind::WebhookEventsLost,
                 AlertSeverity::Error,
                 troubled.with_lost_events,
+            ),
+            (
+                AlertKind::WebhookMakerExpired,
+                AlertSeverity::Warning,
+                troubled.with_expired_webhook_makers,
             ),
             (
                 AlertKind::GroupMessagesLost,

@@ -6,6 +6,7 @@
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Secret};
 use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::{CredentialId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -119,17 +120,47 @@ pub async fn logout(app: State, caller: Caller) -> ApiResult {
     })
 }
 
+/// The key that replaces a rotated key, and what the rotation has preserved.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Rotated)]
+pub struct RotatedKeyResponse {
+    #[serde(flatten)]
+    issued: IssuedKeyResponse,
+    /// The keys that were created with the old key, or with those keys, and that still work. If the old key has leaked,
+    /// review them. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    surviving_keys: Vec<CredentialId>,
+    /// The webhooks that were created with the old key or with one of `surviving_keys`, or whose creator is unknown.
+    /// If the old key has leaked, review them. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    webhooks_to_review: Vec<WebhookId>,
+}
+
 /// Rotates the key used for this request.
 ///
 /// The old key stops working immediately, and its sockets close. Keys and webhooks created with the old key are
-/// transferred to the new key. To disable them too, revoke the key instead.
-#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<IssuedKeyResponse>), ErrorResponses))]
+/// transferred to the new key, and listed in the response. To disable them too, revoke the key instead.
+#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<RotatedKeyResponse>), ErrorResponses))]
 pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
     if caller.principal.kind == CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
     }
 
     let old_credential_id = caller.principal.credential;
+    let owner = credential_owner(&caller)?;
+
+    // A failure after the rotation would withhold the new key, so read these lists first.
+    let accounts = &app.core.accounts;
+    let surviving_keys = accounts.live_keys_made_by(old_credential_id).await?;
+    let mut webhooks_to_review = Vec::new();
+    for (webhook, maker) in accounts.webhook_makers(owner).await {
+        if maker.is_none_or(|maker| maker == old_credential_id || surviving_keys.contains(&maker)) {
+            webhooks_to_review.push(webhook);
+        }
+    }
+
     let scopes = caller.principal.scopes;
     let expires_at = caller.principal.expires_at;
     let options = CredentialOptions {
@@ -137,15 +168,16 @@ pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
         expires_at,
         ..CredentialOptions::default()
     };
-    let (credential, secret) =
-        app.auth
-            .issue(caller.principal.kind, credential_owner(&caller)?, options);
-    let credential = app
-        .core
-        .accounts
+    let (credential, secret) = app.auth.issue(caller.principal.kind, owner, options);
+    let credential = accounts
         .rotate(old_credential_id, credential, secret.hash())
         .await?;
-    ApiResponse::ok(&IssuedKeyResponse::new(&credential, &secret))
+
+    ApiResponse::ok(&RotatedKeyResponse {
+        issued: IssuedKeyResponse::new(&credential, &secret),
+        surviving_keys,
+        webhooks_to_review,
+    })
 }
 
 fn credential_owner(caller: &Caller) -> Result<CredentialOwner, ApiRejection> {

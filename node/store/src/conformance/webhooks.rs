@@ -677,10 +677,16 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     let stored = store.webhook(WebhookScope::Everybody, hook.id).await;
     assert_eq!(stored.unwrap().lost_events, Some(LostEvents::one(event.at)));
 
-    let troubled = store.troubled_accounts(at(1), at(4_999), 10).await.unwrap();
+    let troubled = store
+        .troubled_accounts(at(1), at(4_999), at(5_000), 10)
+        .await
+        .unwrap();
     assert_eq!(troubled.with_late_webhooks, [owner]);
     assert_eq!(troubled.with_lost_events, [owner]);
-    let calm = store.troubled_accounts(at(0), at(5_000), 10).await.unwrap();
+    let calm = store
+        .troubled_accounts(at(0), at(5_000), at(5_000), 10)
+        .await
+        .unwrap();
     assert!(calm.with_late_webhooks.is_empty() && calm.with_lost_events.is_empty());
 
     // Settling a delivery makes room for another.

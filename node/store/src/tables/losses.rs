@@ -124,6 +124,7 @@ async fn troubled_accounts(
     sql: &Sql<'_>,
     late_before: Timestamp,
     lost_since: Timestamp,
+    now: Timestamp,
     limit: usize,
 ) -> Result<TroubledAccounts, SqlFailure> {
     // A webhook is late if it has been failing for long and has any delivery, or if a delivery has
@@ -140,9 +141,16 @@ async fn troubled_accounts(
     let lost_messages = "SELECT owner FROM apps WHERE lost_at > ?1 ORDER BY lost_at DESC LIMIT ?2";
     let lost_params = values![lost_since, limit];
 
+    let expired_makers = "SELECT agent, user_id FROM webhooks w WHERE disabled_at IS NULL
+        AND (SELECT c.expires_at FROM credentials c WHERE c.id = w.made_by) <= ?1 ORDER BY id LIMIT ?2";
+    let expired_params = values![now, limit];
+
     Ok(TroubledAccounts {
         with_late_webhooks: sql.many(late, &late_params, read_owner).await?,
         with_lost_events: sql.many(lost_events, &lost_params, read_owner).await?,
+        with_expired_webhook_makers: sql
+            .many(expired_makers, &expired_params, read_owner)
+            .await?,
         with_lost_group_messages: sql
             .many(lost_messages, &lost_params, |row| row.take())
             .await?,
@@ -187,12 +195,14 @@ impl LossStore for SqlStore {
         &self,
         late_before: Timestamp,
         lost_since: Timestamp,
+        now: Timestamp,
         limit: usize,
     ) -> StoreResult<TroubledAccounts> {
         self.read(transaction!(|sql| troubled_accounts(
             sql,
             late_before,
             lost_since,
+            now,
             limit
         )
         .await))
