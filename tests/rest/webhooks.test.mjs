@@ -5,13 +5,14 @@ import { createHmac } from "node:crypto";
 import net from "node:net";
 import { afterEach, test } from "node:test";
 import { deliveriesSent, list } from "../harness/admin.mjs";
-import { act, approval, delegate } from "../harness/conversations.mjs";
+import { act, approval, Chat, delegate } from "../harness/conversations.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { collect, join } from "../harness/phoenix.mjs";
 import { Fleet } from "../harness/queues.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 import { until } from "../harness/server.mjs";
 import { idIn, query, urlOf } from "../harness/stored.mjs";
 import { DAY_MS } from "../harness/time.mjs";
@@ -804,6 +805,24 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
       assert.ok(!raw.includes("words"));
       assert.equal(receiver.requests.length, 1);
     }
+  });
+
+  test("a schedule that goes with its conversation is reported, also if the only turn is deleted", async () => {
+    const fleet = await Fleet.make(world.server, []);
+    const receiver = await world.receiver();
+    const event = "schedule.deleted_with_conversation";
+    await world.ok("POST", "/webhooks", fleet.client, { url: receiver.url, events: [event] });
+    const chat = new Chat(fleet);
+    const turn = await chat.send("hello");
+    await chat.ok("POST /stop", {});
+    const schedules = new Schedules(fleet);
+    const fields = { every_ms: DAY_MS, task: { input: { text: "remind" } } };
+    await schedules.set("plain", fields);
+    await schedules.ok("DELETE", "/plain");
+    const { id } = await schedules.set("reminder", { ...fields, conversation: "chat" });
+
+    assert.equal((await fleet.ok(fleet.client, `DELETE /${turn.id}`)).schedules_deleted, 1);
+    assert.deepEqual((await receiver.next(event)).body.data, { schedule: { id } });
   });
 
   test("a message to an agent that is erased expires at once", async () => {

@@ -206,8 +206,10 @@ impl Conversations {
         check_none_disputed(&disputed)?;
 
         let delete_schedules = || {
-            self.store()
-                .delete_schedules(ScheduleSelection::InConversation(id))
+            self.store().delete_schedules(
+                ScheduleSelection::InConversation(id),
+                self.context.environment.now(),
+            )
         };
         let mut schedules = delete_schedules().await?;
         match self.delete_rows(id).await {
@@ -232,25 +234,25 @@ impl Conversations {
     }
 
     /// Removes an ended turn from its conversation. If it was the only turn, the conversation is
-    /// deleted. If the conversation has open turns, nothing is removed, and the ids of the open
-    /// turns are returned.
+    /// deleted. If the conversation has open turns, nothing is removed. Returns the ids of those open
+    /// turns, and the number of deleted schedules.
     pub(crate) async fn remove_turn(
         &self,
         id: ConversationId,
         task: TaskId,
-    ) -> Result<Vec<TaskId>, Refusal> {
+    ) -> Result<(Vec<TaskId>, usize), Refusal> {
         match self
             .store()
             .remove_turn(id, task, self.context.environment.now())
             .await?
         {
-            TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED_EVENT),
-            TurnRemoval::WasLast => {
-                self.delete(id).await?;
+            TurnRemoval::Removed => {
+                notify_changed(&self.context.pubsub, id, UPDATED_EVENT);
+                Ok((Vec::new(), 0))
             }
-            TurnRemoval::Busy(open) => return Ok(open),
+            TurnRemoval::WasLast => Ok((Vec::new(), self.delete(id).await?)),
+            TurnRemoval::Busy(open) => Ok((open, 0)),
         }
-        Ok(Vec::new())
     }
 
     async fn erase(&self, deleted: Vec<Conversation>, locks: LockPolicy) -> Result<(), Refusal> {

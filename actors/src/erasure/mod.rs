@@ -96,6 +96,8 @@ pub struct ErasureRemainders {
     pub waived_disputes: Vec<TaskId>,
     /// The other owners' agents that have created children of the erased tasks.
     pub sellers: Vec<AgentId>,
+    /// How many schedules were deleted, because the task was the only turn of their conversation.
+    pub schedules_deleted: usize,
 }
 
 type RunningErasure = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
@@ -317,9 +319,10 @@ impl Erasure {
                     external_client: Some(name.clone()),
                 };
                 let delete_schedules = || {
-                    self.core
-                        .store
-                        .delete_schedules(ScheduleSelection::OfOwner(owner.clone()))
+                    self.core.store.delete_schedules(
+                        ScheduleSelection::OfOwner(owner.clone()),
+                        self.core.environment.now(),
+                    )
                 };
                 schedules = delete_schedules().await?;
 

@@ -87,13 +87,15 @@ impl Erasure {
         let sellers = store.sellers_with_children(selection.clone()).await?;
         let waived_disputes = store.disputable_tasks_in(selection.clone()).await?;
 
+        let mut schedules_deleted = 0;
         if let Some(conversation) = task.conversation_if_turn() {
-            let open_turns = self
+            let (open_turns, schedules) = self
                 .core
                 .conversations
                 .remove_turn(conversation, task.id)
                 .await?;
             require_no_open_tasks(&open_turns)?;
+            schedules_deleted = schedules;
         }
 
         // The server stores its responses to idempotent requests, and these responses may contain
@@ -111,6 +113,7 @@ impl Erasure {
             cleanups: self.unfinished_cleanups(task.client, &erased).await?,
             waived_disputes,
             sellers,
+            schedules_deleted,
         })
     }
 

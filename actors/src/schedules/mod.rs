@@ -210,7 +210,7 @@ impl Schedules {
     pub async fn delete(&self, id: ScheduleId) -> StoreResult<()> {
         match self
             .store()
-            .delete_schedules(ScheduleSelection::One(id))
+            .delete_schedules(ScheduleSelection::One(id), self.context.environment.now())
             .await?
         {
             0 => Err(StoreError::NotFound),

@@ -1,5 +1,5 @@
-//! Builds the webhook events for changes of tasks and agents, movements of money, disputes and
-//! undeliverable messages.
+//! Builds the webhook events for changes of tasks and agents, movements of money, disputes,
+//! undeliverable messages and deleted schedules.
 //!
 //! Two events have a second name. `task.claimed` is sent with every `task.in_progress`.
 //! `task.disputed` is sent with every `payment.disputed`, for receivers that know only the name
@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use super::{OUTPUT_BYTES_MAX, WebhookEventKind};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, DeliveryId, LedgerEntryId, TaskId, UserId, WebhookId};
+use crate::base::ids::{AgentId, DeliveryId, LedgerEntryId, ScheduleId, TaskId, UserId, WebhookId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::messages::message::{AgentMessage, MessageStatus};
@@ -451,6 +451,20 @@ impl WebhookEvent {
             agents: vec![message.from, message.to],
             users: Vec::new(),
             data: Json::from_value(&data),
+            at,
+        }
+    }
+
+    /// Builds the event for a schedule that was deleted with its conversation. The event has only the
+    /// schedule's id, because a later erasure of the end user could not find anything else in it.
+    #[must_use]
+    pub fn for_deleted_schedule(schedule: ScheduleId, client: AgentId, at: Timestamp) -> Self {
+        Self {
+            event: WebhookEventKind::ScheduleDeletedWithConversation,
+            subject: *schedule.as_bytes(),
+            agents: vec![client],
+            users: Vec::new(),
+            data: Json::from_value(&serde_json::json!({ "schedule": { "id": schedule } })),
             at,
         }
     }

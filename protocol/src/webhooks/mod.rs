@@ -76,6 +76,8 @@ text_forms! {
         TaskDisputeClosed = "task.dispute_closed",
         /// A message expired while it was waiting for its recipient.
         MessageExpired = "message.expired",
+        /// A schedule was deleted together with its conversation.
+        ScheduleDeletedWithConversation = "schedule.deleted_with_conversation",
     }
 }
 

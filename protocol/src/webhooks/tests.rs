@@ -157,7 +157,8 @@ fn events_keep_their_bits() {
             ("task.refunded", 19),
             ("task.dispute_opened", 20),
             ("task.dispute_closed", 21),
-            ("message.expired", 22)
+            ("message.expired", 22),
+            ("schedule.deleted_with_conversation", 23)
         ]
     );
 }

@@ -70,7 +70,11 @@ pub trait ScheduleStore: Send + Sync + 'static {
     ) -> StoreResult<Schedule>;
 
     /// Deletes schedules, and returns their number.
-    async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize>;
+    async fn delete_schedules(
+        &self,
+        selection: ScheduleSelection,
+        now: Timestamp,
+    ) -> StoreResult<usize>;
 
     /// Lists up to `limit` clients with a schedule that has lost a run recently, or has a run that
     /// is long overdue.

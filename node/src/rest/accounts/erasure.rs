@@ -83,6 +83,9 @@ pub struct ErasedResponse {
 pub struct RemovedTaskResponse {
     /// Always true.
     removed: bool,
+    /// How many schedules were deleted, because the task was the only turn of their conversation. Absent if none were.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedules_deleted: Option<usize>,
     /// The tasks that still have a copy of the deleted task's data: its retries, the tasks that it retried, and their
     /// other retries. Lists at most 20 tasks, and is absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -268,11 +271,13 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
         cleanups,
         waived_disputes,
         sellers,
+        schedules_deleted,
     } = app.erasure.erase_task(&task).await?;
     let list_lengths = [copies.len(), cleanups.len(), waived_disputes.len()];
     ApiResponse::ok(&RemovedTaskResponse {
         removed: true,
         lists_truncated: is_any_list_full(&sellers, &list_lengths),
+        schedules_deleted: (schedules_deleted > 0).then_some(schedules_deleted),
         remaining_copies: copies,
         remaining_cleanups: cleanups,
         remaining_with_sellers: sellers,

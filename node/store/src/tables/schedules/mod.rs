@@ -21,8 +21,9 @@ use muster_protocol::limits::Limit;
 use muster_protocol::schedules::request::ScheduleDefinition;
 use muster_protocol::schedules::schedule::{QUIET_DELAY_MS, Schedule};
 use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::webhooks::WebhookEvent;
 
-use super::{files, idempotency, row_counts};
+use super::{files, idempotency, row_counts, webhooks};
 use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
@@ -133,7 +134,7 @@ pub async fn save_fired(
     // counts the client's schedules.
     expired.sort_by_key(|schedule| schedule.owner.client);
     for schedule in expired {
-        delete(sql, &ScheduleSelection::One(schedule.id)).await?;
+        delete(sql, &ScheduleSelection::One(schedule.id), now).await?;
     }
     Ok(())
 }
@@ -203,7 +204,12 @@ async fn declare(
     let declared = &declaration.schedule;
     let schedule = if insert(sql, declared).await? {
         if let Some(limit) = exceeded_limit(sql, declaration).await? {
-            delete(sql, &ScheduleSelection::One(declared.id)).await?;
+            delete(
+                sql,
+                &ScheduleSelection::One(declared.id),
+                declared.updated_at,
+            )
+            .await?;
             return Ok(Err(limit.refusal(ErrorCode::LimitReached)));
         }
         declared.clone()
@@ -250,19 +256,36 @@ async fn pause(
     Ok(schedule)
 }
 
-async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, SqlFailure> {
+async fn delete(
+    sql: &Sql<'_>,
+    selection: &ScheduleSelection,
+    now: Timestamp,
+) -> Result<usize, SqlFailure> {
     let (column, value) = match selection {
         ScheduleSelection::One(id) => ("id", *id.as_bytes()),
         ScheduleSelection::InConversation(id) => ("conversation", *id.as_bytes()),
         ScheduleSelection::OfOwner(owner) => ("owner", owner.id()),
     };
-    let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
-    let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
-    if !deleted.is_empty() {
-        // Also erase the responses that were stored for idempotency keys, because they contain the
-        // schedule's input. Once the schedule is gone, a later erasure could no longer find them.
-        idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
-        files::deletion::release(sql, deleted.clone()).await?;
+    let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id, client");
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let deleted: Vec<(ScheduleId, AgentId)> = sql.many(&delete, &values![value], read).await?;
+    if deleted.is_empty() {
+        return Ok(0);
+    }
+
+    // Also erase the responses that were stored for idempotency keys, because they contain the
+    // schedule's input. Once the schedule is gone, a later erasure could no longer find them.
+    let ids: Vec<[u8; 16]> = deleted.iter().map(|(id, _)| *id.as_bytes()).collect();
+    idempotency::erase_responses(sql, &ids, usize::MAX).await?;
+    files::deletion::release(sql, ids).await?;
+
+    // An end user can delete a conversation, so the schedules' client may not know of the deletion.
+    if matches!(selection, ScheduleSelection::InConversation(_)) {
+        let mut events = Vec::new();
+        for (id, client) in &deleted {
+            events.push(WebhookEvent::for_deleted_schedule(*id, *client, now));
+        }
+        webhooks::queue_each(sql, &events).await?;
     }
     Ok(deleted.len())
 }
@@ -365,8 +388,12 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize> {
-        self.write(transaction!(|sql| delete(sql, &selection).await))
+    async fn delete_schedules(
+        &self,
+        selection: ScheduleSelection,
+        now: Timestamp,
+    ) -> StoreResult<usize> {
+        self.write(transaction!(|sql| delete(sql, &selection, now).await))
             .await
     }
 
