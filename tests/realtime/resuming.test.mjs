@@ -8,7 +8,8 @@ import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import "./lib/realtime-sdk.mjs";
 import { App, Peer } from "../harness/realtime.mjs";
-import { sleep, until } from "../harness/server.mjs";
+import { Server, sleep, until } from "../harness/server.mjs";
+import { query } from "../harness/stored.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
 
 const LIFETIME_MS = 60_000;
@@ -317,4 +318,37 @@ describe("subscriptions across a close", () => {
       assert.ok(!again.frames.some(isNamed));
     }
   });
+});
+
+test("a late return to a task's stream is told of a gap only if it skips chunks", async (t) => {
+  const server = await Server.start({ set: ["drills.enabled=true", "limits.stream_buffer_chunks_max=2"] });
+  t.after(() => server.end());
+  const app = await App.make(server);
+  const [client, provider] = [await server.agent({ owner: app.owner }), await server.agent({ owner: app.owner })];
+  await app.owned("PATCH", "", { agents: [provider.id] });
+  const task = await server.task(client, provider);
+  const channel = `tasks/${task.id}/stream`;
+  const claims = { channels: [channel], exp: Math.floor((Date.now() + 2 * HOUR_MS) / 1_000) };
+  async function readUpTo(content, name, options = "") {
+    const peer = await app.peer(name, claims);
+    t.after(() => peer.socket.terminate());
+    assert.equal((await peer.ask({ type: "subscribe", channel: channel + options })).type, "ack");
+    await until("the chunk arrives", () => JSON.stringify(heard(peer)).includes(content));
+    return peer;
+  }
+  const gapsOf = (peer) => peer.frames.filter(({ type }) => type === "gap");
+
+  await server.emit(task, provider, "chunk-0");
+  const broken = [await readUpTo("chunk-0", "default"), await readUpTo("chunk-0", "complete", "?since=0")];
+  for (const peer of broken) peer.socket.terminate();
+  const countEnds = `SELECT count(*) FROM app_positions WHERE ends_at > ${Date.now() + 22 * HOUR_MS}
+    AND ends_at < ${Date.now() + 23 * HOUR_MS + 60_000}`;
+  await becomes(() => query(server, countEnds), "2");
+  await server.advanceClock(HOUR_MS / 2);
+  for (const n of range(8)) await server.emit(task, provider, `chunk-${n + 1}`);
+
+  assert.deepEqual(gapsOf(await readUpTo("chunk-8", "default")), [{ type: "gap", channels: [channel] }]);
+  assert.deepEqual(gapsOf(await readUpTo("chunk-8", "default")), [], "a gap is reported once");
+  assert.deepEqual(gapsOf(await readUpTo("chunk-8", "complete", "?since=0")), []);
+  assert.deepEqual(gapsOf(await readUpTo("chunk-8", "newcomer")), []);
 });

@@ -133,6 +133,8 @@ pub(super) struct BridgedStreamPosition {
     /// Set if the subscription can resume on a new connection.
     pub resume_point: Option<Arc<ResumePoint>>,
     pub last_seq: Option<u64>,
+    /// The last seq that the peer confirmed on an earlier connection, if it is too late to resume there.
+    pub lapsed_seq: Option<u64>,
 }
 
 /// A Phoenix request that awaits its reply. `request_id` identifies the peer's own request, to
@@ -159,6 +161,23 @@ impl BridgedChannel {
     fn sent_position(&self) -> Option<SentPosition> {
         let last_sent = self.position.as_ref()?.last_seq;
         Some(SentPosition::new(self.resume_point()?, last_sent))
+    }
+
+    /// Records that a task's stream starts after `seq`. If that skips chunks that the peer has missed
+    /// since an earlier connection, a `gap` frame precedes the stream.
+    fn record_start(&mut self, seq: u64) {
+        let Some(position) = &self.position else {
+            return;
+        };
+        if let Some(point) = &position.resume_point {
+            point.start_after(seq);
+        }
+
+        if position.lapsed_seq.is_some_and(|lapsed| lapsed < seq)
+            && let Some(buffer) = &mut self.buffer
+        {
+            buffer.insert(0, encoder::text(&frame::gap(&[self.name.to_string()])));
+        }
     }
 
     /// Resets the stream position if a restart makes the seqs begin again at 1. That happens after
@@ -510,11 +529,10 @@ impl Bridge {
                     return;
                 }
 
-                if let Some(channel) = state.channels.get(&topic)
-                    && let Some(point) = channel.resume_point()
+                if let Some(channel) = state.channels.get_mut(&topic)
                     && let Some(seq) = stream_start(reply)
                 {
-                    point.start_after(seq);
+                    channel.record_start(seq);
                 }
                 self.flush_buffer_after_reply(peer, topic);
             }

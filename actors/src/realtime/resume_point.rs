@@ -9,15 +9,8 @@ use parking_lot::Mutex;
 
 use crate::ports::store::SubscriptionKey;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResumedSource {
-    Channel,
-    TaskStream,
-}
-
 pub(super) struct ResumePoint {
     pub key: SubscriptionKey,
-    pub source: ResumedSource,
     state: Mutex<ResumePointState>,
 }
 
@@ -77,11 +70,7 @@ impl SentPosition {
 }
 
 impl ResumePoint {
-    pub fn new(
-        key: SubscriptionKey,
-        source: ResumedSource,
-        confirmed_seq: Option<u64>,
-    ) -> Arc<Self> {
+    pub fn new(key: SubscriptionKey, confirmed_seq: Option<u64>) -> Arc<Self> {
         let state = ResumePointState {
             confirmed_seq,
             status: SaveStatus::Unsaved,
@@ -89,7 +78,6 @@ impl ResumePoint {
         };
         Arc::new(Self {
             key,
-            source,
             state: Mutex::new(state),
         })
     }
@@ -145,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_late_pong_does_not_undo_a_restart() {
-        let point = ResumePoint::new([0; 16], ResumedSource::Channel, Some(1));
+        let point = ResumePoint::new([0; 16], Some(1));
         let before_restart = sent(&point, 9);
         point.start_over();
         before_restart.confirm();
@@ -154,7 +142,7 @@ mod tests {
 
     #[test]
     fn only_the_confirmed_position_is_saved_and_only_once() {
-        let point = ResumePoint::new([0; 16], ResumedSource::Channel, Some(1));
+        let point = ResumePoint::new([0; 16], Some(1));
         sent(&point, 3).confirm();
         let unanswered = sent(&point, 5);
         assert!(!unanswered.is_confirmed());
@@ -166,10 +154,10 @@ mod tests {
 
     #[test]
     fn a_position_that_was_handed_over_is_saved_again_only_if_its_client_answers() {
-        let dead = ResumePoint::new([0; 16], ResumedSource::Channel, Some(1));
+        let dead = ResumePoint::new([0; 16], Some(1));
         assert_eq!((dead.hand_over(), dead.end()), (Some(1), None));
 
-        let slow = ResumePoint::new([0; 16], ResumedSource::Channel, Some(1));
+        let slow = ResumePoint::new([0; 16], Some(1));
         assert_eq!(slow.hand_over(), Some(1));
         sent(&slow, 2).confirm();
         assert_eq!(slow.end(), Some(2));

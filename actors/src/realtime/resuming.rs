@@ -14,8 +14,8 @@
 //! After a crash, a checkpoint (see `checkpoints`) serves as the position of a lost connection.
 //!
 //! A subscription that starts later than the peer's last confirmed message gets a `gap` frame. For
-//! that purpose, the *last end* of a subscription to a channel is stored for much longer than its
-//! positions. Each new subscription removes the peer's oldest last ends, so that they stay bounded.
+//! that purpose, the *last end* of a subscription is stored for much longer than its positions.
+//! Each new subscription removes the peer's oldest last ends, so that they stay bounded.
 //!
 //! A client can notice a dead connection before the node does. A new subscription therefore first
 //! pings the peer's other connections, and has the positions of the silent ones stored.
@@ -38,7 +38,7 @@ use muster_protocol::wire::websocket::encoder;
 use super::checkpoints::{Checkpoints, LAPSED_TTL_MS, ProcessTag};
 use super::directory::PeerDirectory;
 use super::node_requests::{NodeRequest, NodeRequester};
-use super::resume_point::{ResumePoint, ResumedSource, SentPosition};
+use super::resume_point::{ResumePoint, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
 use crate::ports::store::{
@@ -164,10 +164,9 @@ impl ResumePositions {
         &self,
         peer: &dyn PeerHandle,
         key: SubscriptionKey,
-        source: ResumedSource,
         start: Option<u64>,
     ) -> Arc<ResumePoint> {
-        let point = ResumePoint::new(key, source, start);
+        let point = ResumePoint::new(key, start);
 
         let socket = peer.socket();
         if !is_anonymous(socket) {
@@ -260,21 +259,31 @@ impl ResumePositions {
         last_end: Option<SavedPosition>,
         start: u64,
     ) -> StoreResult<()> {
+        let confirmed = self.take_confirmed_seq(key, taken, last_end).await?;
+        if confirmed.is_some_and(|confirmed| confirmed < start) {
+            socket.write_direct(&encoder::text(&frame::gap(&[label.to_owned()])));
+        }
+        Ok(())
+    }
+
+    /// Returns the last seq that an earlier connection has confirmed, even if it is too late to resume
+    /// there. Removes the rows that have it, so that a gap is reported only once.
+    pub async fn take_confirmed_seq(
+        &self,
+        key: SubscriptionKey,
+        taken: Option<TakenPosition>,
+        last_end: Option<SavedPosition>,
+    ) -> StoreResult<Option<u64>> {
         let mut rows = Vec::from_iter(last_end);
         if taken.is_none() {
             rows.extend(self.checkpoints.lapsed(key).await?);
         }
 
         let lowest_stored = rows.iter().map(|row| row.seq).min();
-        let confirmed = taken.map(|taken| taken.seq).or(lowest_stored);
-        if confirmed.is_some_and(|confirmed| confirmed < start) {
-            socket.write_direct(&encoder::text(&frame::gap(&[label.to_owned()])));
-        }
-
         if !rows.is_empty() {
             self.remove(rows);
         }
-        Ok(())
+        Ok(taken.map(|taken| taken.seq).or(lowest_stored))
     }
 
     fn remove(&self, mut rows: Vec<SavedPosition>) {
@@ -400,7 +409,7 @@ impl ResumePositions {
     ) -> Vec<SavedPosition> {
         let mut rows = vec![self.checkpoints.removal(socket.id, point.key)];
 
-        if point.source == ResumedSource::Channel && !is_anonymous(socket) {
+        if !is_anonymous(socket) {
             rows.push(SavedPosition {
                 key: last_ends_key(socket),
                 connection: last_end_id(point.key),

@@ -43,7 +43,7 @@ use super::member::RoomMember;
 use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
 use super::replay::{ReplayRequest, StoredMessages};
-use super::resume_point::{ResumePoint, ResumedSource};
+use super::resume_point::ResumePoint;
 use super::resuming::{ResumePositions, subscription_key};
 use super::room::Room;
 use super::rooms::ChannelRooms;
@@ -329,8 +329,7 @@ impl ChannelSubscriber<'_> {
             let plan = room.enter(has_joined.then_some(member), stored, replay);
             if let Some(entry) = entry {
                 let start = plan.map(|plan| plan.resume_after);
-                let resume_point =
-                    resume_key.map(|key| self.resume_point(key, ResumedSource::Channel, start));
+                let resume_point = resume_key.map(|key| self.resume_point(key, start));
                 let membership =
                     self.membership(&room, member_id, request, group_worker, resume_point);
                 entry.target = SubscriptionTarget::Room(membership);
@@ -424,15 +423,8 @@ impl ChannelSubscriber<'_> {
             .then(|| subscription_key(socket, &request.name, request.options.from))
     }
 
-    fn resume_point(
-        &self,
-        key: SubscriptionKey,
-        source: ResumedSource,
-        start: Option<u64>,
-    ) -> Arc<ResumePoint> {
-        self.services
-            .positions
-            .new_point(&*self.peer, key, source, start)
+    fn resume_point(&self, key: SubscriptionKey, start: Option<u64>) -> Arc<ResumePoint> {
+        self.services.positions.new_point(&*self.peer, key, start)
     }
 
     /// Returns where the same subscription last ended. The subscription can do without that.
@@ -441,6 +433,20 @@ impl ChannelSubscriber<'_> {
         let read = positions.read_last_end(self.peer.socket(), resume_key?);
         read.await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read where a returning subscriber stopped");
+            None
+        })
+    }
+
+    /// Returns the last seq that the same subscription has confirmed on an earlier connection. The
+    /// subscription can do without that.
+    async fn take_confirmed_seq(&self, key: SubscriptionKey, replay: ReplayRequest) -> Option<u64> {
+        let last_end = self.read_last_end(Some(key)).await;
+        let take = self
+            .services
+            .positions
+            .take_confirmed_seq(key, replay.saved, last_end);
+        take.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot check whether a returning subscriber has skipped chunks");
             None
         })
     }
@@ -588,6 +594,10 @@ impl ChannelSubscriber<'_> {
         let name = &request.name;
         let resume_key = self.resume_key(request);
         let replay = self.take_replay_request(request, resume_key).await;
+        let confirmed_seq = match (resume_key, &replay) {
+            (Some(key), Ok(replay)) => Box::pin(self.take_confirmed_seq(key, *replay)).await,
+            _ => None,
+        };
 
         {
             let mut table = self.table.lock();
@@ -605,9 +615,14 @@ impl ChannelSubscriber<'_> {
 
         let last_seq = replay.map_err(|_| Problem::BackendError)?.stream_start();
         let position = BridgedStreamPosition {
-            resume_point: resume_key
-                .map(|key| self.resume_point(key, ResumedSource::TaskStream, last_seq)),
+            resume_point: resume_key.map(|key| self.resume_point(key, last_seq)),
             last_seq,
+            // A stream with a known start skips nothing that the peer wants, unless its reply says so.
+            lapsed_seq: if last_seq.is_none() {
+                confirmed_seq
+            } else {
+                None
+            },
         };
         self.bridge()?
             .join_topic(topic, Some(name), Some(position), request_id)
