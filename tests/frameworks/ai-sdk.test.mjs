@@ -213,6 +213,39 @@ test("a replay warns if it repeats an edit of a context that may be the handler'
   assert.deepEqual(codesOf(world), [["run_state_changed"]]);
 });
 
+test("a replay warns about a context that has used up its comparisons only if the handler ran meanwhile", async () => {
+  async function turn(world, text, task) {
+    const context = { rows: Array(5_000).fill(0), items: [] };
+    const started = Promise.withResolvers();
+    const edited = Promise.withResolvers();
+    const pauses = { count: 0 };
+    async function execute(_input, options) {
+      // The tool uses a variable, so the adapter compares the context at each of these pauses.
+      while (pauses.count < 500) pauses.count += await 1;
+      if (text === "edited") {
+        started.resolve();
+        await edited.promise;
+      }
+      return (options.context.rows[1] += 1);
+    }
+    const tools = { add: acting(world, "add", { execute }) };
+    const running = world.run(agentWith(world, tools, { toolsContext: { add: context } }));
+
+    await Promise.race([started.promise, running]);
+    if (text === "edited" && task.attempt === 1) context.rows[0] += 1;
+    edited.resolve();
+    await running;
+    await task.approve("Pay?");
+    return context.rows.slice(0, 2);
+  }
+  const world = await comparison.onMuster({ turns: ["edited", "idle"], script: calling("add"), turn });
+  assert.deepEqual(world.results, [
+    [1, 1],
+    [0, 1],
+  ]);
+  assert.deepEqual(codesOf(world), [["run_state_changed"], []]);
+});
+
 test("a replay restores a tool's edits in a callback of an older connection, and before a bound function", async () => {
   async function turn(world, _, task) {
     const context = { replies: [], items: [] };

@@ -27,7 +27,7 @@ export class Slot {
   readonly includedCalls = new Set<string>();
   /** Whether the value may have been edited while no call was executing, as it is by the handler's own code. */
   hasUnknownAuthor = false;
-  /** Whether an edit was seen to come from outside the calls. A call may still have caused it through a callback. */
+  /** Whether an edit seems to come from outside the calls. A call may still have caused it, as through a callback. */
   hasOutsideEdit = false;
   #latest: unknown;
   #pending: PendingEdit[] = [];

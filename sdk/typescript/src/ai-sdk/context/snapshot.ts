@@ -26,6 +26,8 @@ export interface Edit {
   after: unknown;
   /** Whether quick looks skip the owner, so that the edit may be older than the last look. */
   isLate: boolean;
+  /** Whether the handler's own code has run since the owner was last compared, so that it may have made the edit. */
+  followsHandler: boolean;
 }
 
 /** Objects that a quick look compares, until they have used up their comparisons. */
@@ -33,6 +35,8 @@ class Group {
   readonly objects: object[] = [];
   comparisons = 0;
   hasMissedLook = false;
+  /** Whether the handler's own code has run since the objects were last compared. */
+  hasMissedHandler = false;
 }
 
 /** The objects that were first found through one root. Each region has its own limits, so it cannot use up another's. */
@@ -99,6 +103,7 @@ export class Snapshot {
           if (isQuick) group.comparisons += costOf(owner);
           for (const edit of this.#editsOf(owner, region, group, group.hasMissedLook)) edits.push(edit);
         }
+        group.hasMissedHandler = false;
       }
 
       for (const owner of isQuick ? [] : [...region.slowObjects]) {
@@ -106,6 +111,15 @@ export class Snapshot {
       }
     }
     return edits;
+  }
+
+  /** Records that the handler's own code has run, for the objects that quick looks no longer compare. */
+  markHandlerMissed(): void {
+    for (const region of this.#regions) {
+      for (const group of [region.smallGroup, region.largeGroup]) {
+        if (group.comparisons > COMPARISONS_MAX) group.hasMissedHandler = true;
+      }
+    }
   }
 
   #editsOf(owner: object, region: Region, group: Group, isLate: boolean): Edit[] {
@@ -116,7 +130,14 @@ export class Snapshot {
 
     this.#objects.set(owner, now);
     this.#add(childrenIn(now).values(), region, group);
-    return keys.map((key) => ({ owner, key, before: memberIn(before, key), after: memberIn(now, key), isLate }));
+    return keys.map((key) => ({
+      owner,
+      key,
+      before: memberIn(before, key),
+      after: memberIn(now, key),
+      isLate,
+      followsHandler: group.hasMissedHandler,
+    }));
   }
 
   #add(values: Iterable<unknown>, region: Region, group: Group): void {

@@ -130,7 +130,9 @@ export class Tracker {
 
   /** Call this before and after each piece of the handler's code. It costs nothing while the handler only waits. */
   lookAroundHandler(hasRun: boolean): void {
-    if (this.#running.size > 0 && !this.#looksAroundCalls()) this.#look(undefined, true, hasRun);
+    if (this.#running.size === 0) return;
+    if (hasRun) this.#snapshot.markHandlerMissed();
+    if (!this.#looksAroundCalls()) this.#look(undefined, true, hasRun);
   }
 
   #looksAroundCalls(): boolean {
@@ -202,7 +204,7 @@ export class Tracker {
       const slot = this.#slotFor(edit, authors);
       slot.add(edit, keys);
       slot.hasUnknownAuthor ||= !active || edit.isLate;
-      slot.hasOutsideEdit ||= isOutside && !edit.isLate;
+      slot.hasOutsideEdit ||= (isOutside && !edit.isLate) || edit.followsHandler;
     }
   }
 
@@ -411,8 +413,8 @@ const contextChangeUncertain = (step: string, label: string): Warning => ({
 const contextChangeContested = (step: string, label: string): Warning => ({
   code: "run_state_changed",
   message:
-    `The replay repeats a change to \`${label}\` that other code made during the step '${step}'. If that code runs ` +
-    "again, the replay may make the change twice.",
+    `The replay repeats a change to \`${label}\` that other code may have made during the step '${step}'. If that ` +
+    "code runs again, the replay may make the change twice.",
   remedy: "Make the change in the tool itself, or after run() has returned.",
 });
 
