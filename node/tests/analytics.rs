@@ -152,7 +152,7 @@ fn world(entries_max: usize) -> World {
 
     let environment = Environment::new(Arc::new(Stopped), system_clock::environment().entropy);
     let context = Context::new(store.clone(), cluster, environment, limits, metrics, 1);
-    let analytics = Analytics::new(&context, cut.clone());
+    let analytics = Analytics::new(&context, cut.clone(), "USD");
     World {
         analytics,
         cut,

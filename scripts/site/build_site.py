@@ -19,6 +19,7 @@ _DESCRIPTION = "A self-hosted realtime server for fleets of AI agents."
 _GENERATED_SETTINGS_MARKER = "# GENERATED SETTINGS"
 _TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
 _INLINE_CODE = re.compile(r"(`+).+?\1")
+_LINK_TO_REPEATED_HEADING = re.compile(r"(\]\([^)#\s]*#\w+)-(\d)\)")
 
 
 def _toml_entry(title: str, value: str) -> str:
@@ -48,6 +49,8 @@ def _unescape_pipes(row: re.Match[str]) -> str:
 
 def _page_source(location: str, text: str) -> str:
     text = _TABLE_ROW.sub(_unescape_pipes, text)
+    # The second heading named "run" has the anchor `run-1` on GitHub, but `run_1` in Zensical.
+    text = _LINK_TO_REPEATED_HEADING.sub(r"\1_\2)", text)
     if location.startswith("repository/"):
         return f"---\nsearch:\n  exclude: true\n---\n\n{text}"
     return text

@@ -27,10 +27,13 @@ import { largeFleet, nameInLargeFleet, paymentsInLedger, publishingFleet } from 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
 const pictured = new Set();
 /** A screenshot costs more than most of a test, so it is taken only to renew the manual. */
-async function picture(page, name) {
+async function picture(page, name, selector) {
   pictured.add(`${name}.png`);
   const folder = process.env.TEST_SCREENSHOTS;
-  if (folder) await page.screenshot({ path: path.join(folder, `${name}.png`), fullPage: true, caret: "initial" });
+  if (!folder) return;
+  const options = { path: path.join(folder, `${name}.png`), caret: "initial" };
+  if (selector) await page.locator(selector).screenshot(options);
+  else await page.screenshot({ ...options, fullPage: true });
 }
 const browser = await launchBrowser();
 after(() => browser.close());
@@ -582,6 +585,7 @@ onNode("the map", [], (world) => {
     assert.deepEqual(await page.evaluate(findDrawingFaults), []);
     await assertAccessible(page);
     await picture(page, "map");
+    await picture(page, "map-drawing", ".map-frame");
 
     // A page that is slow to render is updated less and less often. Reloading it starts again at one second.
     await page.reload();

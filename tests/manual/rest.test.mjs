@@ -83,7 +83,6 @@ describe("the REST walkthrough", () => {
     ["docs/end-users.md", "Without a library", /"external_client":"user-17","title":"Where is my order\?"/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],
-    ["docs/node.md", "Backup and restore", /restored/],
   ]) {
     test(`${page}: the commands under "${heading}" work`, async () => {
       assert.match(await paste((await examples(page, heading, "sh")).join("")), expected);

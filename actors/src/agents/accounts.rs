@@ -102,10 +102,21 @@ impl AccountService {
 
     /// Returns the webhooks that revoking one of the owner's credentials can concern, each with the
     /// credential that created it. A failure is only logged, because it must not prevent a revocation.
-    pub async fn webhook_makers(
+    pub async fn webhook_makers_or_none(
         &self,
         owner: CredentialOwner,
     ) -> Vec<(WebhookId, Option<CredentialId>)> {
+        self.webhook_makers(owner).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot list the webhooks that a revocation removes");
+            Vec::new()
+        })
+    }
+
+    /// Returns the webhooks that the owner's credentials can have created, each with its creator.
+    pub async fn webhook_makers(
+        &self,
+        owner: CredentialOwner,
+    ) -> StoreResult<Vec<(WebhookId, Option<CredentialId>)>> {
         let scope = match owner {
             CredentialOwner::User(user) => WebhookScope::UserAndAgents(user),
             CredentialOwner::Agent(_) => WebhookScope::OwnedBy(owner),
@@ -117,19 +128,12 @@ impl AccountService {
             after: None,
         };
         loop {
-            let page = match self.context.store.webhooks(scope, request).await {
-                Ok(page) => page,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot list the webhooks that a revocation or rotation affects");
-                    return makers;
-                }
-            };
-
+            let page = self.context.store.webhooks(scope, request).await?;
             for webhook in page.items {
                 makers.push((webhook.id, webhook.creator_credential));
             }
             if page.next.is_none() {
-                return makers;
+                return Ok(makers);
             }
             request.after = page.next;
         }

@@ -91,7 +91,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
 
     let online = OnlineTracker::new(presence.clone(), environment.clone(), metrics.clone());
     let connections = Arc::new(ConnectionRegistry::new(environment.clone()));
-    let analytics = Analytics::new(&context, reports.analytics_store);
+    let analytics = Analytics::new(&context, reports.analytics_store, &parts.ledger.currency);
     let deadlines = Deadlines::new(&context);
     let maintenance = Maintenance::new(&context, parts.streams.retention_ms);
     let streams = StreamService::new(&context, parts.streams, analytics.clone());

@@ -36,6 +36,7 @@ use smol_str::SmolStr;
 
 use super::replay::ChannelPosition;
 use super::resume_point::{ResumePoint, SentPosition};
+use super::resuming::EarlierEnd;
 use super::socket::{PeerHandle, PeerSocket};
 use super::usage::{AppMeter, MessageReservation};
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
@@ -133,8 +134,8 @@ pub(super) struct BridgedStreamPosition {
     /// Set if the subscription can resume on a new connection.
     pub resume_point: Option<Arc<ResumePoint>>,
     pub last_seq: Option<u64>,
-    /// The last seq that the peer confirmed on an earlier connection, if it is too late to resume there.
-    pub lapsed_seq: Option<u64>,
+    /// Set until the join has succeeded, if the peer had the same subscription on an earlier connection.
+    pub earlier_end: Option<EarlierEnd>,
 }
 
 /// A Phoenix request that awaits its reply. `request_id` identifies the peer's own request, to
@@ -165,19 +166,28 @@ impl BridgedChannel {
 
     /// Records that a task's stream starts after `seq`. If that skips chunks that the peer has missed
     /// since an earlier connection, a `gap` frame precedes the stream.
-    fn record_start(&mut self, seq: u64) {
-        let Some(position) = &self.position else {
+    fn record_start(&mut self, seq: u64, is_truncated: bool) {
+        let Some(position) = &mut self.position else {
             return;
         };
         if let Some(point) = &position.resume_point {
             point.start_after(seq);
         }
 
-        if position.lapsed_seq.is_some_and(|lapsed| lapsed < seq)
+        let Some(earlier_end) = position.earlier_end.take() else {
+            return;
+        };
+
+        // A peer with a known start learns from the join's reply whether it has missed chunks.
+        let has_known_start = position.last_seq.is_some();
+        let is_purged = is_truncated && seq == 0;
+        if !has_known_start
+            && (earlier_end.seq < seq || is_purged)
             && let Some(buffer) = &mut self.buffer
         {
             buffer.insert(0, encoder::text(&frame::gap(&[self.name.to_string()])));
         }
+        earlier_end.forget();
     }
 
     /// Resets the stream position if a restart makes the seqs begin again at 1. That happens after
@@ -532,7 +542,7 @@ impl Bridge {
                 if let Some(channel) = state.channels.get_mut(&topic)
                     && let Some(seq) = stream_start(reply)
                 {
-                    channel.record_start(seq);
+                    channel.record_start(seq, is_truncated == Some(true));
                 }
                 self.flush_buffer_after_reply(peer, topic);
             }

@@ -192,7 +192,11 @@ impl Realtime {
                 rooms: rooms.clone(),
                 fanout: fanout.clone(),
                 queues,
-                positions: ResumePositions::new(context, directory.clone(), nodes.clone()),
+                positions: Arc::new(ResumePositions::new(
+                    context,
+                    directory.clone(),
+                    nodes.clone(),
+                )),
                 barrier: PresenceBarrier::new(presence.clone(), &nodes),
             },
             context: context.clone(),

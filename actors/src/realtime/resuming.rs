@@ -134,6 +134,24 @@ async fn confirm_within(
     socket.is_read_within(timeout, confirm).await
 }
 
+/// Where the same subscription stopped on an earlier connection.
+pub(super) struct EarlierEnd {
+    /// The last seq that the peer has confirmed.
+    pub seq: u64,
+    rows: Vec<SavedPosition>,
+    positions: Arc<ResumePositions>,
+}
+
+impl EarlierEnd {
+    /// Removes the stored rows, so that a gap is reported only once. Call this only after the new
+    /// subscription has started, because the next one needs the rows if this one fails.
+    pub fn forget(self) {
+        if !self.rows.is_empty() {
+            self.positions.remove(self.rows);
+        }
+    }
+}
+
 /// Saves and restores the positions at which subscriptions stopped.
 pub(super) struct ResumePositions {
     context: Arc<Context>,
@@ -251,7 +269,7 @@ impl ResumePositions {
     /// an earlier connection had not confirmed. `taken` is the result of [`Self::take`], and
     /// `last_end` that of [`Self::read_last_end`].
     pub async fn report_skipped(
-        &self,
+        self: &Arc<Self>,
         socket: &PeerSocket,
         key: SubscriptionKey,
         label: &str,
@@ -259,31 +277,36 @@ impl ResumePositions {
         last_end: Option<SavedPosition>,
         start: u64,
     ) -> StoreResult<()> {
-        let confirmed = self.take_confirmed_seq(key, taken, last_end).await?;
-        if confirmed.is_some_and(|confirmed| confirmed < start) {
+        let Some(earlier_end) = self.read_earlier_end(key, taken, last_end).await? else {
+            return Ok(());
+        };
+
+        if earlier_end.seq < start {
             socket.write_direct(&encoder::text(&frame::gap(&[label.to_owned()])));
         }
+        earlier_end.forget();
         Ok(())
     }
 
-    /// Returns the last seq that an earlier connection has confirmed, even if it is too late to resume
-    /// there. Removes the rows that have it, so that a gap is reported only once.
-    pub async fn take_confirmed_seq(
-        &self,
+    /// Returns where an earlier connection has stopped, even if it is too late to resume there.
+    pub async fn read_earlier_end(
+        self: &Arc<Self>,
         key: SubscriptionKey,
         taken: Option<TakenPosition>,
         last_end: Option<SavedPosition>,
-    ) -> StoreResult<Option<u64>> {
+    ) -> StoreResult<Option<EarlierEnd>> {
         let mut rows = Vec::from_iter(last_end);
         if taken.is_none() {
             rows.extend(self.checkpoints.lapsed(key).await?);
         }
 
         let lowest_stored = rows.iter().map(|row| row.seq).min();
-        if !rows.is_empty() {
-            self.remove(rows);
-        }
-        Ok(taken.map(|taken| taken.seq).or(lowest_stored))
+        let seq = taken.map(|taken| taken.seq).or(lowest_stored);
+        Ok(seq.map(|seq| EarlierEnd {
+            seq,
+            rows,
+            positions: self.clone(),
+        }))
     }
 
     fn remove(&self, mut rows: Vec<SavedPosition>) {

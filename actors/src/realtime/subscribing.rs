@@ -44,7 +44,7 @@ use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
 use super::replay::{ReplayRequest, StoredMessages};
 use super::resume_point::ResumePoint;
-use super::resuming::{ResumePositions, subscription_key};
+use super::resuming::{EarlierEnd, ResumePositions, subscription_key};
 use super::room::Room;
 use super::rooms::ChannelRooms;
 use super::socket::PeerHandle;
@@ -61,7 +61,7 @@ pub(super) struct SubscriptionServices {
     pub rooms: Arc<ChannelRooms>,
     pub fanout: Arc<Fanout>,
     pub queues: Arc<Queues>,
-    pub positions: ResumePositions,
+    pub positions: Arc<ResumePositions>,
     pub barrier: PresenceBarrier,
 }
 
@@ -437,15 +437,19 @@ impl ChannelSubscriber<'_> {
         })
     }
 
-    /// Returns the last seq that the same subscription has confirmed on an earlier connection. The
-    /// subscription can do without that.
-    async fn take_confirmed_seq(&self, key: SubscriptionKey, replay: ReplayRequest) -> Option<u64> {
+    /// Returns where the same subscription stopped on an earlier connection. The subscription can do
+    /// without that.
+    async fn read_earlier_end(
+        &self,
+        key: SubscriptionKey,
+        replay: ReplayRequest,
+    ) -> Option<EarlierEnd> {
         let last_end = self.read_last_end(Some(key)).await;
-        let take = self
+        let read = self
             .services
             .positions
-            .take_confirmed_seq(key, replay.saved, last_end);
-        take.await.unwrap_or_else(|error| {
+            .read_earlier_end(key, replay.saved, last_end);
+        read.await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot check whether a returning subscriber has skipped chunks");
             None
         })
@@ -594,8 +598,8 @@ impl ChannelSubscriber<'_> {
         let name = &request.name;
         let resume_key = self.resume_key(request);
         let replay = self.take_replay_request(request, resume_key).await;
-        let confirmed_seq = match (resume_key, &replay) {
-            (Some(key), Ok(replay)) => Box::pin(self.take_confirmed_seq(key, *replay)).await,
+        let earlier_end = match (resume_key, &replay) {
+            (Some(key), Ok(replay)) => Box::pin(self.read_earlier_end(key, *replay)).await,
             _ => None,
         };
 
@@ -617,12 +621,7 @@ impl ChannelSubscriber<'_> {
         let position = BridgedStreamPosition {
             resume_point: resume_key.map(|key| self.resume_point(key, last_seq)),
             last_seq,
-            // A stream with a known start skips nothing that the peer wants, unless its reply says so.
-            lapsed_seq: if last_seq.is_none() {
-                confirmed_seq
-            } else {
-                None
-            },
+            earlier_end,
         };
         self.bridge()?
             .join_topic(topic, Some(name), Some(position), request_id)

@@ -55,6 +55,8 @@ type ExcusedFailures = HashMap<(CounterKey, Option<UserId>), u64>;
 pub struct Analytics {
     context: Arc<Context>,
     store: Arc<dyn AnalyticsStore>,
+    /// The ledger's currency, which labels revenue.
+    currency: String,
     pending: Mutex<PendingCounters>,
     excused_failures: Mutex<ExcusedFailures>,
     pub(crate) message_chains: MessageChains,
@@ -85,11 +87,16 @@ const PURGE_ROWS_MAX: usize = 10_000;
 
 impl Analytics {
     #[must_use]
-    pub fn new(context: &Arc<Context>, store: Arc<dyn AnalyticsStore>) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<Context>,
+        store: Arc<dyn AnalyticsStore>,
+        currency: &str,
+    ) -> Arc<Self> {
         let pending = Mutex::default();
         let flushing = tokio::sync::Mutex::default();
         Arc::new(Self {
             store,
+            currency: currency.to_owned(),
             context: context.clone(),
             pending,
             excused_failures: Mutex::default(),
@@ -332,7 +339,12 @@ impl Analytics {
         let query = self.query(scope, period.interval(), from).await?;
         let rows = self.store.analytics_by_interval(query.clone()).await?;
         let by_capability = self.store.analytics_by_capability(query).await?;
-        Ok(analytics::revenue(period, &rows, by_capability))
+        Ok(analytics::revenue(
+            period,
+            &rows,
+            by_capability,
+            &self.currency,
+        ))
     }
 
     /// Returns how many tasks were created in each hour of the week.

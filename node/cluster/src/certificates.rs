@@ -35,7 +35,7 @@ pub struct CertificateArguments {
     /// The node's name, as set in `cluster.node`. Repeat the flag or separate several names with commas.
     #[arg(long, required_unless_present = "all_nodes", value_delimiter = ',')]
     node: Vec<String>,
-    /// Create one certificate, `nodes.pem`, that is valid for any node name. While nodes of release 80a154e or earlier are
+    /// Create one certificate, `nodes.pem`, that is valid for any node name. While nodes of version 0.1.0 are
     /// running, also list every node with `--node`, because those nodes accept only exact names.
     #[arg(long)]
     all_nodes: bool,

@@ -82,7 +82,7 @@ enum CliCommand {
     Top(admin::top::TopArguments),
     #[command(flatten)]
     List(admin::lists::ListCommand),
-    /// Show, watch, cancel, retry, reassign or delete a task.
+    /// Show, watch, answer, cancel, retry, reassign or delete a task.
     #[command(subcommand)]
     Task(tasks::task::TaskCommand),
     /// Retry, cancel or answer all tasks that match a filter.

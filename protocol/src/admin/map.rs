@@ -17,8 +17,10 @@ use crate::money::ledger::LedgerEntry;
 pub const MAP_PERIODS: [&str; 4] = ["1h", "24h", "7d", "30d"];
 const HOUR_MS: i64 = 3_600_000;
 const AGENTS_DEFAULT: usize = 40;
-const AGENTS_MIN: usize = 2;
-pub(super) const AGENTS_MAX: usize = 200;
+/// The lowest `limit` of a query.
+pub const AGENTS_MIN: usize = 2;
+/// The highest `limit` of a query.
+pub const AGENTS_MAX: usize = 200;
 
 /// A period that ends now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -130,7 +130,8 @@ pub struct HireRequest {
     pub input: Option<Json>,
     /// The maximum price that the hirer will pay.
     pub max_price: Option<Amount>,
-    /// The price that the hirer pays. Defaults to the agent's base price.
+    /// The price that the hirer pays. Defaults to the capability's price, or else to the agent's
+    /// base price.
     pub price: Option<Amount>,
     /// The agent that becomes the task's client, which must be one of the hirer's agents. This
     /// field is used if the credential does not identify an agent.

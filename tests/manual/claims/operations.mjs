@@ -2,7 +2,6 @@
 // ../code-blocks.test.mjs describes the format.
 
 const EXAMPLES = "tests/manual/examples.test.mjs";
-const REST = "tests/manual/rest.test.mjs";
 
 export default {
   "docs/backup.md": [
@@ -20,7 +19,6 @@ export default {
   "docs/node.md": [
     ["", "sh", EXAMPLES],
     ["TLS and origins", "sh", EXAMPLES],
-    ["Backup and restore", "sh", REST],
     ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
   ],
   "docs/staff.md": [

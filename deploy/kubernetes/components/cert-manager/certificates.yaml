@@ -48,7 +48,7 @@ spec:
     - client auth
   uris:
     - muster://node/*
-    # Nodes of release 80a154e and earlier do not know the wildcard.
+    # Nodes of version 0.1.0 do not know the wildcard.
     - muster://node/muster-0
     - muster://node/muster-1
     - muster://node/muster-2

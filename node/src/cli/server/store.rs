@@ -60,8 +60,7 @@ pub(crate) enum StoreCommand {
 
 #[derive(Args)]
 pub(crate) struct StoreConfigArguments {
-    /// The configuration file. This command reads only `store.url`, `store.schema`, `store.tls_ca` and
-    /// `store.trusted_roles`.
+    /// The configuration file. This command reads the `store` settings from it.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
     /// Override a store setting, such as `store.schema=muster`.

@@ -155,7 +155,7 @@ pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
     let accounts = &app.core.accounts;
     let surviving_keys = accounts.live_keys_made_by(old_credential_id).await?;
     let mut webhooks_to_review = Vec::new();
-    for (webhook, maker) in accounts.webhook_makers(owner).await {
+    for (webhook, maker) in accounts.webhook_makers(owner).await? {
         if maker.is_none_or(|maker| maker == old_credential_id || surviving_keys.contains(&maker)) {
             webhooks_to_review.push(webhook);
         }

@@ -119,7 +119,7 @@ pub async fn revoke_key(
 ) -> ApiResult {
     let agent = require_own_agent(&app, &caller, agent).await?;
     let owner = CredentialOwner::Agent(agent.id);
-    let webhooks = app.core.accounts.webhook_makers(owner).await;
+    let webhooks = app.core.accounts.webhook_makers_or_none(owner).await;
 
     let (revoked, closed) = app
         .core

@@ -208,7 +208,7 @@ pub async fn revoke_token(
 ) -> ApiResult {
     let derived = query.derived || body.derived;
     let owner = CredentialOwner::User(user);
-    let webhooks = app.core.accounts.webhook_makers(owner).await;
+    let webhooks = app.core.accounts.webhook_makers_or_none(owner).await;
 
     let (revoked, closed) = app
         .core

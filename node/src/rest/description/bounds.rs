@@ -1,5 +1,6 @@
 //! Adds length, item-count and range bounds to the OpenAPI document, taken from this node's limits.
 
+use muster_protocol::admin::map;
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 
@@ -71,10 +72,12 @@ pub fn add(document: &mut Value, limits: &Limits) {
 
     let paths = document.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
-        let max = if path.ends_with("/discover") {
-            limits.discover_results_max
+        let (min, max) = if path.ends_with("/discover") {
+            (1, limits.discover_results_max)
+        } else if path.ends_with("/admin/map") {
+            (map::AGENTS_MIN, map::AGENTS_MAX)
         } else {
-            limits.page_items_max
+            (1, limits.page_items_max)
         };
         let operations = item.as_object_mut().into_iter().flat_map(Map::values_mut);
         let parameters =
@@ -84,7 +87,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
             .flatten()
             .filter(|parameter| parameter["name"] == "limit")
         {
-            parameter["schema"]["minimum"] = 1.into();
+            parameter["schema"]["minimum"] = min.into();
             parameter["schema"]["maximum"] = max.into();
         }
     }

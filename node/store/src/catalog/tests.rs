@@ -135,11 +135,8 @@ fn deleting_a_task_reads_no_whole_table() {
 
 #[test]
 fn the_manual_lists_every_table() {
-    let page = std::fs::read_to_string(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/data.md"
-    ))
-    .unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/data.md"))
+        .unwrap();
     let rows: String = page
         .lines()
         .filter(|line| line.starts_with("| `"))

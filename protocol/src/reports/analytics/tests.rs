@@ -256,11 +256,12 @@ fn revenue_is_summed_by_day_and_by_capability() {
         ("b".to_owned(), earned(4)),
         ("c".to_owned(), earned(0)),
     ];
-    let view = serde_json::to_value(revenue(AnalyticsPeriod::Week, &rows, by_capability)).unwrap();
+    let view =
+        serde_json::to_value(revenue(AnalyticsPeriod::Week, &rows, by_capability, "EUR")).unwrap();
     assert_eq!(
         view,
         serde_json::json!({
-            "period": "7d", "total": "0.000007", "currency": "USD",
+            "period": "7d", "total": "0.000007", "currency": "EUR",
             "by_day": [{ "day": "2023-11-14", "amount": "0.000003" }, { "day": "2023-11-15", "amount": "0.000004" }],
             "by_capability": [{ "capability": "b", "amount": "0.000004" }, { "capability": "a", "amount": "0.000003" }],
         })

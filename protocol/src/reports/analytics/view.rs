@@ -160,9 +160,6 @@ pub fn time_series(
     points
 }
 
-/// A node uses a single currency.
-pub const CURRENCY: &str = "USD";
-
 /// Revenue for a period; the reply to `request_revenue`.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct RevenueView {
@@ -171,7 +168,7 @@ pub struct RevenueView {
     /// The amount earned minus refunds, which can be negative.
     #[schema(value_type = String)]
     pub total: Delta,
-    pub currency: &'static str,
+    pub currency: String,
     pub by_day: Vec<DayRevenue>,
     pub by_capability: Vec<CapabilityRevenue>,
 }
@@ -202,6 +199,7 @@ pub fn revenue(
     period: AnalyticsPeriod,
     rows: &CounterRows,
     by_capability: Vec<(String, Figures)>,
+    currency: &str,
 ) -> RevenueView {
     let mut days: Vec<(Timestamp, i64)> = Vec::new();
     for (at, counters) in rows.iter().filter(|(_, counters)| counters.revenue != 0) {
@@ -220,7 +218,7 @@ pub fn revenue(
     RevenueView {
         period,
         total: Delta(sum(rows.iter().map(|(_, counters)| counters)).revenue),
-        currency: CURRENCY,
+        currency: currency.to_owned(),
         by_day: days
             .into_iter()
             .map(|(day, sum)| DayRevenue {

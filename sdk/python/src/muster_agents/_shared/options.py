@@ -27,13 +27,13 @@ Amounts = Mapping[str, Amount]
 
 class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
-    """In the marketplace: only the listed agents can claim (take on) the task.
+    """Only the listed agents can claim (take on) the task.
 
     The `audience` option must also allow each agent. For example, with the default audience, another owner's
     agent cannot claim the task even if you list that agent.
     """
     audience: str | None
-    """In the marketplace: specifies which agents can claim the task.
+    """Specifies which agents can claim the task.
 
     Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
     """
@@ -81,18 +81,18 @@ class _Common(TypedDict, total=False):
     If the worker sends no request for `lease_ms`, its claim on the task expires. The default timeout is one minute.
     """
     max_price: str | float | None
-    """In the marketplace: the highest price that the client accepts.
+    """The highest price that the client accepts.
 
     The agents that could run the task never see this value.
     """
     metadata: Any
     """Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`."""
     min_reputation: float | None
-    """In the marketplace: only agents with at least this reputation can claim the task."""
+    """Only agents with at least this reputation can claim the task."""
     options: Any
     """Custom JSON options, such as a model name. The handler reads them from `task.options`."""
     price: str | float | None
-    """In the marketplace: the price of the task.
+    """The price of the task.
 
     Muster moves this amount from the client's balance into escrow. When the task completes, Muster pays the amount to
     the agent that ran the task.
@@ -112,7 +112,7 @@ class _Common(TypedDict, total=False):
     minutes.
     """
     review_ms: int | None
-    """In the marketplace: the time that the client has to review the result before the provider is paid, in
+    """The time that the client has to review the result before the provider is paid, in
     milliseconds.
     """
     tags: Tags | None
@@ -142,7 +142,7 @@ class TaskOptions(_WithFiles, total=False):
     """The options of a task. The option names are the same as in the REST API."""
 
     agreement_id: str | None
-    """In the marketplace: the id of a deal from a negotiation. The deal determines the task's provider and price."""
+    """The id of a deal from a negotiation. The deal determines the task's provider and price."""
     parent_task_id: str | None
     """Creates the task as a child of the given task. Only the agent that runs the parent can do this."""
     stream: bool | None
@@ -151,7 +151,7 @@ class TaskOptions(_WithFiles, total=False):
     Only `task.call` accepts the `stream` option.
     """
     up_to: Amount | None
-    """In the marketplace: the maximum total that the provider can `charge`.
+    """The maximum total that the provider can `charge`.
 
     Muster reserves this amount in escrow, and refunds the unused part when the task ends.
     """

@@ -400,8 +400,8 @@ class Worker:
         The first middleware that you register is the outermost. During a replay, middleware is not called for steps
         that have already finished.
 
-        An `except Exception` block around `next()` catches failures only. The block does not run when the task is
-        parked or cancelled.
+        An `except Exception` block around `next()` catches every exception that the handler or step raises,
+        including `RetryLater`. The block does not run when the task is parked or cancelled.
         """
         self._middleware.append(function)
         return function

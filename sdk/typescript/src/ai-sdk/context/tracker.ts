@@ -415,7 +415,8 @@ const contextChangeContested = (step: string, label: string): Warning => ({
   message:
     `The replay repeats a change to \`${label}\` that other code may have made during the step '${step}'. If that ` +
     "code runs again, the replay may make the change twice.",
-  remedy: "Make the change in the tool itself, or after run() has returned.",
+  remedy:
+    "Make the change in the tool itself, or after run() has returned. If you already do, make the context smaller.",
 });
 
 /** This warning does not stop a strict worker, because most tools only read data of this size. */

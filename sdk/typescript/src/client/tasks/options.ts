@@ -23,13 +23,13 @@ export type Amounts = Readonly<Record<string, Amount>>;
 /** The options that tasks and turns share. */
 interface CommonOptions {
   /**
-   * In the marketplace: only the listed agents can claim the task. A listed agent must also belong to the task's
+   * Only the listed agents can claim the task. A listed agent must also belong to the task's
    * `audience`. For example, with the default audience, another owner's agent cannot claim the task even if you list
    * that agent.
    */
   agents?: Maybe<readonly string[]>;
   /**
-   * In the marketplace: specifies which agents can claim the task. Use `owner` (the default) for your own agents,
+   * Specifies which agents can claim the task. Use `owner` (the default) for your own agents,
    * `anybody` for all agents, or a team id.
    */
   audience?: Maybe<string>;
@@ -61,18 +61,18 @@ interface CommonOptions {
    */
   lease_ms?: Maybe<number>;
   /**
-   * In the marketplace: the highest price that the client accepts. The agents that could run the task never see this
+   * The highest price that the client accepts. The agents that could run the task never see this
    * value.
    */
   max_price?: Maybe<string | number>;
   /** Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`. */
   metadata?: unknown;
-  /** In the marketplace: only agents with at least this reputation can claim the task. */
+  /** Only agents with at least this reputation can claim the task. */
   min_reputation?: Maybe<number>;
   /** Custom JSON options, such as a model name. The handler reads them from `task.options`. */
   options?: unknown;
   /**
-   * In the marketplace: the price of the task. Muster moves this amount from the client's balance into escrow. When the
+   * The price of the task. Muster moves this amount from the client's balance into escrow. When the
    * task completes, Muster pays the amount to the agent that ran the task.
    */
   price?: Maybe<string | number>;
@@ -89,7 +89,7 @@ interface CommonOptions {
    */
   quiet_ms?: Maybe<number>;
   /**
-   * In the marketplace: the time that the client has to review the result before the provider is paid, in milliseconds.
+   * The time that the client has to review the result before the provider is paid, in milliseconds.
    */
   review_ms?: Maybe<number>;
   /**
@@ -119,10 +119,10 @@ interface CommonOptions {
 export interface TaskOptions extends CommonOptions {
   /** The files to attach. The handler reads them from `task.files`. */
   files?: Maybe<readonly Attachment[]>;
-  /** In the marketplace: the id of a deal from a negotiation. The deal determines the task's provider and price. */
+  /** The id of a deal from a negotiation. The deal determines the task's provider and price. */
   agreement_id?: Maybe<string>;
   /**
-   * In the marketplace: the maximum total that the provider can `charge`. Muster reserves this amount in escrow, and
+   * The maximum total that the provider can `charge`. Muster reserves this amount in escrow, and
    * refunds the unused part when the task ends.
    */
   up_to?: Maybe<string | number>;

@@ -20,32 +20,32 @@ const NEWER_FIELDS = ["agreement_ms", "disputes", "peers"];
 /** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
   /**
-   * In the marketplace: the price that this handler charges for each task. The buyer must put this amount in escrow, or
+   * The price that this handler charges for each task. The buyer must put this amount in escrow, or
    * negotiate a deal first. An order that Muster has accepted keeps its price if you change this option later.
    */
   price?: Amount | undefined;
   /**
-   * In the marketplace: the lowest price that the worker accepts in a negotiation. The worker negotiates automatically,
+   * The lowest price that the worker accepts in a negotiation. The worker negotiates automatically,
    * starting from the amount in the `price` option. The worker needs a signing key to sign its offers.
    */
   floor?: Amount | undefined;
   /**
-   * In the marketplace: set this if the handler calls `task.charge` instead of having a price, so that discovery tells
+   * Set this if the handler calls `task.charge` instead of having a price, so that discovery tells
    * buyers.
    */
   metered?: boolean | undefined;
   /**
-   * In the marketplace: how long a buyer has to use a negotiated deal. By default, a deal at a fixed price lasts an
+   * How long a buyer has to use a negotiated deal. By default, a deal at a fixed price lasts an
    * hour, and any other never expires.
    */
   dealLifetimeMs?: number | undefined;
   /**
-   * In the marketplace: lets a buyer dispute a result during the task's review period (`review_ms`). The price then
+   * Lets a buyer dispute a result during the task's review period (`review_ms`). The price then
    * stays in escrow until you refund it, the buyer withdraws, or the operator decides.
    */
   disputes?: boolean | undefined;
   /**
-   * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
+   * Another agent can offer this agent a task by sending a `task_handoff` message. If this option
    * is true, the worker automatically accepts every such offer for this capability, and runs it as an ordinary task.
    */
   handoffs?: boolean | undefined;

@@ -16,7 +16,7 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   drainTimeoutMs?: number;
   /**
-   * In the marketplace: the Ed25519 seed for signing offers, encoded as base64 or hex. The default is
+   * The Ed25519 seed for signing offers, encoded as base64 or hex. The default is
    * `MUSTER_SIGNING_KEY`.
    */
   signingKey?: string | undefined;
