@@ -79,7 +79,9 @@ def build(site: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         project = Path(folder)
         _write_project(project, content)
-        zensical = subprocess.run([sys.executable, "-m", "zensical", "build", "--strict"], cwd=project, check=False)
+        zensical = subprocess.run(
+            [sys.executable, "-m", "zensical", "build", "--strict"], cwd=project, check=False
+        )
         if zensical.returncode != 0:
             sys.exit(zensical.returncode)
         shutil.rmtree(site, ignore_errors=True)

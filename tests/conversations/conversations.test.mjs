@@ -41,7 +41,9 @@ describe("conversations", () => {
   test("the manual's REST worker answers three turns, each as one text part", async (t) => {
     const [fleet, home] = [await world.fleet(), await scratch()];
     t.after(() => home.remove());
-    const { code } = (await codeBlocks("docs/protocol/rest.md", "Walkthrough")).find(({ language }) => language === "python");
+    const { code } = (await codeBlocks("docs/protocol/rest.md", "Walkthrough")).find(
+      ({ language }) => language === "python",
+    );
     await writeFile(home.file("work.py"), code.replace("http://localhost:4000", world.server.url));
     const [chat, { key }] = [new Chat(fleet), await fleet.agent()];
     for (const [n, message] of ["one a", "two b", "three c"].entries()) {

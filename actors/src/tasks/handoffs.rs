@@ -114,8 +114,8 @@ impl Handoffs {
             // Otherwise, `parent_task_id` is only a label.
             //
             // There is one exception. If the handoff has a price and the parent has a budget, the
-            // task becomes a child even if the parent has ended. The sender could otherwise avoid
-            // the budget by ending the parent first.
+            // task must become a child, and is therefore rejected if the parent has ended. The
+            // sender could otherwise avoid the budget by ending the parent first.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
             let spends_budget = request.price.is_some() && task.budget_task_id().is_some();
             if request.parent_task_id == Some(id) {

@@ -2,9 +2,7 @@
 //! credential, authenticating it, and reporting a rejection. A mount is one of the URL paths at
 //! which the server accepts Phoenix sockets.
 //!
-//! Each mount accepts different credentials. `Mount::Main` accepts agent keys and session tokens.
-//! `Mount::User` accepts a user's token. `Mount::Agent` and `Mount::Hirer` accept only agent keys.
-//! (A hirer is an agent that gives paid work to other agents.)
+//! Each mount accepts different credentials, as `join_rules::may_connect` decides.
 
 use std::net::IpAddr;
 
