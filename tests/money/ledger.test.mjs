@@ -317,7 +317,7 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
       ],
     );
     assert.equal((await world.ok("GET", "/ledger/balance", client)).currency, "EUR");
-    assert.equal((await world.ok("GET", "/admin/analytics/revenue", operator)).currency, "EUR");
+    assert.equal((await world.ok("GET", "/admin/analytics/revenue", world.operator)).currency, "EUR");
     assert.equal((await world.ok("GET", "/ledger/transactions", client))[0].reference, task.id);
   });
 
