@@ -38,7 +38,7 @@ class Entry:
 
     title: str
     source: str
-    summary: str = ""
+    summary: str
 
 
 def read(source: str) -> str:

@@ -45,8 +45,7 @@ class SiteContent:
         for section, entries in self.sections.items():
             lines += ["", f"## {section}", ""]
             for entry in entries:
-                link = f"- [{entry.title}]({self.locations[entry.source]})"
-                lines.append(f"{link}: {entry.summary}" if entry.summary else link)
+                lines.append(f"- [{entry.title}]({self.locations[entry.source]}): {entry.summary}")
         return "\n".join(lines) + "\n"
 
     def _check_all_pages_are_listed(self) -> None:
