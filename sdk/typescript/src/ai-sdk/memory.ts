@@ -69,8 +69,9 @@ export async function readMessages(
   const allMessages = [...earlier, ...later];
 
   function save(): void {
-    if (name === null) return;
-    if (task.conversation !== null && attempt.states.get(name) !== continued) attempt.warn(memoryConflict(name));
+    // Only a conversation has a next turn that could read the state.
+    if (name === null || task.conversation === null) return;
+    if (attempt.states.get(name) !== continued) attempt.warn(memoryConflict(name));
     const state: SavedMemory = { upto: task.id, ...withPlaceholders(attachments, withResults(allMessages), files) };
     task.keep(limitDepth(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }

@@ -27,8 +27,11 @@ class SavedMemory:
     def save(self, state: Any, *, on_conflict: Any = None) -> None:
         """Saves the state. If that would discard the messages of another run, `on_conflict` takes its place."""
         attempt = self._task._attempt
+        # Only a conversation has a next turn that could read the state.
+        if not attempt.task.get("conversation_id"):
+            return
+
         if attempt.states.get(self.name) is not self._continued:
-            if attempt.task.get("conversation_id"):
-                attempt.warn(warnings.memory_conflict(self.name))
+            attempt.warn(warnings.memory_conflict(self.name))
             state = state if on_conflict is None else on_conflict
         self._task.keep(state, self.name)
