@@ -68,6 +68,28 @@ test("a crash finds what a handler keeps outside its steps", async (t) => {
   );
 });
 
+test("the kit reports a warning that only a crash causes, and a mock whose step has another name", async (t) => {
+  const muster = await TestServer.start();
+  t.after(() => muster.close());
+  const seen = new Set();
+  const worker = new Worker().task("job", async (task) => {
+    const isReplay = seen.has(task.id);
+    seen.add(task.id);
+    await task.step(isReplay ? "renamed" : "charge", () => {});
+    await task.step("notify", () => {});
+  });
+  muster.serve(worker, { steps: { pay() {}, notify() {} } });
+  const { warnings } = await muster.runWithCrashes("job");
+  assert.deepEqual(
+    warnings.map(({ code }) => code),
+    ["step_not_replayed"],
+  );
+
+  const warn = t.mock.method(console, "warn", () => {});
+  await muster.close();
+  assert.match(warn.mock.calls[0].arguments[0], /the mocks 'pay', and the steps 'charge', 'renamed' had no mock/);
+});
+
 test("skipped time ends sleeps and questions in their turn", async (t) => {
   const reminders = [];
   const muster = await serving(t, async (task) => {
@@ -300,7 +322,7 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 17);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 18);
 });
 
 test("under pytest, the kit serves other owners' agents and compares the ledger", async (t) => {

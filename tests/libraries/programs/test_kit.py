@@ -45,6 +45,21 @@ def test_each_operation_is_cut_short_once_and_the_others_run_once(muster):
     assert {"".join(names) for names in runs.values()} == {"ab", "aab", "abb"}
 
 
+def test_it_reports_a_warning_that_only_a_crash_causes_and_a_mock_of_another_name(muster):
+    seen = set()
+
+    def handler(task):
+        is_replay = task.id in seen
+        seen.add(task.id)
+        task.step("renamed" if is_replay else "charge", int)
+        task.step("notify", int)
+
+    serve(muster, handler, steps={"pay": int, "notify": int})
+    assert [warning["code"] for warning in muster.run_with_crashes("job").warnings] == ["step_not_replayed"]
+    with pytest.warns(UserWarning, match="the mocks 'pay', and the steps 'charge', 'renamed' had no mock"):
+        muster.close()
+
+
 def test_cleanups_have_run_once_in_reverse_order_when_a_run_returns(muster):
     released = {}
 

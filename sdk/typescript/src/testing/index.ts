@@ -30,8 +30,9 @@ import { awaitedLater } from "../worker/errors.js";
 import type { Worker } from "../worker/worker.js";
 import { createAgent, newSigningKey, openToEverybody, type TestAgent } from "./agents.js";
 import { describeChanges, Ledger } from "./ledger.js";
+import { reportUnusedMocks, type StepMock, StepMocks } from "./step-mocks.js";
 import { TemporaryNode } from "./temporary-node.js";
-import { TestControls, type StepMocks, type TaskRow, TestWorker } from "./test-worker.js";
+import { TestControls, type TaskRow, TestWorker } from "./test-worker.js";
 
 export type { CheckedTask, TestAgent };
 
@@ -124,6 +125,20 @@ function comparable(outcome: Outcome): object {
   return { ...outcome, parts, warnings: undefined, task: undefined };
 }
 
+/**
+ * Adds one warning for each code that only the crashed runs have. `repetition` is the last run, which had no crash. Its
+ * warnings may come merely from repeating the task.
+ */
+function withCrashWarnings(first: Outcome, crashWarnings: TaskWarning[], repetition: Outcome): Outcome {
+  const knownCodes = new Set([...first.warnings, ...repetition.warnings].map(({ code }) => code));
+  const warnings = [...first.warnings];
+  for (const warning of crashWarnings) {
+    if (!knownCodes.has(warning.code)) warnings.push(warning);
+    knownCodes.add(warning.code);
+  }
+  return { ...first, warnings };
+}
+
 const describe = ({ waiting, capability }: TaskRow): string =>
   `${waiting ? "a worker" : "the handler"} of '${capability}'`;
 
@@ -158,6 +173,7 @@ export class TestServer {
   readonly #controls = new TestControls();
   readonly #serving = new Map<Worker, Promise<unknown>>();
   readonly #starts: Promise<void>[] = [];
+  readonly #stepMocks: StepMocks[] = [];
   #publishingAgent: Promise<void> | undefined;
   #workersFailure: Error | undefined;
 
@@ -241,7 +257,8 @@ export class TestServer {
    */
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
-    const stepMocks = new Map<string, unknown>(Object.entries(steps)) as StepMocks;
+    const stepMocks = new StepMocks(Object.entries(steps) as [string, StepMock][]);
+    this.#stepMocks.push(stepMocks);
     const { name, strict } = worker.options;
     const serving = new TestWorker({ url: this.url, key, signingKey, name, strict }, this.#controls, stepMocks);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
@@ -330,6 +347,8 @@ export class TestServer {
    *
    * `runWithCrashes` resets the agents' balances between runs of the task, so the final balances reflect a single run.
    * If you pass `conversation`, each additional run uses a separate conversation named `<conversation>-crash-<number>`.
+   *
+   * The method returns the outcome of the first run. Its `warnings` also include those that only a crash causes.
    */
   runWithCrashes<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
@@ -349,6 +368,7 @@ export class TestServer {
       );
     }
 
+    const crashWarnings: TaskWarning[] = [];
     for (let crashPoint = 1; ; crashPoint += 1) {
       await this.#ledger.undo(expectedChanges);
       const before = await this.#ledger.read();
@@ -376,7 +396,8 @@ export class TestServer {
         );
       }
 
-      if (!controls.crashedAt) return expected;
+      if (!controls.crashedAt) return withCrashWarnings(expected, crashWarnings, outcome);
+      crashWarnings.push(...outcome.warnings);
     }
   }
 
@@ -432,12 +453,16 @@ export class TestServer {
     return this.#finish(this.client.task(run.task_id), answers, unsent);
   }
 
-  /** Stops the workers and the node, and deletes the node's data. */
+  /**
+   * Stops the workers and the node, and deletes the node's data. Logs a warning if a step's mock was never used
+   * although another step had no mock.
+   */
   async close(): Promise<void> {
     for (const worker of this.#serving.keys()) worker.stop();
     await Promise.all(this.#serving.values());
     await this.#node.remove();
     clockOffset.ms = 0;
+    reportUnusedMocks(this.#stepMocks.splice(0));
   }
 
   async #outcomeOf(task: TaskHandle): Promise<Outcome> {

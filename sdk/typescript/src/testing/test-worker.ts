@@ -16,8 +16,7 @@ import { workerName, type WorkerSettings, type WorkerOptions } from "../worker/r
 import type { Action, Claim } from "../worker/attempt/transport.js";
 import { Worker } from "../worker/worker.js";
 import { nextDealEventMs } from "./deals.js";
-
-export type StepMocks = ReadonlyMap<string, (...args: unknown[]) => unknown>;
+import type { StepMocks } from "./step-mocks.js";
 
 /** A task in the operator's list. */
 export interface TaskRow {

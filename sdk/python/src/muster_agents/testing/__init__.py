@@ -41,6 +41,7 @@ from .._typed.task_type import Input, Output, Typed
 from .._worker.handler import Handler
 from .._worker.worker import Worker
 from ._market import Ledger, Market, TestAgent
+from ._mocks import StepMocks, report_unused_mocks
 from ._worker import Controls, TestWorker
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ class TestServer:
         self._timeout = milliseconds(timeout) / 1000
         self._controls = Controls()
         self._serving: list[tuple[Worker, Future[None]]] = []
+        self._step_mocks: list[StepMocks] = []
         self._closers: list[Callable[[], object]] = []
         self._folder = Path(tempfile.mkdtemp(prefix="muster-test-"))
         # The developer's own store and keys must not reach the test node.
@@ -205,7 +207,9 @@ class TestServer:
         The worker runs as the default worker agent unless you pass `agent`. `children` maps capability names to mock
         handlers. `steps` maps step names to mock functions.
         """
-        serving = TestWorker(agent.env if agent else self._keys, self._controls, steps or {})
+        mocks = StepMocks({} if steps is None else steps)
+        self._step_mocks.append(mocks)
+        serving = TestWorker(agent.env if agent else self._keys, self._controls, mocks)
         serving.take_handlers(worker, children or {})
         self._serving.append((serving, serving.start()))
         self._until(serving._is_ready, lambda: "the worker to start")
@@ -301,6 +305,8 @@ class TestServer:
 
         `run_with_crashes` resets the agents' balances before it repeats the task, so each payment counts only once. If
         you pass `conversation`, each repetition uses a separate conversation named `<conversation>-crash-<number>`.
+
+        The method returns the outcome of the first run. Its `warnings` also include those that only a crash causes.
         """
         conversation = options.get("conversation")
         answers = answers if callable(answers) else list(answers)
@@ -308,6 +314,7 @@ class TestServer:
         expected = self.run(target, input, answers=answers, **options)
         expected_changes = self._changes_since(ledger, "without a crash")
 
+        crash_warnings: list[TaskWarning] = []
         for number in itertools.count(1):
             self._market.undo(expected_changes)
             if conversation is not None:
@@ -333,7 +340,9 @@ class TestServer:
                 )
             if not self._controls.crashed_at:
                 break
-        return expected
+            crash_warnings += outcome.warnings
+
+        return _with_crash_warnings(expected, crash_warnings, outcome)
 
     def _changes_since(self, before: Ledger, run: str) -> Ledger:
         changes = self._market.ledger().since(before)
@@ -407,7 +416,10 @@ class TestServer:
         return self._finish(self.client.task(runs[0]["task_id"]), answers, unsent)
 
     def close(self) -> None:
-        """Stops the workers and the node, and deletes the node's data."""
+        """Stops the workers and the node, and deletes the node's data.
+
+        Shows a warning if a step's mock was never used although another step had no mock.
+        """
         atexit.unregister(self.close)
         for worker, serving in self._serving:
             worker.stop()
@@ -419,6 +431,9 @@ class TestServer:
         self._node.wait()
         shutil.rmtree(self._folder, ignore_errors=True)
         values.skipped_ms = 0
+
+        report_unused_mocks(self._step_mocks)
+        self._step_mocks = []
 
     def __enter__(self) -> TestServer:
         """Supports `with`. The server is closed when the block exits."""
@@ -524,6 +539,20 @@ class TestServer:
 
 def _describe(task: TaskRow) -> str:
     return f"{'a worker' if task['waiting'] else 'the handler'} of {task['capability']!r}"
+
+
+def _with_crash_warnings(first: Outcome, crash_warnings: list[TaskWarning], repetition: Outcome) -> Outcome:
+    """Adds one warning for each code that only the crashed runs have.
+
+    `repetition` is the last run, which had no crash. Its warnings may come merely from repeating the task.
+    """
+    known_codes = {warning["code"] for warning in (*first.warnings, *repetition.warnings)}
+    warnings = list(first.warnings)
+    for warning in crash_warnings:
+        if warning["code"] not in known_codes:
+            known_codes.add(warning["code"])
+            warnings.append(warning)
+    return dataclasses.replace(first, warnings=warnings)
 
 
 def _comparable(outcome: Outcome) -> Outcome:

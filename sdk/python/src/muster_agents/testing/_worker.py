@@ -8,11 +8,10 @@ called a *commit*.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from threading import Lock, Thread
-from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._replay.frames import Action, Frame, FrameFields
@@ -24,8 +23,7 @@ from .._worker.handler import Handler, Registration
 from .._worker.settings import Settings
 from .._worker.worker import Worker
 from ._loops import run_in_reused_loop
-
-StepMocks = Mapping[str, Callable[..., Any]]
+from ._mocks import StepMocks
 
 
 class Controls:
