@@ -151,7 +151,15 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       const hangs = await check(endings.hangs, ["--timeout", "0.1"]);
       assert.equal(hangs.code, 0, hangs.err);
       assert.match(hangs.out, /not fully checked\n {2}The handler did not reach the recorded step 'a' in time/);
+      assert.match(hangs.out, /\nWarning: 1 of the parked tasks could not be fully checked.*\n$/);
+
+      await project.submit([["pause", 300_000]]);
+      await until("a task runs", async () => (await project.get("/tasks?status=in_progress")).length === 1);
       const otherVersion = await check(endings.otherVersion);
+      assert.match(
+        otherVersion.out,
+        /\nWarning: the new code cannot continue 1 .*\nWarning: running tasks .* found 1\.\n$/,
+      );
       assert.equal(otherVersion.code, 0, otherVersion.err);
       assert.match(otherVersion.out, /not served\n {2}The new code does not serve version 1 of 'script'/);
       assert.doesNotMatch(otherVersion.err, /other users/);

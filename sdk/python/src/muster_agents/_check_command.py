@@ -59,7 +59,7 @@ def _parse_arguments(arguments: list[str]) -> argparse.Namespace:
         description="Replays the parked tasks with a worker's code, and lists the tasks that would diverge from "
         "their recorded steps. Steps do not run, but code outside steps does run. Arguments after -- "
         "are passed to the worker program.",
-        epilog="The exit code is 1 if a task would diverge, and 2 if the check could not run.",
+        epilog="The exit code is 1 if a task would diverge, and 2 if the check could not run or could read no task.",
     )
     check.add_argument("file", help="the worker's file, or a module name as for python -m")
     check.add_argument(
@@ -118,7 +118,32 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     return module
 
 
-def _as_text(tasks: Sequence[Object], counts: dict[str, int]) -> str:
+def _closing_lines(counts: dict[str, int], running: int) -> list[str]:
+    """Names the risks that do not affect the exit code."""
+    lines = []
+    if counts["unserved"]:
+        lines.append(
+            f"Warning: the new code cannot continue {counts['unserved']} of the parked tasks. Keep an old worker "
+            "running until they have ended."
+        )
+    if counts["unchecked"]:
+        lines.append(
+            f"Warning: {counts['unchecked']} of the parked tasks could not be fully checked, and may still diverge."
+        )
+    if running:
+        lines.append(f"Warning: running tasks are not checked. The check found {running}.")
+    return lines
+
+
+def _exit_code(tasks: Sequence[Object]) -> int:
+    if any(task["verdict"] == "diverges" for task in tasks):
+        return _EXIT_DIVERGES
+    if tasks and all(task["reason"] == "unreadable" for task in tasks):
+        return _EXIT_CANNOT_RUN
+    return 0
+
+
+def _as_text(tasks: Sequence[Object], counts: dict[str, int], running: int) -> str:
     lines: list[str] = []
     for verdict, label in _VERDICT_LABELS.items():
         ids_by_finding: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
@@ -128,7 +153,7 @@ def _as_text(tasks: Sequence[Object], counts: dict[str, int]) -> str:
         for (capability, problem, advice), ids in ids_by_finding.items():
             lines += [f"{capability}: {label}", *(f"  {line}" for line in (problem, advice, *ids)), ""]
     summary = ", ".join(f"{counts[verdict]} {label}" for verdict, label in _VERDICT_LABELS.items())
-    return "\n".join([*lines, f"{len(tasks)} parked: {summary}"])
+    return "\n".join([*lines, f"{len(tasks)} parked: {summary}", *_closing_lines(counts, running)])
 
 
 async def _warn_of_other_agent(api: ReadOnlyApi, registrations: Sequence[Registration]) -> None:
@@ -141,6 +166,16 @@ async def _warn_of_other_agent(api: ReadOnlyApi, registrations: Sequence[Registr
             "other users submitted are not checked. Set MUSTER_KEY to the key of your workers.",
             file=sys.stderr,
         )
+
+
+async def _count_running(apis: Sequence[ReadOnlyApi], registrations: Sequence[Registration]) -> int:
+    """Counts the tasks of these handlers that a worker is running. The check cannot replay them."""
+    ids = set()
+    for api in apis:
+        for task in await api.items("/api/v1/tasks", status="in_progress", role="provider"):
+            if any(registration.serves(task["capability"]) for registration in registrations):
+                ids.add(task["id"])
+    return len(ids)
 
 
 class _Command:
@@ -191,15 +226,19 @@ class _Command:
             apis = [ReadOnlyApi(url, key, "MUSTER_KEY") for url, key in connections]
             for api in apis:
                 await _warn_of_other_agent(api, registrations)
+            running = await _count_running(apis, registrations)
             tasks = await Check(registrations, dict(options.added), options.timeout).run(apis)
         except BaseException as error:
             self._fail(error)
 
         verdict_counts = Counter(task["verdict"] for task in tasks)
         counts = {verdict: verdict_counts[verdict] for verdict in _VERDICT_LABELS}
-        report = json.dumps({"counts": counts, "tasks": tasks}) if options.json else _as_text(tasks, counts)
+        if options.json:
+            report = json.dumps({"counts": counts, "tasks": tasks, "running": running})
+        else:
+            report = _as_text(tasks, counts, running)
         print(report, file=self._stdout)
-        self._exit(_EXIT_DIVERGES if counts["diverges"] else 0)
+        self._exit(_exit_code(tasks))
 
     def _fail(self, error: BaseException) -> NoReturn:
         if isinstance(error, MusterError):

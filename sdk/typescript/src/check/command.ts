@@ -24,7 +24,7 @@ Steps do not run, but code outside steps does run.
   --timeout SECONDS     time limit for checking each task (default: 30)
   --json                print the report as JSON
 
-The exit code is 1 if a task would diverge, and 2 if the check could not run.`;
+The exit code is 1 if a task would diverge, and 2 if the check could not run or could read no task.`;
 
 const EXIT_DIVERGES = 1;
 const EXIT_CANNOT_CHECK = 2;
@@ -104,7 +104,29 @@ async function workersOf(file: string, args: string[]): Promise<Worker[]> {
   return [...(running.size > 0 ? running : defined)];
 }
 
-function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
+/** Names the risks that do not affect the exit code. */
+function closingLines({ unserved, unchecked }: Record<string, number>, running: number): string[] {
+  const lines: string[] = [];
+  if (unserved) {
+    lines.push(
+      `Warning: the new code cannot continue ${unserved} of the parked tasks. Keep an old worker running until they ` +
+        "have ended.",
+    );
+  }
+  if (unchecked) {
+    lines.push(`Warning: ${unchecked} of the parked tasks could not be fully checked, and may still diverge.`);
+  }
+  if (running) lines.push(`Warning: running tasks are not checked. The check found ${running}.`);
+  return lines;
+}
+
+function exitCodeOf(tasks: CheckedTask[]): number {
+  if (tasks.some(({ verdict }) => verdict === "diverges")) return EXIT_DIVERGES;
+  if (tasks.length > 0 && tasks.every(({ reason }) => reason === "unreadable")) return EXIT_CANNOT_CHECK;
+  return 0;
+}
+
+function asText(tasks: CheckedTask[], counts: Record<string, number>, running: number): string {
   const idsByFinding = new Map<string, string[]>();
   for (const [verdict, label] of Object.entries(VERDICTS)) {
     for (const { id, capability, problem, advice } of tasks.filter(
@@ -119,7 +141,8 @@ function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
 
   const findings = [...idsByFinding].map(([finding, ids]) => `${[finding, ...ids].join("\n  ")}\n\n`);
   const summary = Object.entries(VERDICTS).map(([verdict, label]) => `${counts[verdict]} ${label}`);
-  return `${findings.join("")}${tasks.length} parked: ${summary.join(", ")}`;
+  const lines = [`${tasks.length} parked: ${summary.join(", ")}`, ...closingLines(counts, running)];
+  return findings.join("") + lines.join("\n");
 }
 
 /** A worker adds its capabilities to its agent, so an agent without them has not run this program. */
@@ -134,6 +157,19 @@ async function warnOfOtherAgent(api: ReadOnlyApi, registrations: Registration[])
     `muster-agents: the agent '${agent.name}' has none of this worker's capabilities, so tasks that other users ` +
       "submitted are not checked. Set MUSTER_KEY to the key of your workers.",
   );
+}
+
+/** Counts the tasks of these handlers that a worker is running. The check cannot replay them. */
+async function countRunning(apis: ReadOnlyApi[], registrations: Registration[]): Promise<number> {
+  const served = new Set(registrations.map(({ capability }) => canonicalName(capability)));
+  const ids = new Set<string>();
+  for (const api of apis) {
+    const tasks = await api.list<{ id: string; capability: string }>("/api/v1/tasks?status=in_progress&role=provider");
+    for (const { id, capability } of tasks) {
+      if (served.has(canonicalName(capability))) ids.add(id);
+    }
+  }
+  return ids.size;
 }
 
 async function reportOn(args: string[]): Promise<{ text: string; code: number }> {
@@ -156,12 +192,13 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
 
   const apis = workers.map((worker) => new ReadOnlyApi(worker.options, "MUSTER_KEY"));
   for (const api of apis) await warnOfOtherAgent(api, registrations);
+  const running = await countRunning(apis, registrations);
   const tasks = await new Check(registrations, added, timeoutMs).run(apis);
   const counts = Object.fromEntries(
     Object.keys(VERDICTS).map((verdict) => [verdict, tasks.filter((task) => task.verdict === verdict).length]),
   );
-  const text = options.json ? JSON.stringify({ counts, tasks }) : asText(tasks, counts);
-  return { text, code: counts.diverges ? EXIT_DIVERGES : 0 };
+  const text = options.json ? JSON.stringify({ counts, tasks, running }) : asText(tasks, counts, running);
+  return { text, code: exitCodeOf(tasks) };
 }
 
 /** Runs the command and then ends the process, because a handler may hang. */
