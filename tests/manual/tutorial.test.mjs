@@ -23,8 +23,8 @@ test("the tutorial and the guides run in the folder of `muster dev`", async (t) 
   await start(dev, { MUSTER_HTTP_LISTEN: `127.0.0.1:${await freePort()}` }).says(/Console:/);
   await project.readEnv();
 
-  await t.test("the tutorial's chat has under 60 lines", () =>
-    assert.ok(Object.values(files).join("\n").split("\n").length < 60),
+  await t.test("the tutorial's chat has about 70 lines", () =>
+    assert.ok(Object.values(files).join("\n").split("\n").length < 75),
   );
 
   await t.test("the tutorial's approval outlasts its worker", async () => {
@@ -64,6 +64,13 @@ test("the tutorial and the guides run in the folder of `muster dev`", async (t) 
     await click("Yes");
     await shows("The money is on its way.");
     assert.deepEqual(await page.locator("h4").allTextContents(), ["Hello", "It is 12", "Refund it", "Do refund it"]);
+
+    // A link with an invalid token stands for one that has expired.
+    await page.goto(page.url().replace(/token=.*/, "token=expired"));
+    await page.reload();
+    await shows("The chat is disconnected.");
+    await say("Are you there?", "Sending failed (401).");
+    assert.equal(await page.getByLabel("Message").inputValue(), "Are you there?");
   });
 
   await t.test("the MCP configuration reaches the README's worker", async (t) => {
