@@ -184,7 +184,9 @@ export class Client {
   }
 
   /**
-   * Returns up to `limit` conversations (100 by default), most recently active first.
+   * Returns up to `limit` conversations, most recently active first.
+   *
+   * Without `limit`, you get at most 100, and a warning is logged if there are more.
    *
    * By default, `client.conversations` lists the conversations of this client's agent. To list an end user's
    * conversations, set the `user` option. Pass `search` to list only conversations whose title contains every search
@@ -193,7 +195,7 @@ export class Client {
   async conversations({
     user,
     search,
-    limit = 100,
+    limit,
   }: {
     user?: string | null | undefined;
     search?: string | undefined;
@@ -202,7 +204,7 @@ export class Client {
     const query = new URLSearchParams();
     if (user !== undefined && user !== null) query.set("external_client", user);
     if (search) query.set("search", search);
-    return this.#api.list(`/api/v1/conversations?${query.toString()}`, limit);
+    return this.#api.listNewest(`/api/v1/conversations?${query.toString()}`, limit, "conversations");
   }
 
   /**
@@ -237,7 +239,11 @@ export class Client {
     return new Transfers(this.#api).url(file, options);
   }
 
-  /** Returns the tasks that match a filter, newest first. The default `limit` is 100. */
+  /**
+   * Returns up to `limit` tasks that match a filter, newest first.
+   *
+   * Without `limit`, you get at most 100, and a warning is logged if there are more.
+   */
   tasks(options: TaskListOptions = {}): Promise<TaskView[]> {
     return listTasks(this.#api, options);
   }
@@ -488,8 +494,12 @@ export class Client {
     return withdrawDispute(this.#api, taskId);
   }
 
-  /** Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller. */
-  disputedTasks({ limit = 100 }: { limit?: number } = {}): Promise<TaskView[]> {
+  /**
+   * Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller.
+   *
+   * Without `limit`, you get at most 100, and a warning is logged if there are more.
+   */
+  disputedTasks({ limit }: { limit?: number } = {}): Promise<TaskView[]> {
     return disputedTasks(this.#api, limit);
   }
 

@@ -361,8 +361,17 @@ class AsyncConversation:
         await self._api.request("POST", f"{self._path}/stop", body, external_client=self._user)
 
     async def delete(self) -> None:
-        """Stops the conversation, and erases its content."""
-        await self._api.request("DELETE", self._path, external_client=self._user)
+        """Stops the conversation, and erases its content.
+
+        Logs a warning if other owners' agents keep child tasks of the conversation's turns.
+        """
+        removed = await self._api.request("DELETE", self._path, external_client=self._user)
+        if sellers := removed.get("remaining_with_sellers"):
+            log.warning(
+                "A conversation was deleted, but other owners' agents keep child tasks that may contain its "
+                "content. Ask their owners to delete those tasks. The agents are: %s",
+                ", ".join(sellers),
+            )
 
 
 class AsyncClient(MarketplaceClient, ChannelClient):
@@ -450,14 +459,18 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         return AsyncConversation(self._api, name, user)
 
     async def conversations(
-        self, user: str | None = None, search: str | None = None, *, limit: int = 100
+        self, user: str | None = None, search: str | None = None, *, limit: int | None = None
     ) -> list[Object]:
         """Returns up to `limit` conversations, most recently active first.
+
+        Without `limit`, you get at most 100, and a warning is logged if there are more.
 
         Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search` to
         list only conversations whose title contains every search word.
         """
-        return await self._api.items("/api/v1/conversations", limit, external_client=user, search=search)
+        return await self._api.newest_items(
+            "/api/v1/conversations", limit, "conversations", external_client=user, search=search
+        )
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
@@ -489,14 +502,18 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         return await Transfers(self._api).url(file, expires_in)
 
     async def tasks(
-        self, *, limit: int = 100, descendants: bool = False, **filter: Unpack[TaskFilter]
+        self, *, limit: int | None = None, descendants: bool = False, **filter: Unpack[TaskFilter]
     ) -> list[Object]:
-        """Returns the tasks that match a filter, newest first.
+        """Returns up to `limit` tasks that match a filter, newest first.
+
+        Without `limit`, you get at most 100, and a warning is logged if there are more.
 
         Set `descendants` to include child tasks at any depth.
         """
         query = selection.filter_fields(filter)
-        return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
+        return await self._api.newest_items(
+            "/api/v1/tasks", limit, "tasks", **query, descendants=descendants or None
+        )
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
         """Returns the questions that are waiting for an answer from your staff.

@@ -133,8 +133,11 @@ class MarketplaceClient:
         """Withdraws the dispute of a task, which pays the seller immediately."""
         return await refunds.withdraw_dispute(self._api, task_id)
 
-    async def disputed_tasks(self, *, limit: int = 100) -> list[Object]:
-        """Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller."""
+    async def disputed_tasks(self, *, limit: int | None = None) -> list[Object]:
+        """Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller.
+
+        Without `limit`, you get at most 100, and a warning is logged if there are more.
+        """
         return await refunds.disputed_tasks(self._api, limit)
 
     async def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:

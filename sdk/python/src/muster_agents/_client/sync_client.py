@@ -226,7 +226,7 @@ class Client:
         return Conversation(self._client.conversation(name, user))
 
     def conversations(
-        self, user: str | None = None, search: str | None = None, *, limit: int = 100
+        self, user: str | None = None, search: str | None = None, *, limit: int | None = None
     ) -> list[Object]:
         return block_on(_loop(), self._client.conversations(user, search, limit=limit))
 
@@ -246,7 +246,7 @@ class Client:
         return block_on(_loop(), self._client.file_url(file, expires_in=expires_in))
 
     def tasks(
-        self, *, limit: int = 100, descendants: bool = False, **filter: Unpack[TaskFilter]
+        self, *, limit: int | None = None, descendants: bool = False, **filter: Unpack[TaskFilter]
     ) -> list[Object]:
         return block_on(_loop(), self._client.tasks(limit=limit, descendants=descendants, **filter))
 
@@ -396,7 +396,7 @@ class Client:
     def withdraw_dispute(self, task_id: str) -> Dispute:
         return block_on(_loop(), self._client.withdraw_dispute(task_id))
 
-    def disputed_tasks(self, *, limit: int = 100) -> list[Object]:
+    def disputed_tasks(self, *, limit: int | None = None) -> list[Object]:
         return block_on(_loop(), self._client.disputed_tasks(limit=limit))
 
     def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:

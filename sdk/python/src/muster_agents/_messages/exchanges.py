@@ -71,9 +71,9 @@ class ToolCall:
             return None
         return arguments if isinstance(arguments, dict) else None
 
-    def end(self, result: Mapping[str, object], is_older: bool) -> None:
+    def end(self, result: Mapping[str, object], is_older: bool, on_left_out: Callable[[], None]) -> None:
         error = "denied" if result.get("denied") else result.get("error")
-        text = as_text(without_files(result.get("output") if error is None else error, is_older))
+        text = as_text(without_files(result.get("output") if error is None else error, is_older, on_left_out))
         self.has_result = True
         self.is_error = error is not None
         # Anthropic rejects an error result that has no text.
@@ -325,6 +325,9 @@ class _ExchangeBuilder:
         self._callers[part["id"]] = caller
         caller.calls.append(ToolCall(part, id))
 
+    def _note_left_out(self) -> None:
+        self.is_shortened = True
+
     def _add_result(self, id: str, result: Mapping[str, object]) -> None:
         if id not in self._callers:
             # No API accepts a result without a call, so invent a call. Putting the result into a user message
@@ -332,7 +335,7 @@ class _ExchangeBuilder:
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         answered_call = next((call for call in calls if not call.has_result), calls[-1])
-        answered_call.end(result, self._is_legacy)
+        answered_call.end(result, self._is_legacy, self._note_left_out)
         answered_call.result = self._shorten_if_suspect(answered_call.result)
 
 

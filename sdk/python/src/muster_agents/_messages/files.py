@@ -8,6 +8,7 @@ import base64
 import codecs
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes
@@ -198,32 +199,40 @@ def inline_bytes(url: str) -> bytes:
     return content
 
 
-def without_files(output: Any, is_older: bool = False) -> Any:
+def without_files(output: Any, is_older: bool = False, on_left_out: Callable[[], None] | None = None) -> Any:
     """Replaces the base64 files in a tool's output with text.
 
-    Base64 would only waste tokens, because a model cannot read it.
+    Base64 would only waste tokens, because a model cannot read it. `on_left_out` is called if the text omits
+    content that a model was meant to read.
     """
     if isinstance(output, list):
-        return [without_files(item, is_older) for item in output]
+        return [without_files(item, is_older, on_left_out) for item in output]
     if isinstance(output, str) and output.startswith("data:"):
         media_type, _, encoded = output[5:].partition(";base64,")
-        return _encoded_as_text(encoded, media_type, is_older) or output
+        return _encoded_as_text(encoded, media_type, is_older, on_left_out) or output
     if not isinstance(output, dict):
         return output
 
     declared = next((output[name] for name in _TYPE_FIELDS if isinstance(output.get(name), str)), None)
-    cleaned = {name: without_files(value, is_older) for name, value in output.items()}
+    cleaned = {name: without_files(value, is_older, on_left_out) for name, value in output.items()}
     for name in _CONTENT_FIELDS:
         if declared is not None and isinstance(output.get(name), str):
-            cleaned[name] = _encoded_as_text(output[name], declared, is_older) or cleaned[name]
+            cleaned[name] = _encoded_as_text(output[name], declared, is_older, on_left_out) or cleaned[name]
     return cleaned
 
 
-def _encoded_as_text(encoded: str, media_type: str, is_older: bool) -> str | None:
+def _encoded_as_text(
+    encoded: str, media_type: str, is_older: bool, on_left_out: Callable[[], None] | None
+) -> str | None:
     if not _BASE64.fullmatch(encoded):
         return None
     file = File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type})
-    return file.as_text(is_older=is_older)
+    text = file.as_text(is_older=is_older)
+
+    is_left_out = text == file.note and file.is_meant_for_model
+    if on_left_out and (is_left_out or text.endswith(CUT_FILE_NOTE)):
+        on_left_out()
+    return text
 
 
 def _base_media_type(media_type: str) -> str:

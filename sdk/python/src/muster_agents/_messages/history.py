@@ -16,6 +16,7 @@ from .._shared.values import Object, as_text, without_none
 from .exchanges import Exchange, exchanges_of
 from .files import File
 from .reasoning import is_reasoning, object_at, openai_signature, provider_options
+from .system_prompts import system_prompts
 
 
 class History(list[Object]):
@@ -63,6 +64,7 @@ class History(list[Object]):
 
     def system(self) -> str:
         """Returns the text of the system messages, separated by blank lines. It is empty if the history has none."""
+        system_prompts.note_read()
         texts = [message["text"] for message in self if message["role"] in ("system", "developer")]
         return "\n\n".join(text for text in texts if text)
 
@@ -76,11 +78,11 @@ class History(list[Object]):
         `anthropic()` omits system messages, because Anthropic does not accept the `system` role in `messages`.
         Pass the result of `system()` as the `system` parameter.
         """
-        exchanges = [
-            exchange
-            for exchange in self.exchanges(File.suits_anthropic)
-            if exchange.role in ("user", "assistant")
-        ]
+        with_system = self.exchanges(File.suits_anthropic)
+        exchanges = [exchange for exchange in with_system if exchange.role in ("user", "assistant")]
+        if len(exchanges) < len(with_system):
+            system_prompts.note_omitted()
+
         if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:
             # Anthropic treats a final assistant message as text to continue, and rejects it if it ends in
             # white space.

@@ -5,6 +5,7 @@ import functools
 import json
 import math
 import random
+import re
 import ssl
 import sys
 import time
@@ -18,6 +19,7 @@ import httpx
 
 from .._shared.documents import FileMetadata, StreamEvent, Turn
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable, error_class
+from .._shared.notices import warn_once
 from .._shared.values import Object, encode, without_none
 from .proxy import find_proxy
 from .settings import KeyFunction, KeySource, find_url
@@ -31,6 +33,11 @@ OUTAGE_SECONDS = 300
 _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
+_DEFAULT_LIMIT = 100
+# Matches the routes that take the application's own options. Requests to other routes may have spare fields.
+_ROUTE_WITH_OPTIONS = re.compile(r"/(tasks|turns|children|retry|bulk|(schedules|rules)/[^/]+)$")
+# The library gives the right result even if an older server ignores these query parameters.
+_PARAMETERS_WITH_FALLBACK = ("disputed", "files")
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
 _RESPONSE_FIELDS = ("data", "token", "delivered", "peers", "peerId")
 # The code of the error for a request that the server may or may not have carried out.
@@ -200,6 +207,21 @@ class Api:
         pages = await self._pages(path, limit, limit=min(limit, _PAGE_ITEMS), **query)
         return [item for page in pages for item in page][:limit]
 
+    async def newest_items(
+        self, path: str, limit: int | None, method_name: str, /, **query: Any
+    ) -> list[Any]:
+        """Like `items`, with a default limit. Logs a warning if that default cuts the list short."""
+        if limit is not None:
+            return await self.items(path, limit, **query)
+
+        items = await self.items(path, _DEFAULT_LIMIT + 1, **query)
+        if len(items) > _DEFAULT_LIMIT:
+            warn_once(
+                f"`{method_name}()` returned only the first {_DEFAULT_LIMIT} items, but there are more. Pass "
+                "`limit` to choose how many you get."
+            )
+        return items[:_DEFAULT_LIMIT]
+
     async def _pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Any]]:
         """Returns the pages of a list, stopping early once they have `enough` items."""
         pages: list[list[Any]] = []
@@ -269,6 +291,7 @@ class Api:
                 if not response.is_success or envelope.keys().isdisjoint(_RESPONSE_FIELDS):
                     raise self.error_from_response(response)
                 self._retry_seconds = OUTAGE_SECONDS
+                _log_ignored_fields(path, envelope)
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 if isinstance(error, Unavailable) and error.code == final_code:
@@ -321,6 +344,18 @@ class Api:
         elif code in ("route_not_found", "method_not_allowed"):
             message = f"{self.url} does not have this API route: correct MUSTER_URL, or upgrade the server."
         return error_class(status, code)(message, code, details)
+
+
+def _log_ignored_fields(path: str, envelope: Object) -> None:
+    if not _ROUTE_WITH_OPTIONS.search(path.partition("?")[0]):
+        return
+
+    for name in (envelope.get("meta") or {}).get("ignored", ()):
+        if name not in _PARAMETERS_WITH_FALLBACK:
+            warn_once(
+                f"The server ignored `{name}` in a request, so that option had no effect. Correct the option, "
+                "or upgrade the server."
+            )
 
 
 def _json_object(response: httpx.Response) -> Object:

@@ -33,8 +33,8 @@ async def withdraw_dispute(api: Api, task_id: str) -> Dispute:
     return _dispute_of(await api.request("POST", f"{path_of('tasks', task_id)}/dispute/withdraw", {}))
 
 
-async def disputed_tasks(api: Api, limit: int) -> list[Object]:
-    tasks = await api.items("/api/v1/tasks", limit, disputed=True)
+async def disputed_tasks(api: Api, limit: int | None) -> list[Object]:
+    tasks = await api.newest_items("/api/v1/tasks", limit, "disputed_tasks", disputed=True)
     # An older server ignores the filter.
     return [task for task in tasks if "dispute" in task]
 

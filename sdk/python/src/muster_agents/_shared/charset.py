@@ -1,4 +1,7 @@
-"""Decodes text. It tries the byte order mark, then the declared charset, then UTF-8, and finally Windows-1252."""
+"""Decodes text. It tries the byte order mark, then the declared charset, then UTF-8, and finally Windows-1252.
+
+UTF-8 may have a few damaged characters.
+"""
 
 import codecs
 import re
@@ -38,6 +41,17 @@ _WEB_ENCODING = re.compile(
 )
 # Python leaves five bytes of Windows-1252 undefined, which Windows reads as control characters.
 _WINDOWS_1252 = {byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256)}
+# A damaged text counts as UTF-8 if it has more than this many valid non-ASCII characters for each invalid
+# sequence.
+_VALID_PER_DAMAGED = 2
+
+
+def _is_damaged_utf8(content: bytes) -> bool:
+    """Text in another encoding rarely has valid sequences of several bytes, so it has mostly invalid ones."""
+    text = content.decode("utf_8", "replace")
+    invalid = text.count("\ufffd")
+    valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
+    return valid > invalid * _VALID_PER_DAMAGED
 
 
 def _detect_encoding(content: bytes, media_type: str) -> str:
@@ -57,7 +71,7 @@ def _detect_encoding(content: bytes, media_type: str) -> str:
         with suppress(UnicodeError, LookupError):
             content.decode(encoding)
             return encoding
-    return "cp1252"
+    return "utf_8" if _is_damaged_utf8(content) else "cp1252"
 
 
 def decode_text(content: bytes, media_type: str = "", bytes_max: int | None = None) -> str:

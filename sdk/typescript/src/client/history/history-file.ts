@@ -192,29 +192,39 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   return bytesOf(content);
 }
 
-/** Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens. */
-export function withoutFiles(output: unknown, usesOlderFormat: boolean): unknown {
-  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, usesOlderFormat));
+/**
+ * Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens.
+ * `onLeftOut` is called if the text omits content that a model was meant to read.
+ */
+export function withoutFiles(output: unknown, usesOlderFormat: boolean, onLeftOut?: () => void): unknown {
+  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, usesOlderFormat, onLeftOut));
   if (typeof output === "string") {
     const [prefix, mediaType] = /^data:(.*?);base64,/s.exec(output) ?? [];
-    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, usesOlderFormat)) ?? output;
+    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, usesOlderFormat, onLeftOut)) ?? output;
   }
   if (!isFields(output)) return output;
 
   const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
   const cleaned = Object.entries(output).map(([name, value]) => {
-    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, usesOlderFormat) : undefined;
-    return [name, text ?? withoutFiles(value, usesOlderFormat)];
+    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, usesOlderFormat, onLeftOut) : undefined;
+    return [name, text ?? withoutFiles(value, usesOlderFormat, onLeftOut)];
   });
   return Object.fromEntries(cleaned);
 }
 
-function encodedAsText(encoded: unknown, mediaType: string | undefined, usesOlderFormat: boolean): string | undefined {
+function encodedAsText(
+  encoded: unknown,
+  mediaType: string | undefined,
+  usesOlderFormat: boolean,
+  onLeftOut: (() => void) | undefined,
+): string | undefined {
   const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
   if (!isBase64 || mediaType === undefined) return undefined;
-  return new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText(
-    usesOlderFormat,
-  );
+
+  const file = new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType });
+  const text = file.asText(usesOlderFormat);
+  if ((text === file.placeholder && file.isMeantForModel) || text.endsWith(CUT_FILE_NOTE)) onLeftOut?.();
+  return text;
 }
 
 function baseMediaType(mediaType: string): string {

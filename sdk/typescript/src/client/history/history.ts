@@ -13,6 +13,7 @@ import {
 } from "./normalization.js";
 import type { HistoryFile } from "./history-file.js";
 import { fieldsAt, isReasoning, openaiSignature, providerOptions } from "./reasoning.js";
+import { noteSystemOmitted, noteSystemRead } from "./system-prompts.js";
 import { asText, type Fields, type Json, type Part, textOf, type Turn } from "../values.js";
 
 export type { HistoryMessage };
@@ -21,6 +22,7 @@ export type { HistoryMessage };
 export class History extends Array<HistoryMessage> {
   /** Returns the text of the system messages, separated by blank lines. It is empty if the history has none. */
   system(): string {
+    noteSystemRead();
     const systemMessages = this.filter(({ role, text }) => SYSTEM_ROLES.includes(role) && text !== "");
     return Array.from(systemMessages, ({ text }) => text).join("\n\n");
   }
@@ -36,6 +38,8 @@ export class History extends Array<HistoryMessage> {
    */
   anthropic(): Json[] {
     const normalizedMessages = normalizeMessages(this, (file) => file.isSupportedByAnthropic());
+    if (normalizedMessages.some(({ role }) => SYSTEM_ROLES.includes(role))) noteSystemOmitted();
+
     const last = normalizedMessages.at(-1);
     // If the last message is the assistant's, Anthropic treats it as the start of the answer. Such a message must not
     // end with whitespace, or Anthropic rejects it.

@@ -83,9 +83,9 @@ class ToolCall {
     }
   }
 
-  end(result: Fields, usesOlderFormat: boolean): void {
+  end(result: Fields, usesOlderFormat: boolean, onLeftOut: () => void): void {
     const error = result.denied ? "denied" : (result.error ?? undefined);
-    const text = asText(withoutFiles(error ?? result.output, usesOlderFormat));
+    const text = asText(withoutFiles(error ?? result.output, usesOlderFormat, onLeftOut));
     this.hasResult = true;
     this.isError = error !== undefined;
     // Anthropic rejects an error without text.
@@ -355,7 +355,7 @@ class HistoryReader {
     const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);
-    call?.end(result, this.#usesOlderFormat);
+    call?.end(result, this.#usesOlderFormat, () => (this.isShortened = true));
     if (call) call.result = this.#truncated(call.result);
   }
 }

@@ -5,6 +5,7 @@ import { Conflict, InvalidRequest, MusterError, NotFound, Unauthorized, Unavaila
 import type { HttpRoute, HttpRequest } from "./runtime-interfaces.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
 import type { Fields, Turn } from "../values.js";
+import { warnOnce } from "../warn-once.js";
 
 /**
  * How long a request is retried if the server has never responded. The time is short, because the address is probably
@@ -21,6 +22,11 @@ const SILENCE_MAX_MS = 40_000;
 const UPLOAD_BYTES_PER_MS_MIN = 16;
 const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
+const DEFAULT_LIMIT = 100;
+/** Matches the routes that take the application's own options. Requests to other routes may have spare fields. */
+const ROUTE_WITH_OPTIONS = /^[^?]*\/(tasks|turns|children|retry|bulk|(schedules|rules)\/[^/?]+)(\?|$)/;
+/** The library gives the right result even if an older server ignores these query parameters. */
+const PARAMETERS_WITH_FALLBACK = ["disputed", "files"];
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
 /** The code of the error for a request that the server may or may not have carried out. */
@@ -47,7 +53,7 @@ export interface ConnectionOptions {
 
 interface Envelope {
   data?: unknown;
-  meta?: { pagination?: { cursor: string | null } };
+  meta?: { pagination?: { cursor: string | null }; ignored?: string[] };
   errors?: { message: string; field?: string | null; details?: Fields }[];
   token?: string;
   error?: string;
@@ -229,6 +235,20 @@ export class Api {
     return (await this.#pages<T>(`${route}?${query}`, limit)).flat().slice(0, limit);
   }
 
+  /** Like `list`, with a default limit. Logs a warning if that default cuts the list short. */
+  async listNewest<T>(path: string, limit: number | undefined, methodName: string): Promise<T[]> {
+    if (limit !== undefined) return this.list(path, limit);
+
+    const items = await this.list<T>(path, DEFAULT_LIMIT + 1);
+    if (items.length > DEFAULT_LIMIT) {
+      warnOnce(
+        `\`${methodName}()\` returned only the first ${DEFAULT_LIMIT} items, but there are more. Pass \`limit\` to ` +
+          "choose how many you get.",
+      );
+    }
+    return items.slice(0, DEFAULT_LIMIT);
+  }
+
   /** Fetches pages until the list ends or they contain at least `minItems` items. */
   async #pages<T>(path: string, minItems = Infinity): Promise<T[][]> {
     const pages: T[][] = [];
@@ -328,6 +348,7 @@ export class Api {
       const isFromMuster = RESULT_FIELDS.some((field) => field in envelope);
       if (isFromMuster) this.#retryForMs = OUTAGE_MS;
       if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
+      logIgnoredFields(path, envelope);
       return envelope;
     } catch (error) {
       if (!isRepeatable && error instanceof Unavailable && !hadNoEffect(error, status)) {
@@ -401,6 +422,18 @@ export class Api {
       advice[code] ?? message ?? code,
       code,
       first?.field ? { ...details, field: first.field } : details,
+    );
+  }
+}
+
+function logIgnoredFields(path: string, { meta }: Envelope): void {
+  if (!ROUTE_WITH_OPTIONS.test(path)) return;
+
+  for (const name of meta?.ignored ?? []) {
+    if (PARAMETERS_WITH_FALLBACK.includes(name)) continue;
+    warnOnce(
+      `The server ignored \`${name}\` in a request, so that option had no effect. Correct the option, or upgrade ` +
+        "the server.",
     );
   }
 }

@@ -111,9 +111,18 @@ export class Conversation {
     await this.#api.request("POST", this.#path("/stop"), { descendants });
   }
 
-  /** Stops the conversation, and erases its content. */
+  /**
+   * Stops the conversation, and erases its content. Logs a warning if other owners' agents keep child tasks of the
+   * conversation's turns.
+   */
   async delete(): Promise<void> {
-    await this.#api.request("DELETE", this.#path(""));
+    const removed = await this.#api.request<{ remaining_with_sellers?: string[] }>("DELETE", this.#path(""));
+    if (removed.remaining_with_sellers?.length) {
+      console.warn(
+        "A conversation was deleted, but other owners' agents keep child tasks that may contain its content. Ask " +
+          `their owners to delete those tasks. The agents are: ${removed.remaining_with_sellers.join(", ")}`,
+      );
+    }
   }
 
   #path(rest: string): string {

@@ -95,10 +95,10 @@ export function filterFields(filter: object, names: Record<string, string> = FIE
 }
 
 export async function listTasks(api: Api, options: TaskListOptions): Promise<TaskView[]> {
-  const { limit = 100, descendants, ...filter } = options;
+  const { limit, descendants, ...filter } = options;
   const query = new URLSearchParams(filterFields(filter));
   if (descendants) query.set("descendants", "true");
-  return api.list(`/api/v1/tasks?${query.toString()}`, limit);
+  return api.listNewest(`/api/v1/tasks?${query.toString()}`, limit, "tasks");
 }
 
 export async function listQuestions(api: Api, filter: QuestionFilter): Promise<OpenQuestion[]> {
