@@ -115,14 +115,54 @@ test("a check notices another user, warns if it gets no token, and stops among g
     [() => tokenOf("bob"), [tokenOf("bob"), 1]],
     [() => "Unauthorized", [tokenOf("bob"), 1]],
     [() => "502 Bad Gateway", [tokenOf("bob"), 1]],
-    [() => tokenOf(`guest${guests++}`), [tokenOf("bob"), 1]],
-    [() => tokenOf(`guest${guests++}`), [tokenOf("bob"), 1]],
+    [() => tokenOf(`guest${guests++}`), [tokenOf("guest1"), 2]],
+    [() => tokenOf(`guest${guests++}`), [tokenOf("guest1"), 2]],
   ]) {
     source = next;
     token.checkUser({ holdsRequests: true });
     assert.deepEqual([await token.current(), changes], expected);
   }
   assert.deepEqual([warn.mock.callCount(), guests], [3, 2]);
+});
+
+test("a check does not replace a guest with another guest", async () => {
+  let guests = 0;
+  const token = new Token(async () => tokenOf(`guest${guests++}`));
+  await token.current();
+  token.checkUser({ holdsRequests: true });
+  assert.equal(await token.current(), tokenOf("guest0"));
+});
+
+test("a chat sends all its messages only at first, and notices an ignored answer", async () => {
+  const { chatOptions, onAnswerIgnored } = await importWithReact("chat-options.js");
+  const counts = [];
+  async function open(_, { body }) {
+    counts.push(body.messages.length);
+    return { events: () => [[{ data: '{"type": "data-answer-ignored"}' }, { data: "[DONE]" }]] };
+  }
+  const { id: chatId, transport } = chatOptions({ number: 1, open }, { target: "assistant", id: "imported" });
+  let ignored = 0;
+  onAnswerIgnored(chatId, () => ignored++);
+
+  const messages = [..."abcde"].map((id) => ({ id }));
+  for (const _ of ["first", "second"]) await Array.fromAsync(await transport.sendMessages({ chatId, messages }));
+  assert.deepEqual([counts, ignored], [[5, 2], 2]);
+});
+
+test("a request that a browser never sends names the limit on connections", async (t) => {
+  const { PendingRequest } = await importWithReact("responses.js");
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  t.mock.method(globalThis, "fetch", (_, { signal }) => once(signal, "abort").then(() => signal.throwIfAborted()));
+  globalThis.document = {};
+  t.after(() => delete globalThis.document);
+
+  const sending = ["http", "https"].map((scheme) => new PendingRequest(`${scheme}://127.0.0.1:1`).send({}));
+  t.mock.timers.tick(40_000);
+  const results = await Promise.allSettled(sending);
+  assert.deepEqual(
+    results.map(({ reason }) => reason.message.includes("six connections")),
+    [true, false],
+  );
 });
 
 test("requests wait for a check only when the first hook mounts", async (t) => {

@@ -232,6 +232,19 @@ describe("assistant-ui", () => {
     assert.equal(await chat.page.evaluate("sessionStorage.located"), "1");
   });
 
+  test("an approval that comes after the turn's end is reported", async (t) => {
+    const chat = await openPage(t);
+    await chat.send("refund");
+    await chat.page.getByText("Pay 10 EUR?").waitFor();
+    await chat.idle();
+    const [{ id }] = await chat.turns();
+    await server.ok("POST", `/api/v1/tasks/${id}/cancel`, { key: fleet.client.key, body: {} });
+
+    const reported = chat.page.waitForEvent("console", (line) => line.text().includes("Your answer had no effect"));
+    await chat.click("Approve");
+    await reported;
+  });
+
   test("a message continues the branch that is picked, and a deleted thread is gone", async (t) => {
     const chat = await openPage(t);
     await chat.send("a");

@@ -6,6 +6,7 @@
 import { type AgUiAssistantRuntime, useAgUiRuntime, type UseAgUiRuntimeOptions } from "@assistant-ui/react-ag-ui";
 import { useEffect, useMemo, useRef, useState } from "react";
 import { randomKey } from "../client/values.js";
+import { warnOnce } from "../client/warn-once.js";
 import type { Conversations } from "../react/conversations.js";
 import { useCurrentUser } from "../react/current-user.js";
 import type { UserClient } from "../react/user-client.js";
@@ -28,12 +29,23 @@ export interface MusterRuntimeOptions
   conversations?: Conversations;
 }
 
+/** The type of the options does not protect a page that is written in JavaScript. */
+function withoutJoinStrategy(options: MusterRuntimeOptions & { joinStrategy?: unknown }): MusterRuntimeOptions {
+  const { joinStrategy, ...supported } = options;
+  if (joinStrategy !== undefined) {
+    warnOnce(
+      "useMusterRuntime() ignores `joinStrategy`, because a crashed worker's text would stay on screen. Remove it.",
+    );
+  }
+  return supported;
+}
+
 /**
  * Returns an assistant-ui runtime for a conversation. Use this hook instead of `useAgUiRuntime`. Most options of
  * `useAgUiRuntime` are supported.
  */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
-  const { target, threadId, onThreadIdChange, conversations, ...runtimeOptions } = options;
+  const { target, threadId, onThreadIdChange, conversations, ...runtimeOptions } = withoutJoinStrategy(options);
   // The id is wrapped in an object, so that every switch creates a new thread, even a switch back to the same id.
   const [selected, setSelected] = useState({ id: threadId });
   const [isLoading, setLoading] = useState(true);

@@ -11,7 +11,7 @@ import { requestConversation, asResponse, eventsOf, openRun, type RunEvent, type
 import { backOff, pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 import { asError } from "../react/live.js";
-import type { PendingRequest } from "../react/responses.js";
+import { answerIgnored, type PendingRequest } from "../react/responses.js";
 import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
 import { DataParts } from "./data-parts.js";
@@ -127,6 +127,7 @@ export class Thread {
     try {
       for await (const event of eventsOf(request, signal)) {
         this.#dataParts.read(event);
+        if (event.type === "CUSTOM" && event.name === "answer_ignored") this.#page?.report(answerIgnored());
         yield event;
       }
       this.#disconnects = 0;

@@ -8,7 +8,7 @@ import type { ChatStatus, UIMessage } from "ai";
 import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 import type { Turn } from "../client/values.js";
-import { addressOf, sendErrors } from "./chat-options.js";
+import { addressOf, sendErrors, storedChatsOf } from "./chat-options.js";
 import { type LiveStatus, LOADED, pause, repeat, type Update, whileVisible } from "./live.js";
 import { interrupted } from "./responses.js";
 import { runningTurn } from "./steering.js";
@@ -44,6 +44,7 @@ interface MessagePage<Message> {
 
 export class CatchUp<Message extends UIMessage> {
   readonly #client: UserClient;
+  readonly #chatId: string;
   readonly #name: string;
   readonly #path: string;
   /** The chat as it was last rendered. */
@@ -68,6 +69,7 @@ export class CatchUp<Message extends UIMessage> {
   constructor(client: UserClient, chatId: string) {
     const { id, path } = addressOf(client, chatId);
     this.#client = client;
+    this.#chatId = chatId;
     this.#name = id;
     this.#path = path;
   }
@@ -215,6 +217,9 @@ export class CatchUp<Message extends UIMessage> {
     let isDone = false;
     try {
       const { stored, hasEarlier } = await this.#readHistory(signal);
+      if (stored.length > 0) storedChatsOf(this.#client).add(this.#chatId);
+      else storedChatsOf(this.#client).delete(this.#chatId);
+
       const isWaiting = this.#isWaiting(chat, stored);
       chat.setMessages((displayed) => {
         // The user may have sent a message or answered a question while the history was loading. In that case, keep the

@@ -82,6 +82,24 @@ export function whenPosted(chatId: string, sending: Promise<void>): Promise<void
   });
 }
 
+/** Whenever Muster ignores a user's answer, an event is dispatched here. The event's type is the chat's id. */
+const ignoredAnswers = new EventTarget();
+
+/** Calls `listener` whenever Muster ignores an answer in a chat, and returns a function that ends this. @internal */
+export function onAnswerIgnored(chatId: string, listener: () => void): () => void {
+  ignoredAnswers.addEventListener(chatId, listener);
+  return () => ignoredAnswers.removeEventListener(chatId, listener);
+}
+
+const storedChats = new WeakMap<UserClient, Set<string>>();
+
+/** Returns the ids of the chats for which Muster is known to have a history. @internal */
+export function storedChatsOf(client: UserClient): Set<string> {
+  const ids = storedChats.get(client) ?? new Set<string>();
+  storedChats.set(client, ids);
+  return ids;
+}
+
 async function* chunksOf(chatId: string, request: PendingRequest): AsyncGenerator<UIMessageChunk, void> {
   for await (const events of request.events()) {
     for (const { data } of events) {
@@ -89,6 +107,7 @@ async function* chunksOf(chatId: string, request: PendingRequest): AsyncGenerato
       const chunk = JSON.parse(data) as UIMessageChunk;
       if (chunk.type === "error" && chunk.errorText === "stream_interrupted") throw interrupted();
       if (chunk.type === "start" && chunk.messageId) enterTurn(chatId, chunk.messageId);
+      if (chunk.type === "data-answer-ignored") ignoredAnswers.dispatchEvent(new Event(chatId));
       yield chunk;
     }
   }
@@ -113,10 +132,11 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
     resumeStreamIsReplay: true,
 
     async sendMessages({ chatId, messages, trigger, messageId, body: fields, abortSignal: signal }) {
-      // The server already has the history, so send only the last two messages. If the user has answered a question in
-      // an earlier message, send everything from that message on.
+      // If the server has the history, send only the last two messages. If the user has answered a question in an
+      // earlier message, send everything from that message on. A new conversation imports the whole chat.
       const messageIndex = messages.findIndex(({ id }) => id === messageId);
-      const sent = messages.slice(messageIndex < 0 ? -2 : Math.min(messageIndex - messages.length, -2));
+      const recent = messages.slice(messageIndex < 0 ? -2 : Math.min(messageIndex - messages.length, -2));
+      const sent = storedChatsOf(client).has(chatId) ? recent : messages;
 
       // A new message is safe to retry, because its id is an idempotency key. So are the user's answers to questions,
       // because the server ignores repeated answers. An edit or a regeneration is not safe to retry, because each
@@ -130,6 +150,7 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
           client.open(addressOf(client, chatId).endpoint, { method: "POST", body, accept, signal });
         const request = await (isSafeToRepeat ? withRetries(post) : post());
         if (!request) throw interrupted();
+        storedChatsOf(client).add(chatId);
         posts.dispatchEvent(new Event(chatId));
         return streamOf(chatId, request);
       } catch (error) {

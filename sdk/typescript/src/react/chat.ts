@@ -8,9 +8,10 @@ import type { AbstractChat, ChatRequestOptions, FileUIPart, UIMessage } from "ai
 import { useCallback, useEffect, useMemo, useState } from "react";
 import { Unavailable } from "../client/errors.js";
 import { CatchUp, type CatchUpState, type Chat } from "./catch-up.js";
-import { addressOf, sendErrors, whenPosted } from "./chat-options.js";
+import { addressOf, onAnswerIgnored, sendErrors, whenPosted } from "./chat-options.js";
 import { useCurrentUser } from "./current-user.js";
 import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.js";
+import { answerIgnored } from "./responses.js";
 import { steerRunningTurn } from "./steering.js";
 import { withRetries, type UserClient } from "./user-client.js";
 
@@ -67,7 +68,7 @@ type Actions<Message extends UIMessage> = Pick<LiveChat<Message>, "sendMessage" 
 
 interface ActionState {
   uploads: number;
-  /** The error of an upload or a stop request. */
+  /** The error of an upload, a stop request or an answer that came too late. */
   error: Error | undefined;
 }
 
@@ -185,6 +186,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   const idle = { catchUp, uploads: 0, error: undefined };
   const [actionState, setActionState] = useState<ActionState & { catchUp: unknown }>(idle);
   if (actionState.catchUp !== catchUp) setActionState(idle);
+  useEffect(() => onAnswerIgnored(id, () => setActionState((last) => ({ ...last, error: answerIgnored() }))), [id]);
 
   const actions = useMemo(() => {
     const basic = actionsOf(client, { id, sendMessage, regenerate, stop, clearError }, catchUp, (changed) =>

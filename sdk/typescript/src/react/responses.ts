@@ -8,6 +8,8 @@ import type { Fields } from "../client/values.js";
  * so long: it sends a comment on an idle event stream every 15 seconds, and answers a long poll after 25 seconds.
  */
 const SILENCE_MAX_MS = 40_000;
+const CONNECTION_LIMIT_ADVICE =
+  "Without HTTPS, a browser also allows only six connections to a server. Close other tabs, or serve Muster over HTTPS.";
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
   403: Unauthorized,
@@ -19,6 +21,12 @@ export interface ServerEvent {
   name: string;
   data: string;
 }
+
+export const answerIgnored = (): Conflict =>
+  new Conflict(
+    "Your answer had no effect, because the question had ended or already had another answer.",
+    "answer_ignored",
+  );
 
 export const interrupted = (): Unavailable => new Unavailable("The stream was interrupted.", "stream_interrupted");
 
@@ -78,16 +86,25 @@ export class PendingRequest {
     this.#connection.abort();
   };
 
+  /** Whether a browser may be holding the request back. Browsers use HTTP/2 only with HTTPS. */
+  get #mayBeQueued(): boolean {
+    return !this.#response && this.#url.startsWith("http://") && "document" in globalThis;
+  }
+
   async #withTimeout<T>(receiving: Promise<T>): Promise<T> {
-    const timer = setTimeout(this.close, SILENCE_MAX_MS);
+    let advice = "Check the URL and the network connection.";
+    const timer = setTimeout(() => {
+      if (this.#mayBeQueued) advice += ` ${CONNECTION_LIMIT_ADVICE}`;
+      this.close();
+    }, SILENCE_MAX_MS);
+
     try {
       return await receiving;
     } catch (error) {
       this.close();
       this.#signal?.throwIfAborted();
       throw new Unavailable(
-        `Cannot reach Muster at ${new URL(this.#url).origin} (${String(error)}). Check the URL and the network ` +
-          "connection.",
+        `Cannot reach Muster at ${new URL(this.#url).origin} (${String(error)}). ${advice}`,
         "unreachable",
       );
     } finally {

@@ -51,6 +51,8 @@ export class Token {
   #user: string | undefined;
   /** Whether each call of the token function has named a new user. Further checks would only create more guests. */
   #createsGuests = false;
+  /** Whether two calls of the token function have named the current user, who is therefore no passing guest. */
+  #isUserConfirmed = false;
   readonly #onUserChange: () => void;
 
   constructor(source: string | KeyFunction, onUserChange: () => void = () => {}) {
@@ -99,13 +101,22 @@ export class Token {
       console.warn(NO_TOKEN_WARNING);
       return;
     }
-    if (user === this.#user) return;
+    if (user === this.#user) {
+      this.#isUserConfirmed = true;
+      return;
+    }
 
     // Some functions create a new guest on each call, and a check must not replace the page's guest.
     const token = await this.#key.current();
     const secondUser = claimsOf(token).sub;
-    if (secondUser === user) this.#adopt(token);
-    else this.#createsGuests = secondUser !== undefined && secondUser !== this.#user;
+    if (secondUser === user) {
+      this.#adopt(token);
+      this.#isUserConfirmed = true;
+    } else if (secondUser !== undefined && secondUser !== this.#user) {
+      this.#createsGuests = true;
+      // If guests follow a confirmed user, that user has signed out.
+      if (this.#isUserConfirmed) this.#adopt(token);
+    }
   }
 
   /** Returns `undefined` if the token function fails, or returns something other than a token. */
@@ -136,6 +147,7 @@ export class Token {
 
     const previousUser = this.#user;
     this.#user = claimsOf(token).sub ?? previousUser;
+    this.#isUserConfirmed = previousUser !== undefined && this.#user === previousUser;
     if (previousUser !== undefined && this.#user !== previousUser) this.#onUserChange();
   }
 }
