@@ -5,11 +5,14 @@ import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import { mock, test } from "node:test";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import { withType } from "../typescript/dist/worker/runtime/consumer.js";
+import { RetryLater } from "../typescript/dist/worker/errors.js";
+import { containsCredential } from "../typescript/dist/worker/operations/result-credentials.js";
+import { callHandler, withType } from "../typescript/dist/worker/runtime/consumer.js";
+import { tolerateInterruptions } from "../typescript/dist/worker/runtime/uncaught.js";
 import { z } from "../typescript/node_modules/zod/index.js";
 import { park, TaskModel } from "./task-model.mjs";
 
-mock.method(console, "warn", () => {});
+const consoleWarn = mock.method(console, "warn", () => {});
 
 test("a timed-out function is reported unless it obeys its signal", async () => {
   const model = new TaskModel();
@@ -222,4 +225,115 @@ test("a branch that loses while it awaits a wait from outside the race is report
     await task.race({ late, timeout: () => park(task) });
   });
   assert.deepEqual(model.warningCodes, ["race_uncertain"]);
+});
+
+const never = () => new Promise(() => {});
+const loggedLines = (pattern) => consoleWarn.mock.calls.filter((call) => pattern.test(call.arguments[0]));
+
+test("a week of RetryLater is reported unless a step has finished", async () => {
+  function refuse() {
+    throw new RetryLater(3_600_000);
+  }
+  async function warningsOfTenthAttempt(handler) {
+    const model = new TaskModel({ created_at: "2020-01-01T00:00:00.000Z" });
+    for (let attempt = 1; attempt < 10; attempt++) await model.run(refuse);
+    assert.deepEqual(model.warningCodes, []);
+    await model.run(handler);
+    return model.warningCodes;
+  }
+
+  assert.deepEqual(await warningsOfTenthAttempt(refuse), ["limit_restarted"]);
+  assert.deepEqual(await warningsOfTenthAttempt((task) => task.step("ask", refuse)), ["limit_restarted"]);
+  assert.deepEqual(await warningsOfTenthAttempt((task) => task.step("poll", () => 1).then(refuse)), []);
+});
+
+test("a timed-out step with an undo is reported only if it runs again", async () => {
+  const charge = (task) => task.step({ name: "charge", undo: "refund", timeoutMs: 5 }, never);
+  const [caught, uncaught] = [new TaskModel(), new TaskModel()];
+  await caught.run((task) => charge(task).catch(() => {}));
+  await uncaught.run(charge);
+  assert.deepEqual([caught.warningCodes, uncaught.warningCodes], [[], ["step_still_running"]]);
+});
+
+test("a function that ignores a shutdown is reported", async () => {
+  const model = new TaskModel();
+  function shutDown() {
+    model.attempt.interrupt("shutdown");
+    return never();
+  }
+
+  await model.run((task) =>
+    Promise.all([task.step("obedient", () => once(task.stepSignal(), "abort")), task.step("deaf", shutDown)]),
+  );
+  assert.deepEqual([model.warningCodes, model.warnings.length], [["step_still_running"], 1]);
+  assert.match(model.warnings[0].message, /'deaf'/);
+});
+
+test("a child that loses Promise.race is reported, but not a background child", async () => {
+  async function warningsOf(handler) {
+    const model = new TaskModel();
+    model.routes.children = ({ children }) =>
+      children.map(({ task: { key, capability } }) => ({
+        child: { id: key, capability, status: capability === "slow" ? "pending" : "completed", output: "done" },
+      }));
+    assert.equal((await model.run(handler)).action, "complete");
+    return model.warningCodes;
+  }
+
+  const withPromise = (task) => Promise.race([task.call("slow"), task.call("fast")]);
+  const withStart = (task) => task.start("slow");
+  assert.deepEqual([await warningsOf(withPromise), await warningsOf(withStart)], [["child_left_running"], []]);
+});
+
+test("only an unmistakable credential in a result is reported", async () => {
+  const secret = "a1".repeat(12);
+  const model = new TaskModel();
+  await model.run((task) => task.step("login", () => ({ sessions: [{ accessToken: secret }] })));
+  assert.deepEqual(model.warningCodes, ["credential_stored"]);
+
+  const results = [`Bearer ${secret}`, secret, { nextPageToken: secret }, { password: "too short" }];
+  assert.deepEqual(results.map(containsCredential), [true, false, false, false]);
+});
+
+test("a second data part is reported", async () => {
+  const part = { type: "data", data: 1 };
+  const model = new TaskModel({ input: { message: { parts: [part, part] } } });
+  await model.run(withType(() => {}, { capability: "job", input: z.number() }));
+  assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
+});
+
+test("a step after a cancellation is logged", async () => {
+  const model = new TaskModel();
+  await model.run((task) => {
+    model.attempt.interrupt("cancelled", { isLost: true });
+    return task.step("refund", () => {});
+  });
+  assert.equal(loggedLines(/'refund' does not run/).length, 1);
+});
+
+test("a sticky cleanup that has moved is logged", async () => {
+  const model = new TaskModel({ outcome: { task_id: "first", status: "failed" } });
+  await model.run(async (task) => {
+    model.attempt.hasMoved = true;
+    for (const sticky of [false, true]) await callHandler({ handler() {}, sticky }, task);
+  });
+  assert.equal(loggedLines(/sticky cleanup/).length, 1);
+});
+
+test("a rejection that the program's own listener receives is reported", async (t) => {
+  const testRunnerListeners = process.listeners("unhandledRejection");
+  process.removeAllListeners("unhandledRejection");
+  t.after(() => {
+    process.removeAllListeners("unhandledRejection");
+    for (const listener of testRunnerListeners) process.on("unhandledRejection", listener);
+  });
+  tolerateInterruptions();
+
+  const model = new TaskModel();
+  const end = await model.run(async () => {
+    model.attempt.transport.containsUncaught = true;
+    void Promise.reject(new Error("forgotten"));
+    await once(process, "unhandledRejection");
+  });
+  assert.deepEqual([end.action, model.warningCodes], ["complete", ["background_error"]]);
 });

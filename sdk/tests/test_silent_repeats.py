@@ -1,6 +1,7 @@
 """Work that may be repeated, and values that change, are reported on the task."""
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -12,9 +13,11 @@ from unittest import mock
 
 from test_error_handling import HandlerTest, StoredTask
 
-from muster_agents import Step, TaskType, TimedOut
-from muster_agents._attempt import children, going_on
-from muster_agents._operations import meters
+from muster_agents import RetryLater, Step, TaskType, TimedOut
+from muster_agents._attempt import children, endless_retries, going_on, unstopped_steps
+from muster_agents._operations import meters, steps
+from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
+from muster_agents._operations.result_credentials import contains_credential
 from muster_agents._typed.codecs import codec_of
 from muster_agents._typed.misspelt_fields import misspelt_fields
 from muster_agents._typed.task_type import input_warnings
@@ -306,3 +309,145 @@ class SilentRepeats(HandlerTest):
 
         await self.task.attempt(order)
         self.assertEqual(lines, ["public"])
+
+
+class SilentLosses(HandlerTest):
+    def logs(self):
+        logging.disable(logging.NOTSET)
+        return self.assertLogs("muster_agents", "WARNING")
+
+    async def test_a_week_of_retry_later_is_reported_unless_a_step_has_finished(self):
+        def refuse():
+            raise RetryLater(3600)
+
+        async def in_handler(_task):
+            refuse()
+
+        async def in_step(task):
+            await task.step("ask", refuse)
+
+        async def after_progress(task):
+            await self.step(task, "poll")
+            refuse()
+
+        for handler, count in ((in_handler, 1), (in_step, 1), (after_progress, 0)):
+            task = StoredTask(created_at="2020-01-01T00:00:00.000Z")
+            with mock.patch.object(endless_retries, "_ATTEMPTS_MIN", 1):
+                self.assertEqual(await task.attempt(handler), "release")
+            self.assertEqual(task.warnings, ["limit_restarted"] * count)
+
+    async def test_a_timed_out_step_with_an_undo_is_reported_only_if_it_runs_again(self):
+        async def order(task, is_caught):
+            with contextlib.suppress(*[TimedOut] * is_caught):
+                await task.step(Step("charge", undo="refund", timeout=0.01), asyncio.Event().wait)
+
+        for is_caught, warnings in ((True, []), (False, ["step_still_running"])):
+            task = StoredTask()
+            await task.attempt(functools.partial(order, is_caught=is_caught))
+            self.assertEqual(task.warnings, warnings)
+
+    async def test_a_thread_that_ignores_a_shutdown_is_reported(self):
+        released = threading.Event()
+        self.addCleanup(released.set)
+
+        def work(task, obeys):
+            task._attempt.loop.call_soon_threadsafe(task._attempt.end, "shutdown")
+            return task.wait_for_stop() if obeys else released.wait()
+
+        async def order(task, obeys):
+            await task.step("work", work, task, obeys)
+
+        for obeys, grace_seconds, warnings in ((True, 60, []), (False, 0.01, ["step_still_running"])):
+            task = StoredTask()
+            with mock.patch.object(unstopped_steps, "_GRACE_SECONDS", grace_seconds):
+                self.assertEqual(await task.attempt(functools.partial(order, obeys=obeys)), "release")
+            self.assertEqual(task.warnings, warnings)
+
+    async def test_a_call_that_the_handler_abandons_is_reported(self):
+        self.task._create = lambda _: {"child": {"id": "child", "capability": "slow", "status": "pending"}}
+
+        async def order(task):
+            calling = asyncio.create_task(task.call("slow"))
+            await task._attempt.changed.until(
+                lambda: any(wait.children for wait in task._attempt.replay.waits)
+            )
+            calling.cancel()
+            await asyncio.wait([calling])
+
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual(self.task.warnings, ["child_left_running"])
+
+    async def test_a_cancelled_step_that_runs_again_is_reported(self):
+        async def order(task):
+            async def mail():
+                if task.attempt == 1:
+                    mailing.cancel()
+                    await asyncio.Event().wait()
+
+            mailing = asyncio.create_task(task.step("mail", mail))
+            await asyncio.wait([mailing])
+            await self.pause(task)
+
+        with mock.patch.object(steps, "_TIMEOUT_MARGIN_SECONDS", 0):
+            self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
+        self.assertEqual(self.task.warnings, ["step_restarted"])
+
+    async def test_only_an_unmistakable_credential_in_a_result_is_reported(self):
+        secret = "a1" * 12
+
+        async def order(task):
+            await task.step("login", lambda: {"sessions": [{"accessToken": secret}]})
+
+        await self.task.attempt(order)
+        self.assertEqual(self.task.warnings, ["credential_stored"])
+        self.assertTrue(contains_credential(f"Bearer {secret}"))
+        for result in (secret, {"next_page_token": secret}, {"password": "too short"}):
+            self.assertFalse(contains_credential(result))
+
+    def test_a_second_data_part_is_reported(self):
+        part = {"type": "data", "data": 1}
+        for count in (1, 2):
+            input = {"message": {"parts": [part] * count}}
+            found = input_warnings(TaskType("count", int, int), input, is_replay=False)
+            self.assertEqual([warning.code for warning in found], ["input_field_ignored"] * (count - 1))
+
+    async def test_a_request_that_passes_a_spent_budget_is_reported(self):
+        async def order(task):
+            await meters.acquire_mid_step(task._attempt, {"requests": 1})
+
+        with mock.patch.object(meters, "_try_acquire", return_value=3_600_000):
+            await self.task.attempt(order)
+        self.assertEqual(self.task.warnings, ["rule_not_enforced"])
+
+    async def test_a_step_after_a_cancellation_is_logged(self):
+        async def order(task):
+            try:
+                task._attempt.end("cancelled", is_lost=True)
+                await task.sleep(1)
+            finally:
+                await self.step(task, "refund")
+
+        with self.logs() as logs:
+            await self.task.attempt(order)
+            await self.task.current.stop.wait_until_exited()
+        self.assertIn("'refund' does not run", logs.output[0])
+
+    def test_a_sticky_cleanup_that_has_moved_is_logged(self):
+        with self.logs() as logs:
+            for outcome in (None, {"status": "failed"}):
+                log_if_cleanup_has_moved(mock.Mock(has_moved=True, task={"id": "task", "outcome": outcome}))
+        self.assertEqual(len(logs.output), 1)
+
+    async def test_steps_that_differ_only_in_an_incomparable_keyword_default_are_logged(self):
+        async def order(task):
+            for name, gateway in [("comparable", 1)] * 2 + [("opaque", object()), ("opaque", object())]:
+
+                def pay(euros, *, gateway=gateway):
+                    return euros
+
+                await task.step(name, pay, 5)
+            await self.pause(task)
+
+        with self.logs() as logs:
+            await self.endings(order, 2)
+        self.assertEqual(["named 'opaque'" in line for line in logs.output], [True])

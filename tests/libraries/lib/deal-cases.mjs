@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { UNKNOWN_ID } from "../../harness/ids.mjs";
 import { until } from "../../harness/server.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
+import { warningsOf } from "./project.mjs";
 
 const WRITE = { task: "write", price: "4", floor: "2.50" };
 const HOUR_S = 3_600;
@@ -169,6 +170,24 @@ export const DEAL_CASES = {
       warnings.map(({ code }) => code),
       ["limit_restarted"],
     );
+  },
+
+  async "a stranger's team that is chosen by name is reported, and a late ballot is logged"(market) {
+    const script = [
+      ["gate", "ballot"],
+      ["value", "yes"],
+    ];
+    const [chair, stranger] = await Promise.all([market.serving(PLAN), market.serving({ on: "vote", script })]);
+    await stranger.ok("POST", "/teams", { name: "desk", members: [chair.id] });
+    const task = await chair.submit(vote("desk", "Ship?"));
+    await parked(task);
+    await stranger.sees("/tasks", (tasks) => tasks.some(({ status }) => status === "in_progress"));
+    assert.deepEqual(await warningsOf(task), ["question_for_other_owner"]);
+
+    await task.cancel();
+    await stranger.sees("/teams", ([{ votes }]) => votes.length === 0);
+    await market.openGate("ballot");
+    await stranger.process.says(/this ballot does not count/);
   },
 
   async "a vote does not wait for a member whose handler has failed"(market) {

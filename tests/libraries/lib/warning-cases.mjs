@@ -1,7 +1,8 @@
 // What a library cannot decide becomes a warning on the task, and a strict worker stops before the effect.
 
 import assert from "node:assert/strict";
-import { ONE_SLOT, step } from "./long-running.mjs";
+import { Client } from "muster-agents/client";
+import { BEGAN, begin, ONE_SLOT, openGate, step } from "./long-running.mjs";
 import { failureOf, warningsOf } from "./project.mjs";
 
 const STRICT = { ...ONE_SLOT, strict: true };
@@ -139,6 +140,54 @@ export const WARNING_CASES = {
 
     await worker.says(/by position/);
     assert.deepEqual((worker.out + worker.err).match(/steps named '\w+'/g), ["steps named 'looped'"]);
+  },
+
+  async "a state that a child keeps is reported, and one outside any conversation is logged"(projects) {
+    const project = await projects.fresh();
+    const worker = await project.worker();
+    const keep = ["keep", 1];
+    const task = await project.submit([keep, ["call", "script", [keep]]]);
+    await task.result();
+    const [child] = await project.children(task);
+    const childWarnings = await warningsOf(project.client.task(child.id));
+    assert.deepEqual([await warningsOf(task), childWarnings], [[], ["option_ignored"]]);
+    await worker.says(/not a turn of a conversation. This is logged only once/);
+  },
+
+  async "a steering message that the handler never reads is reported"(projects) {
+    const project = await projects.withWorker();
+    const task = await begin(project, [BEGAN, ["gate", "unread"], step("round trip")]);
+    await task.send("Do not send it.");
+    await openGate(project, "unread");
+    await task.result();
+    assert.deepEqual(await warningsOf(task), ["message_unread"]);
+  },
+
+  async "a handler that trusts the end user of another owner's task is reported"(projects) {
+    const project = await projects.fresh();
+    const { server, env, owner } = project;
+    const seller = await project.get("/agents/me", env.MUSTER_KEY);
+    const openTo = (takes_work_from) =>
+      server.ok("PUT", `/api/v1/agents/${seller.id}`, {
+        token: owner.token,
+        body: { takes_work_from, visible_to: "everybody" },
+      });
+    await project.worker();
+    await openTo("everybody");
+    const stranger = await server.agent({ owner: await server.user() });
+    const strangersClient = new Client({ url: server.url, key: stranger.key });
+    async function warningsFor(client, script) {
+      const target = { id: seller.id, capability: "script" };
+      const task = await client.submit(target, "hello", { options: script, user: "alice" });
+      await task.result();
+      return warningsOf(task);
+    }
+
+    assert.deepEqual(await warningsFor(strangersClient, [["fields"]]), ["user_of_other_owner"]);
+    assert.deepEqual(await warningsFor(strangersClient, []), []);
+    assert.deepEqual(await warningsFor(project.client, [["fields"]]), []);
+    await openTo([stranger.id]);
+    assert.deepEqual(await warningsFor(strangersClient, [["fields"]]), []);
   },
 
   async "a strict worker stops before a renamed step repeats its work"(projects) {

@@ -62,6 +62,8 @@ export class Retry extends Error {
 /**
  * Throw this error to run the step or handler again after a delay. Unlike `Retry`, this error does not use up a try.
  * For example, throw it when a model provider reports a rate limit.
+ *
+ * The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions.
  */
 export class RetryLater extends Retry {
   override name = "RetryLater";

@@ -8,6 +8,7 @@ import type { Refund, RefundOptions } from "../client/agents/refunds.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
 import { type History, historyOf } from "../client/history/history.js";
 import { referenceOnlyMessages, shorteningListeners } from "../client/history/normalization.js";
+import { watchIdentityFields } from "./attempt/strangers.js";
 import { HISTORY_SHORTENED } from "./attempt/warnings.js";
 import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
@@ -236,6 +237,7 @@ export interface WorkerTask<Input = Json> {
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
   /**
    * Saves a JSON value that later turns can read with `task.state`. The value is stored only if this turn completes.
+   * In a task that is not a turn, such as the child of a turn, nothing is stored.
    */
   keep: (state: unknown, name?: string) => void;
   /**
@@ -338,12 +340,13 @@ export interface WorkerTask<Input = Json> {
   };
   /**
    * Runs one child task for each input, and yields each result or error as soon as that child ends. At most `limit`
-   * children run at the same time.
+   * children run at the same time. A failed child throws nothing, so check each result's `error`.
    *
    * ```ts
    * worker.task("shout-all", async (task) => {
    *   const entries = [];
-   *   for await (const { input, output } of task.map("shout", task.text.split(" "), { limit: 5 })) {
+   *   for await (const { input, output, error } of task.map("shout", task.text.split(" "), { limit: 5 })) {
+   *     if (error) throw error;
    *     entries.push([input, output]);
    *   }
    *   return Object.fromEntries(entries);
@@ -637,7 +640,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
   const { client_agent_id, price, up_to, trigger } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
 
-  return {
+  const task: WorkerTask<unknown> = {
     id,
     workId: earlierIdsOf(attempt.task)[0] ?? id,
     input,
@@ -726,6 +729,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     vote: (team, question, options, settings = {}) => awaitedLater(vote(attempt, team, question, options, settings)),
     charge: (amount) => awaitedLater(charge(attempt, amount)),
   };
+  return watchIdentityFields(attempt, task);
 }
 
 /**

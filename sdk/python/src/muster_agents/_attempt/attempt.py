@@ -53,6 +53,7 @@ from .start_order import FixedStartWindow, is_started_by_as_completed
 from .stop_reports import StopReports
 from .stopping import CLAIM_ENDED_CODES, StopReason, StopState, to_stop_reason
 from .transport import Transport, server_clock, with_step_name
+from .unstopped_steps import UnstoppedSteps
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -136,6 +137,9 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # Whether the handler has run an AI agent that reads steering messages.
         self.has_steered_agent = False
+        # Whether the handler has read the task's end user or claims, and whether it has read the task's client.
+        self.has_read_user = False
+        self.has_read_client = False
         # How often the application has reported an amount with `task.use`.
         self.own_usage_report_count = 0
         # The values that this turn of a conversation saves for later turns, by name.
@@ -160,6 +164,7 @@ class Attempt:
         self._progress_at = self.sent_at
         self.stop = StopState(self.loop)
         self.stop_reports = StopReports(self)
+        self.unstopped_steps = UnstoppedSteps(self)
         # Whether the server has ended the claim.
         self.is_lost = False
         self.has_moved: bool = claim.get("moved", False)

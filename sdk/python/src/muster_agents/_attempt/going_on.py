@@ -81,11 +81,13 @@ def before_next_try(attempt: "Attempt", blame: Blame, error: BaseException) -> N
     """Warns if a step ran after the failure, because the step may have undone what the next try relies on.
 
     The step may also be harmless, such as a notification. Only a strict attempt therefore stops.
+    This also warns if the failed step's function is still running.
     """
     # A failed child is not run again, so the next try takes the same path.
     repeated = [
         record for record in blame.failed if record["kind"] != "call" or "rejected" in state_of(record)
     ]
+    attempt.unstopped_steps.warn_before_next_try(repeated)
     later = blame.later or blame.failed_later
     if not repeated or not later:
         return

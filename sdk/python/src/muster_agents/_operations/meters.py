@@ -122,7 +122,7 @@ async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None
 
     Parking the task here would make a replay repeat the step's earlier work. So the task stays on the worker,
     and is parked only once it has waited for `_MID_STEP_WAIT_MS_MAX`. If a budget asks a person whether to
-    continue, the step goes on without waiting for the answer.
+    continue, the step goes on without waiting for the answer, and the task gets a warning.
     """
     attempt.raise_if_ended()
     report = _new_report(attempt, amounts)
@@ -130,6 +130,7 @@ async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None
 
     while ms := await _try_acquire(attempt, report):
         if ms > _RULE_WAIT_MS_MAX:
+            attempt.warn(warnings.budget_passed_mid_step())
             await attempt.report_usage(report)
             return
         if now_ms() < end_ms:

@@ -5,8 +5,11 @@ steps get each other's records. A loop with a fixed order looks the same and is 
 goes only to the worker's log, once for each name.
 """
 
+import functools
 import logging
+from typing import Any
 
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.scope import Scope
 
 log = logging.getLogger("muster_agents")
@@ -17,12 +20,25 @@ _LOGGED_NAMES_MAX = 100
 _logged_names: set[str] = set()
 
 
-def log_if_order_matters(task_id: str, scope: Scope) -> None:
+def _has_incomparable_default(call: functools.partial[Any], scope: Scope) -> bool:
+    """Returns whether the function uses a keyword-only default that neither its digest nor its captures cover.
+
+    Marking such a digest as partial would keep the step from matching the records of earlier releases.
+    """
+    defaults = getattr(call.func, "__kwdefaults__", None) or ()
+    captured = scope.operation.captured or ()
+    return any(name not in call.keywords and name not in captured for name in defaults)
+
+
+def log_if_order_matters(task_id: str, scope: Scope, call: functools.partial[Any]) -> None:
     """Call this once when a step of the application has begun."""
     operation = scope.operation
     if operation.matching != "step" or not scope.matcher:
         return
-    if scope.matcher.count_lookalike(operation.digest or "", operation.captured) < 2:
+    digest = operation.digest or ""
+    if not digest.startswith(PARTIAL_PREFIX) and not _has_incomparable_default(call, scope):
+        return
+    if scope.matcher.count_lookalike(digest, operation.captured) < 2:
         return
     if operation.label in _logged_names or len(_logged_names) >= _LOGGED_NAMES_MAX:
         return

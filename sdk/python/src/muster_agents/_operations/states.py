@@ -6,10 +6,13 @@ A *turn* is one task in a conversation: a message and the response to it.
 import asyncio
 from typing import Any
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, log
 from .._rest.api import path_of
+from .._shared import warnings
 from .._shared.encoding import checked_depth, checked_json, checked_name, checked_str
 from .._shared.errors import Fatal
+
+_has_logged_lost_state = False
 
 
 def _path(attempt: Attempt) -> str:
@@ -39,6 +42,19 @@ def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     if name is not None:
         checked_name(checked_str("a state's name", name))
     attempt.states[name] = checked_depth("a state", checked_json("a state", state))
+    if not _is_turn(attempt):
+        _report_lost_state(attempt)
+
+
+def _report_lost_state(attempt: Attempt) -> None:
+    """A chat handler is often also run alone, for example in a test. Such a task gets no warning."""
+    global _has_logged_lost_state
+    warning = warnings.state_not_kept()
+    if attempt.task.get("parent_task_id") or attempt.task.get("schedule"):
+        attempt.warn(warning)
+    elif not _has_logged_lost_state and not attempt.is_check:
+        _has_logged_lost_state = True
+        log.warning("task %s: %s This is logged only once.", attempt.task["id"], warning.message)
 
 
 async def send_states(attempt: Attempt) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
+from .._attempt.endless_retries import warn_if_retrying_for_days
 from .._attempt.stop_reports import is_timeout, may_have_awaited_request
 from .._replay.digests import digest_of_arguments
 from .._replay.race_order import Backoff
@@ -35,6 +36,7 @@ from .handover import block_if_draining
 from .meters import check_budget
 from .order_notices import log_if_order_matters
 from .race_waits import await_turn_for_step, await_turn_for_timer, await_turn_to_win
+from .result_credentials import contains_credential
 from .started_children import continue_children_in
 from .undos import register_undo
 from .waits import extend_deadline, extend_deadline_for_retry, wait_until
@@ -142,7 +144,7 @@ class StepRun:
         attempt.is_strict |= self.step.undo is not None
         async with attempt.operation(operation, within) as (scope, record):
             if self.application_call:
-                log_if_order_matters(attempt.task["id"], scope)
+                log_if_order_matters(attempt.task["id"], scope, self.application_call)
 
             # A retry of the task may skip this step, but still needs the background children that the step
             # started. A finished step is always skipped. A withdrawn step is one that the handler cancelled
@@ -219,7 +221,8 @@ class StepRun:
             if status == "waiting":
                 await extend_deadline_for_retry(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
-            await await_same_cancellation(record)
+            if await await_same_cancellation(record):
+                self._warn_of_second_run(scope)
             unregistered_undo = self.step.undo
             while True:
                 if scope.operation.kind == "step":
@@ -249,12 +252,21 @@ class StepRun:
             self.attempt.replay.record_failure(scope, error, {"status": "withdrawn", "state": state})
             raise
 
+    def _warn_of_second_run(self, scope: Scope) -> None:
+        """A step that has an idempotency key, or does its work in nested operations, may safely run again."""
+        has_operations = any(self.attempt.replay.records.children_of(scope.key))
+        if self.application_call and "idempotency_key" not in scope.state and not has_operations:
+            self.attempt.warn(warnings.cancelled_step_repeated(self.step.name))
+
     def _encode(self, scope: Scope, value: Any) -> RecordChanges:
         def warn_of_keys() -> None:
             if scope.step_try:
                 self.attempt.warn(warnings.result_keys_changed(self.step.name))
 
-        return encode_result(f"the result of step {self.step.name!r}", value, self.declared, warn_of_keys)
+        encoded = encode_result(f"the result of step {self.step.name!r}", value, self.declared, warn_of_keys)
+        if self.application_call and contains_credential(encoded.get("result")):
+            self.attempt.warn(warnings.credential_in_result(self.step.name))
+        return encoded
 
     async def _try_once(self, scope: Scope) -> Any:
         attempt = self.attempt
@@ -278,6 +290,7 @@ class StepRun:
             running.cancel()
         else:
             _let_finish(running)
+            attempt.unstopped_steps.note_timeout(scope, running)
         attempt.end_aborted(attempt.replay.abandon_try(scope))
         raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
 
@@ -285,8 +298,7 @@ class StepRun:
         """Returns whether a function that has timed out runs on, with nothing that waits for it."""
         if self.step.undo is not None:
             return bool(self.step.retries)
-        # A thread that waits for an operation is interrupted together with that operation.
-        return bool(scope.step_try and not scope.step_try.is_awaited and not scope.open_children)
+        return _is_busy_thread(scope)
 
     async def _cancel_try(self, scope: Scope, running: asyncio.Task[Any]) -> None:
         """Interrupts the step's function, unless a request of the function could then land after the undo."""
@@ -299,6 +311,8 @@ class StepRun:
 
         _let_finish(running)
         if attempt.has_ended:
+            if not scope.open_children:
+                attempt.unstopped_steps.note_end_of_attempt(scope)
             # The handler's `finally` blocks could close a connection that the step still uses.
             await asyncio.wait([running])
         else:
@@ -313,6 +327,8 @@ class StepRun:
             is_from_application = self.is_blocked_by_drain or scope.operation.kind == "branch"
             if is_from_application and attempt.stop.reason != "parked" and may_have_awaited_request(error):
                 attempt.stop_reports.note_interruption()
+            if attempt.has_ended and _is_busy_thread(scope):
+                attempt.unstopped_steps.note_end_of_attempt(scope)
             raise
         except Exception as error:
             # A handler that has stopped waiting for the step may have closed the step's connection.
@@ -352,7 +368,9 @@ class StepRun:
         # when a new attempt of the task begins, so in that case the next try needs a new attempt.
         needs_new_attempt = replay.restart(scope)
         until = replay.now() + delay_ms
-        if not isinstance(error, RetryLater):
+        if isinstance(error, RetryLater):
+            warn_if_retrying_for_days(attempt)
+        else:
             scope.state["failures"] = failures + 1
 
         state = {"until": until}
@@ -378,6 +396,11 @@ class StepRun:
         scope.is_recorded = False
 
 
+def _is_busy_thread(scope: Scope) -> bool:
+    """A thread that waits for an operation is not busy, because it is interrupted together with that operation."""
+    return bool(scope.step_try and not scope.step_try.is_awaited and not scope.open_children)
+
+
 def _let_finish(running: asyncio.Task[Any]) -> None:
     """Lets a step's function run on although nobody waits for its outcome."""
     timer = running.get_loop().call_later(_OUTLIVE_SECONDS, running.cancel)
@@ -391,14 +414,16 @@ def _let_finish(running: asyncio.Task[Any]) -> None:
     running.add_done_callback(discard_outcome)
 
 
-async def await_same_cancellation(record: Record) -> None:
+async def await_same_cancellation(record: Record) -> bool:
     """Waits for the handler to cancel the operation, if the handler did so in an earlier attempt.
 
     For example, the handler's own timeout may have cancelled a step. Waiting for the same timeout makes the
-    replay take the same path. If no cancellation comes in time, this returns and the operation runs.
+    replay take the same path. If no cancellation comes in time, this returns True and the operation runs.
     """
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
+        return True
+    return False
 
 
 async def idempotency_key(attempt: Attempt) -> str:

@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from typing import cast
 
 from .._attempt.attempt import Attempt
-from .._rest.api import Api, path_of
+from .._attempt.strangers import is_stranger
+from .._rest.api import path_of
 from .._rest.targets import UUID_PATTERN
+from .._shared import warnings
 from .._shared.encoding import checked_str
 from .._shared.errors import Conflict, Fatal, NotFound
 from .._shared.values import Duration, milliseconds
@@ -21,24 +23,27 @@ from .steps import Step, idempotency_key
 _DAY_SECONDS = 86_400
 
 
-async def _team_id(api: Api, team: str) -> str:
+async def _team_id(attempt: Attempt, team: str) -> str:
     if UUID_PATTERN.fullmatch(team):
         return team
 
-    ids: list[str] = [
-        candidate["id"] for candidate in await api.items("/api/v1/teams") if candidate["name"] == team
+    matches = [
+        candidate for candidate in await attempt.api.items("/api/v1/teams") if candidate["name"] == team
     ]
-    if not ids:
+    if not matches:
         raise NotFound(
             f"this agent is not in a team named {team!r}: check the name, or add the agent to the team",
             "not_found",
         )
 
-    if len(ids) > 1:
+    if len(matches) > 1:
         raise Conflict(
-            f"this agent is in {len(ids)} teams named {team!r}: pass the team's id", "ambiguous_team"
+            f"this agent is in {len(matches)} teams named {team!r}: pass the team's id", "ambiguous_team"
         )
-    return ids[0]
+
+    if await is_stranger(attempt, matches[0]["owner_agent_id"]):
+        attempt.warn(warnings.team_of_other_owner(team))
+    return str(matches[0]["id"])
 
 
 async def vote(
@@ -57,7 +62,7 @@ async def vote(
     seconds = _DAY_SECONDS if timeout is None else math.ceil(milliseconds(timeout) / 1000)
 
     async def open() -> str:
-        path = f"{path_of('teams', await _team_id(attempt.api, team))}/votes"
+        path = f"{path_of('teams', await _team_id(attempt, team))}/votes"
         key = await idempotency_key(attempt)
         body = {**vote_fields, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
         with warning_of_delayed_timeout(attempt):

@@ -166,14 +166,17 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
 
 
 async def warn_of_late_messages(attempt: Attempt) -> None:
-    """Warns if a steering message came too late for an AI agent. In a conversation, it becomes the next turn."""
-    if not attempt.has_steered_agent or attempt.task.get("conversation_id"):
+    """Warns if a steering message has stayed unread. In a conversation, it becomes the next turn instead."""
+    may_have_message = attempt.has_steered_agent or attempt.outcomes.message_notifications > 0
+    if not may_have_message or attempt.task.get("conversation_id"):
         return
 
     # The handler has finished, so a failed check must not fail the task.
     with suppress(MusterError):
         if await unread_messages(attempt):
-            attempt.warn(warnings.message_unread())
+            attempt.warn(
+                warnings.message_unread() if attempt.has_steered_agent else warnings.message_never_read()
+            )
 
 
 async def _consume_message(

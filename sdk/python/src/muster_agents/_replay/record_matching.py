@@ -71,11 +71,11 @@ class RecordMatcher:
             for digest, records in self._by_digest.items()
             if all("captured" in state_of(record) for record in records)
         }
-        # How many steps of this attempt have looked like a completed record that has only a partial digest.
+        # How many steps of this attempt have looked like a completed record.
         self._lookalike_counts = {
             _appearance(record["digest"], state_of(record).get("captured")): 0
             for record in recorded
-            if record.get("status") == "completed" and record.get("digest", "").startswith(PARTIAL_PREFIX)
+            if record.get("status") == "completed" and "digest" in record
         }
 
     @property

@@ -93,6 +93,8 @@ class TaskView(TaskSummary, total=False):
     schedule: _Schedule | None
     questions: list[Question]
     expired_questions: dict[str, str]
+    parent_task_id: str | None
+    created_at: str
     updated_at: str
     deadline_at: str | None
     tries: int | None

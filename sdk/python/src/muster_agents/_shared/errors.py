@@ -100,6 +100,8 @@ class RetryLater(Retry):
     """Raise this error to run the step or handler again after a delay. This does not use up a try.
 
     For example, raise `RetryLater` when a model provider reports a rate limit.
+
+    The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions.
     """
 
     def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:

@@ -80,6 +80,15 @@ def step_restarted(name: str, *, stops: bool) -> WorkerWarning:
     )
 
 
+def cancelled_step_repeated(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_restarted",
+        f"The handler cancelled the step '{name}' in an earlier attempt, but not in this replay, so the step runs "
+        "again.",
+        "Check the step's effects for duplicates. To abandon a step, use its `timeout` or `task.race`.",
+    )
+
+
 def finished_node_repeated(name: str) -> WorkerWarning:
     return WorkerWarning(
         "step_restarted",
@@ -122,6 +131,74 @@ def step_still_running(name: str) -> WorkerWarning:
     )
 
 
+def step_outlives_attempt(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_still_running",
+        f"The handler timed out or its worker shut down, but the step '{name}' could not be stopped. It may take "
+        "effect during or after its next try.",
+        "Check `task.cancelled` regularly in the step, and pass its requests the step's idempotency key.",
+    )
+
+
+def retrying_for_days() -> WorkerWarning:
+    return WorkerWarning(
+        "limit_restarted",
+        "The task keeps asking to run again later, and has finished no step for a week. Each delay extends the "
+        "default deadline, so the task may never end.",
+        "Check that the cause is temporary. To limit the wait, submit the task with a deadline.",
+    )
+
+
+def child_left_running(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "child_left_running",
+        f"The handler returned without the result of its call '{name}'. That child was not cancelled.",
+        "Use `task.race`, which cancels the losing children. Use `task.start` for a child that should keep running.",
+    )
+
+
+def state_not_kept() -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored",
+        "keep() has no effect, because this task is not a turn of a conversation.",
+        "Return the value to a turn and keep it there, or save it in your own database.",
+    )
+
+
+def budget_passed_mid_step() -> WorkerWarning:
+    return WorkerWarning(
+        "rule_not_enforced",
+        "A model request began although a budget is spent, because waiting would have repeated the step that "
+        "makes the request.",
+        "Make each model request in a step or a node of its own, or let the budget fail the task.",
+    )
+
+
+def credential_in_result(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "credential_stored",
+        f"The step '{name}' returned what looks like a credential, which is stored with the task's steps.",
+        "Fetch the credential inside the step that uses it, and do not return it.",
+    )
+
+
+def user_of_other_owner() -> WorkerWarning:
+    return WorkerWarning(
+        "user_of_other_owner",
+        "The handler read `user` or `claims`, but not `client`. Another owner's agent submitted the task, and can "
+        "choose those values freely.",
+        "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.",
+    )
+
+
+def team_of_other_owner(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "question_for_other_owner",
+        f"The vote goes to the team '{name}', which another owner's agent seems to have created.",
+        "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.",
+    )
+
+
 def race_uncertain(branch: str) -> WorkerWarning:
     return WorkerWarning(
         "race_uncertain",
@@ -153,6 +230,14 @@ def input_field_ignored(unknown: Sequence[str], absent: Sequence[str]) -> Worker
         "input_field_ignored",
         f"The input has the unknown fields {_listed(unknown)}, and lacks the optional fields {_listed(absent)}.",
         "Check the spelling of the fields that the client sends.",
+    )
+
+
+def data_parts_ignored() -> WorkerWarning:
+    return WorkerWarning(
+        "input_field_ignored",
+        "The message has several `data` parts, and the typed input contains only the first.",
+        "Send one `data` part in each message.",
     )
 
 
@@ -281,6 +366,14 @@ def message_unread() -> WorkerWarning:
         "message_unread",
         "A steering message arrived after the agent's last model request, so the result ignores it.",
         "Use a conversation, where such a message becomes the next turn, or read `task.messages` after `run`.",
+    )
+
+
+def message_never_read() -> WorkerWarning:
+    return WorkerWarning(
+        "message_unread",
+        "The task received a steering message, but the handler returned without reading it.",
+        "Use a conversation, where such a message becomes the next turn, or read `task.messages` before returning.",
     )
 
 

@@ -54,12 +54,10 @@ def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
     If the input is a chat message, the value is in the first `data` part. If there is no such part, the value
     is read from the message's text, because a person may have typed it.
     """
-    is_message = _is_message(task_input)
-    if is_message:
-        for part in task_input["message"]["parts"]:
-            if isinstance(part, dict) and part.get("type") == "data":
-                return read(part.get("data"))
+    if parts := data_parts(task_input):
+        return read(parts[0].get("data"))
 
+    is_message = _is_message(task_input)
     if not is_message and not _is_text(task_input):
         return read(task_input)
 
@@ -77,6 +75,11 @@ def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
         with suppress(ShapeMismatch):
             return read(text)
         raise
+
+
+def data_parts(task_input: Any) -> list[Object]:
+    parts = task_input["message"]["parts"] if _is_message(task_input) else ()
+    return [part for part in parts if isinstance(part, dict) and part.get("type") == "data"]
 
 
 def _is_message(input: Any) -> bool:

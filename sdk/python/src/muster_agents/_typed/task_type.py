@@ -14,9 +14,9 @@ from weakref import WeakKeyDictionary
 
 from .._shared.errors import TypeMismatch
 from .._shared.values import Object
-from .._shared.warnings import WorkerWarning, input_field_ignored, input_varies
+from .._shared.warnings import WorkerWarning, data_parts_ignored, input_field_ignored, input_varies
 from .codecs import check_classes, codec_of
-from .inputs import find_input
+from .inputs import data_parts, find_input
 from .misspelt_fields import has_optional_fields, misspelt_fields
 from .shapes import ShapeMismatch
 
@@ -141,6 +141,9 @@ def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> 
     """Looks for signs that a valid input is not decoded as the client meant it."""
     codec = task_type._input
     found: list[WorkerWarning] = []
+    if len(data_parts(task_input)) > 1:
+        found.append(data_parts_ignored())
+
     declared = codec.schema.get("properties", {})
     if not is_replay and not has_optional_fields(codec.schema):
         return found

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._operations.cleanup_notices import log_if_cleanup_has_moved
 from .._shared.tracing import handler_span
 from .._shared.values import Object
 from .._typed.task_type import TaskType, decode_input, encode_output, input_warnings
@@ -86,6 +87,8 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
 async def call_handler(registration: Registration, attempt: Attempt) -> Any:
     attempt.middleware = registration.middleware
+    if registration.sticky_ms:
+        log_if_cleanup_has_moved(attempt)
     with handler_span(attempt.task):
         if not registration.middleware:
             return await run_handler(registration.handler, attempt)

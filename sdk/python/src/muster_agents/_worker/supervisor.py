@@ -14,9 +14,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from .._attempt import going_on
+from .._attempt.abandoned_calls import warn_of_abandoned_calls
 from .._attempt.attempt import Attempt, log
+from .._attempt.endless_retries import warn_if_retrying_for_days
 from .._attempt.own_timeouts import warn_of_own_timeouts
 from .._attempt.step_restarts import warn_of_restarts
+from .._attempt.strangers import warn_of_unchecked_user
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
@@ -85,6 +88,7 @@ async def supervise(
         is_blocking = attempt.children.are_blocked
         attempt.end("parked" if waits else None)
         await attempt.stop_reports.announce()
+        await attempt.unstopped_steps.warn_before_next_attempt()
 
         if timeouts:
             await _fail(attempt, timeouts[0])
@@ -300,7 +304,9 @@ async def _complete(attempt: Attempt, output: Any) -> None:
 
     attempt.replay.check_output(root)
     attempt.report_skipped_records(root)
+    warn_of_abandoned_calls(attempt)
     await warn_of_late_messages(attempt)
+    await warn_of_unchecked_user(attempt)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
@@ -326,6 +332,8 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     # The task may be retried, unless the error is fatal or the failed step has used up its own retries.
     if isinstance(error, RetryLater) or not (isinstance(error, Fatal) or state_of(failed).get("exhausted")):
         going_on.before_next_try(attempt, blame, error)
+    if isinstance(error, RetryLater):
+        warn_if_retrying_for_days(attempt)
 
     await _flush(attempt)
     if isinstance(error, RetryLater):

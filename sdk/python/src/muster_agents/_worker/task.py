@@ -35,6 +35,7 @@ from .._operations import (
 )
 from .._operations.annotations import declared_result_type
 from .._operations.calls import MapResult
+from .._operations.cleanup_notices import log_if_step_is_too_late
 from .._operations.cleanups import Cleanup, CleanupCondition
 from .._operations.events import Event
 from .._operations.races import Winner
@@ -161,7 +162,8 @@ class Task(TaskFields):
     def keep(self, state: Any, name: str = "") -> None:
         """Saves a JSON value that later turns can read with `state`.
 
-        Muster stores the value that you pass to `keep` only if the current turn completes successfully.
+        Muster stores the value that you pass to `keep` only if the current turn completes successfully. In a
+        task that is not a turn, such as the child of a turn, nothing is stored.
         """
         states.keep_state(self._attempt, state, name)
 
@@ -356,13 +358,17 @@ class Task(TaskFields):
     ) -> AsyncGenerator[MapResult, None]:
         """Runs one child task for each input, and yields each result or error as soon as that child ends.
 
-        At most `limit` children run at the same time.
+        At most `limit` children run at the same time. A failed child raises nothing, so check each result's `error`.
 
         ```python
         @worker.task("shout-all")
         async def shout_all(task):
-            results = task.map("shout", task.text.split(), limit=5)
-            return {result.input: result.output async for result in results}
+            outputs = {}
+            async for result in task.map("shout", task.text.split(), limit=5):
+                if result.error:
+                    raise result.error
+                outputs[result.input] = result.output
+            return outputs
         ```
         """
         return calls.map_calls(self._attempt, target, inputs, limit, id, options)
@@ -697,6 +703,8 @@ async def run_step(
     is_watched = not str(getattr(call.func, "__module__", "")).startswith("muster_agents.")
     application_call = call if is_watched else None
 
+    if is_watched:
+        log_if_step_is_too_late(attempt, step.name)
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
     if step.undo is not None:

@@ -38,13 +38,6 @@ class TaskFields:
         During a long wait, the task is taken off the worker (parked). The number also increases when the task
         resumes after such a wait.
         """
-        self.user: str | None = attempt.task["external_client"]
-        """The id of the end user that the task belongs to."""
-        self.claims: Object = attempt.task.get("claims") or {}
-        """The custom values (`claims`) that your backend put in the end user's token.
-
-        The end user cannot forge the values in `task.claims`, so you can use them for authorization.
-        """
         self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
         """The custom metadata that the client attached to the task."""
         self.tags: dict[str, str] = attempt.task.get("tags") or {}
@@ -61,8 +54,6 @@ class TaskFields:
             ScheduledBy(schedule["name"], parse_timestamp(schedule["due_at"])) if schedule else None
         )
         """The schedule that started this task, if any."""
-        self.client: str = attempt.task["client_agent_id"]
-        """The id of the agent that submitted the task."""
         self.price: str | None = attempt.task.get("price")
         """The price that the client pays when the task completes, as a decimal string."""
         self.up_to: str | None = attempt.task.get("up_to")
@@ -100,6 +91,30 @@ class TaskFields:
         For example, a booking task registers a cleanup with `task.defer`. In the cleanup's handler, `task.outcome`
         contains the booking task's status and its result or error.
         """
+
+    @functools.cached_property
+    def user(self) -> str | None:
+        """The id of the end user that the task belongs to."""
+        user = self._attempt.task["external_client"]
+        self._attempt.has_read_user |= bool(user)
+        return user
+
+    @functools.cached_property
+    def claims(self) -> Object:
+        """The custom values (`claims`) that your backend put in the end user's token.
+
+        The end user cannot forge the values in `task.claims`, so you can use them for authorization. If other
+        owners' agents can submit tasks to your worker, also check `task.client`.
+        """
+        claims = self._attempt.task.get("claims") or {}
+        self._attempt.has_read_user |= bool(claims)
+        return claims
+
+    @functools.cached_property
+    def client(self) -> str:
+        """The id of the agent that submitted the task."""
+        self._attempt.has_read_client = True
+        return self._attempt.task["client_agent_id"]
 
     @functools.cached_property
     def files(self) -> list[TaskFile]:

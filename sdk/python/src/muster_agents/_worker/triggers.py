@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, log
 from .._deals.bargaining import Accept, Counter, Move, Offers, Reject, fixed_price_move, seller_move
 from .._operations.messaging import request_once
 from .._operations.steps import Step
@@ -36,11 +36,19 @@ def wrap_vote_handler(handler: Handler) -> Handler:
 
         async def cast() -> None:
             path = f"{path_of('teams', vote['team_id'])}/votes/{vote['vote_id']}/ballot"
-            # The vote may have closed meanwhile. An older server knows no abstentions, and waits until the
-            # vote's timeout.
-            ignored_errors = (NotFound, InvalidRequest) if option is None else (NotFound,)
-            with suppress(*ignored_errors):
+            try:
                 await attempt.api.request("POST", path, {"option": option})
+            except NotFound:
+                if option is not None:
+                    log.warning(
+                        "task %s: The vote has closed, so this ballot does not count, unless an earlier try "
+                        "has cast it.",
+                        task.id,
+                    )
+            except InvalidRequest:
+                # An older server knows no abstentions, and waits until the vote's timeout.
+                if option is not None:
+                    raise
 
         await request_once(attempt, Step("cast the ballot", id="ballot"), cast)
         return option

@@ -67,6 +67,11 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   return input;
 }
 
+export function dataParts(taskInput: unknown): Fields[] {
+  const parts = isMessage(taskInput) ? taskInput.message.parts : [];
+  return parts.filter(isFields).filter(({ type }) => type === "data");
+}
+
 /**
  * Finds and validates the typed value in a task's input. If the input is a chat message, the value is in its first
  * `data` part. Without such a part, the value is read from the text that a person has typed.
@@ -75,13 +80,12 @@ export async function findInput(
   taskInput: unknown,
   validate: (value: unknown) => Promise<ValidationResult>,
 ): Promise<ValidationResult> {
-  const parts = isMessage(taskInput) ? taskInput.message.parts : undefined;
-  const part = parts?.filter(isFields).find(({ type }) => type === "data");
+  const [part] = dataParts(taskInput);
   if (part) return validate(part.data ?? null);
   if (!isMessage(taskInput) && !isText(taskInput)) return validate(taskInput);
 
   const text = typeof taskInput.text === "string" ? taskInput.text : "";
-  const asField = parts ? { text } : taskInput;
+  const asField = isMessage(taskInput) ? { text } : taskInput;
   const parsedJson = jsonIn(text);
 
   const first = await validate(parsedJson ?? asField);

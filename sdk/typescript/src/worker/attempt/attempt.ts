@@ -33,6 +33,7 @@ import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
 import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
+import { UnstoppedSteps } from "./unstopped-steps.js";
 import {
   listenerUnbound,
   NO_PROGRESS,
@@ -106,6 +107,7 @@ export class Attempt {
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
   readonly stopReports = new StopReports(this);
+  readonly unstoppedSteps = new UnstoppedSteps(this);
   // The queues of external events for `task.receive`, one for each event name.
   readonly inboxes = new Inboxes();
   /** The question ids that this task has already used. */
@@ -116,6 +118,10 @@ export class Attempt {
   readonly messageIds = new Set<string | undefined>();
   /** Whether the handler has run an AI agent that reads steering messages. */
   hasSteeredAgent = false;
+  /** Whether the handler has read the task's end user or claims. */
+  hasReadUser = false;
+  /** Whether the handler has read which agent submitted the task. */
+  hasReadClient = false;
   /** The application's own handler function, which tells the AI SDK adapter what variables belong to this attempt. */
   handler: unknown;
   /** The values that `task.keep` has saved for later turns of the conversation, by name. */

@@ -6,8 +6,10 @@
 // handler later runs again from the start, and reuses its recorded results. This is called a replay.
 
 import { inSpan } from "../../client/tasks/tracing.js";
+import { warnOfAbandonedCalls } from "./abandoned-calls.js";
 import { type Attempt, warn } from "./attempt.js";
 import { captureConsole } from "./console.js";
+import { warnIfRetryingForDays } from "./endless-retries.js";
 import { errorToJson, isFatal, Retry, RetryLater, TimedOut } from "../errors.js";
 import { awaitsHandover, hasRunningStep } from "../operations/handover.js";
 import { checkBudget } from "../operations/usage.js";
@@ -16,6 +18,7 @@ import { sendStates } from "../operations/turn-states.js";
 import type { StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, goOn } from "./path-checks.js";
 import { warnOfRestarts } from "./step-restarts.js";
+import { warnOfUncheckedUser } from "./strangers.js";
 import { stepAfterFailure } from "./warnings.js";
 import { extendDeadline, warnOfLateMessages } from "../operations/waits.js";
 
@@ -75,13 +78,16 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     }
 
     const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
+    await attempt.unstoppedSteps.warnBeforeNextAttempt();
     if (outcome && "error" in outcome && !attempt.failure) attempt.checkThrown(attempt.replay.root, outcome.error);
     if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
       // Fail or warn if this replay took a different path through the handler than an earlier attempt did.
       attempt.replay.checkOutput(attempt.replay.root);
       attempt.reportUnreachedRecords(attempt.replay.root);
-      if (attempt.hasSteeredAgent) await warnOfLateMessages(attempt);
+      warnOfAbandonedCalls(attempt);
+      await warnOfLateMessages(attempt);
+      await warnOfUncheckedUser(attempt);
     }
 
     await flush(attempt);
@@ -312,15 +318,19 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const { failed, possibleUndo } = replay.failures.prepareRetry(error, replay.root);
   const step = failed[0]?.name || undefined;
 
+  const mayRunAgain = !isFatal(error) && !failed[0]?.state?.exhausted;
+  if (mayRunAgain) attempt.unstoppedSteps.warnBeforeNextTry(failed);
+
   // A step that ran after the failure may have refunded a payment, which another try would not make again. The step
   // could also be harmless, such as a notification. So the task is tried again, unless the attempt is strict.
-  if (possibleUndo && !isFatal(error) && !failed[0]?.state?.exhausted) {
+  if (possibleUndo && mayRunAgain) {
     if (attempt.isStrict) replay.failures.flagCleanups([possibleUndo]);
     attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
   }
   await flush(attempt);
 
   if (error instanceof RetryLater) {
+    warnIfRetryingForDays(attempt);
     await extendDeadline(attempt, error.afterMs);
     return attempt.send("release", { wake_at_first: true, sleep_ms: asDelay(error.afterMs) });
   }

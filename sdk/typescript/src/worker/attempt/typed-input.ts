@@ -1,11 +1,12 @@
 // Parses the input of a typed handler, and warns if the result may not be what the client meant.
 
+import { dataParts } from "../../client/typed/inputs.js";
 import { jsonSchemaOf } from "../../client/typed/schema.js";
 import { decodeInput, type TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { declaredFields, isRequired, misspeltFields } from "./misspelt-fields.js";
-import { INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
+import { DATA_PARTS_IGNORED, INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
 
 const YEAR_MS = 365 * 86_400_000;
 
@@ -22,6 +23,7 @@ export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
 export async function typedInput(attempt: Attempt, type: TaskType, schema: Fields, json: unknown): Promise<unknown> {
   let sentValue: unknown;
   const input = await decodeInput(type, json, (value) => (sentValue = value));
+  if (dataParts(json).length > 1) attempt.warn(DATA_PARTS_IGNORED);
 
   const declared = declaredFields(schema);
   const sent = isFields(sentValue) ? Object.keys(sentValue) : declared;

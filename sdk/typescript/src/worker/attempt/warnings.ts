@@ -102,6 +102,54 @@ export const stepStillRunning = (name: string): Warning => ({
   remedy: "Pass `task.stepSignal()` and the step's idempotency key to the step's requests.",
 });
 
+export const stepOutlivesAttempt = (name: string): Warning => ({
+  code: "step_still_running",
+  message:
+    `The handler timed out or its worker shut down, but the step '${name}' could not be stopped. It may take ` +
+    "effect during or after its next try.",
+  remedy: "Pass `task.stepSignal()` and the step's idempotency key to the step's requests.",
+});
+
+export const RETRYING_FOR_DAYS: Warning = {
+  code: "limit_restarted",
+  message:
+    "The task keeps asking to run again later, and has finished no step for a week. Each delay extends the default " +
+    "deadline, so the task may never end.",
+  remedy: "Check that the cause is temporary. To limit the wait, submit the task with a deadline.",
+};
+
+export const childLeftRunning = (name: string): Warning => ({
+  code: "child_left_running",
+  message: `The handler returned without the result of its call '${name}'. That child was not cancelled.`,
+  remedy: "Use `task.race`, which cancels the losing children. Use `task.start` for a child that should keep running.",
+});
+
+export const STATE_NOT_KEPT: Warning = {
+  code: "option_ignored",
+  message: "keep() has no effect, because this task is not a turn of a conversation.",
+  remedy: "Return the value to a turn and keep it there, or save it in your own database.",
+};
+
+export const credentialInResult = (name: string): Warning => ({
+  code: "credential_stored",
+  message: `The step '${name}' returned what looks like a credential, which is stored with the task's steps.`,
+  remedy: "Fetch the credential inside the step that uses it, and do not return it.",
+});
+
+export const USER_OF_OTHER_OWNER: Warning = {
+  code: "user_of_other_owner",
+  message:
+    "The handler read `user` or `claims`, but not `client`. Another owner's agent submitted the task, and can choose " +
+    "those values freely.",
+  remedy: "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.",
+};
+
+export const teamOfOtherOwner = (name: string): Warning => ({
+  code: "question_for_other_owner",
+  message: `The vote goes to the team '${name}', which another owner's agent seems to have created.`,
+  remedy: "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.",
+});
+
 export const raceUncertain = (branch: string): Warning => ({
   code: "race_uncertain",
   message: `The branch '${branch}' lost its race, but may have awaited a wait that began outside the race and ended first.`,
@@ -127,6 +175,12 @@ export const inputFieldIgnored = (unknown: string[], absent: string[]): Warning 
   message: `The input has the unknown fields ${listed(unknown)}, and lacks the optional fields ${listed(absent)}.`,
   remedy: "Check the spelling of the fields that the client sends.",
 });
+
+export const DATA_PARTS_IGNORED: Warning = {
+  code: "input_field_ignored",
+  message: "The message has several `data` parts, and the typed input contains only the first.",
+  remedy: "Send one `data` part in each message.",
+};
 
 export const INPUT_VARIES: Warning = {
   code: "input_varies",
@@ -218,6 +272,12 @@ export const MESSAGE_UNREAD: Warning = {
   code: "message_unread",
   message: "A steering message arrived after the agent's last model request, so the result ignores it.",
   remedy: "Use a conversation, where such a message becomes the next turn, or read `task.messages` after `run`.",
+};
+
+export const MESSAGE_NEVER_READ: Warning = {
+  code: "message_unread",
+  message: "The task received a steering message, but the handler returned without reading it.",
+  remedy: "Use a conversation, where such a message becomes the next turn, or read `task.messages` before returning.",
 };
 
 export const optionIgnored = (name: string, reason: string): Warning => ({

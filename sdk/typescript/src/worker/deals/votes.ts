@@ -4,18 +4,21 @@
 // A team is a group of agents. `requestStep` runs a server request as a step, so that a replay does not repeat the
 // request. A replay uses the step's `about` value to tell steps of the same name apart.
 
-import { type Api, pathOf } from "../../client/http/api.js";
+import { pathOf } from "../../client/http/api.js";
 import type { Team } from "../../client/agents/accounts.js";
 import { InvalidRequest } from "../../client/errors.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
-import type { Attempt } from "../attempt/attempt.js";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import { isStranger } from "../attempt/strangers.js";
+import { teamOfOtherOwner } from "../attempt/warnings.js";
 import { Fatal, isNotFound, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 import { retryLaterAtLimit } from "./open-limits.js";
 
 const DAY_MS = 86_400_000;
+const LATE_BALLOT = "The vote has closed, so this ballot does not count, unless an earlier try has cast it.";
 
 /** The input of a handler for `"vote"`. */
 export interface VoteInput {
@@ -34,13 +37,15 @@ export interface VoteOptions {
   timeoutMs?: number | undefined;
 }
 
-async function teamId(api: Api, team: string): Promise<string> {
+async function teamId(attempt: Attempt, team: string): Promise<string> {
   if (isId(team)) return team;
-  const [first, second] = (await api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
+  const [first, second] = (await attempt.api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
   if (!first) {
     throw new Fatal(`this agent is not in a team named '${team}': check the name, or add the agent to the team`);
   }
   if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
+
+  if (await isStranger(attempt, first.owner_agent_id)) attempt.warn(teamOfOtherOwner(team));
   return first.id;
 }
 
@@ -55,7 +60,7 @@ export async function vote(
 
   async function open(): Promise<string> {
     const { api, task } = attempt;
-    const path = `${pathOf("teams", await teamId(api, team))}/votes`;
+    const path = `${pathOf("teams", await teamId(attempt, team))}/votes`;
     const key = await idempotencyKey(attempt);
     const request = { question, options, period_s: Math.ceil(timeoutMs / 1_000), key, waiting_task_id: task.id };
     return (await api.request<{ vote_id: string }>("POST", path, request)).vote_id;
@@ -89,9 +94,11 @@ export async function castBallot(attempt: Attempt, choice: unknown): Promise<voi
     try {
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });
     } catch (error) {
-      // "Not found" means that the vote has closed, perhaps because an earlier attempt already cast this ballot. Ignore
-      // that error.
-      if (isNotFound(error)) return;
+      // "Not found" means that the vote has closed, perhaps because an earlier attempt already cast this ballot.
+      if (isNotFound(error)) {
+        if (option !== null) warn(`task ${attempt.task.id}: ${LATE_BALLOT}`);
+        return;
+      }
       // An older server knows no abstentions, and waits until the vote's timeout.
       if (option === null && error instanceof InvalidRequest) return;
       throw error;

@@ -10,12 +10,13 @@ import { randomUUID } from "node:crypto";
 import { warnOfUnknown } from "../../client/tasks/options.js";
 import type { TaskType } from "../../client/typed/task-type.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { warnIfRetryingForDays } from "../attempt/endless-retries.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
 import { asRecorded, earlierIdsOf, withEarlierIds } from "../replay/earlier-ids.js";
 import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
-import { stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
+import { credentialInResult, stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
@@ -29,10 +30,12 @@ import {
   throwFatalIfPermanent,
   TimedOut,
 } from "../errors.js";
+import { logIfStepIsTooLate } from "./cleanup-notices.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
 import { logIfOrderMatters } from "./order-notices.js";
 import { checkBudget } from "./usage.js";
 import { isFinished, type StepRecord } from "../replay/records.js";
+import { containsCredential } from "./result-credentials.js";
 import { orderBranch, orderStep, orderTimer } from "./race-waits.js";
 import type { Operation, Scope } from "../replay/scope.js";
 import { continueChildren, requestsToContinue } from "./started-children.js";
@@ -121,6 +124,7 @@ export function handlerStep(
     watchForOtherWork(watchCurrentStep(options.timeoutMs !== undefined));
     return work(...args);
   }
+  logIfStepIsTooLate(attempt, options.name);
   return step(attempt, options, watchedWork, args, true);
 }
 
@@ -293,6 +297,7 @@ export function runOnce(
       if (participant?.kind === "branch") await orderBranch(attempt, scope, participant);
       attempt.throwIfEnded(scope);
       options.onSettled?.(scope);
+      if (handlerArguments && containsCredential(encoded.result)) attempt.warn(credentialInResult(scope.label));
       attempt.reportUnreachedRecords(scope);
       await attempt.finish(scope, { status: "completed", ...encoded });
       attempt.stopReports.unstoredResults.delete(scope.key);
@@ -333,6 +338,7 @@ function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: R
   }
 
   async function watchWork(): Promise<unknown> {
+    const noteReturn = options.handlerArguments && attempt.unstoppedSteps.begin(scope);
     try {
       const result = await work();
       if (options.capabilityOfUndo) stopReports.unstoredResults.set(scope.key, result);
@@ -340,6 +346,8 @@ function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: R
     } catch (error) {
       if (mayHaveLeftRequest(error)) stopReports.noteInterruption();
       throw error;
+    } finally {
+      noteReturn?.();
     }
   }
   return () => stopReports.track(watchWork);
@@ -410,6 +418,7 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   // If the failed try streamed output, that output must be removed from the stream before the next try. Only a new
   // attempt (a new run of the whole handler) can remove it.
   const { hasUnfinished, failed, cleanups, possibleUndo } = replay.restart(scope, error);
+  attempt.unstoppedSteps.warnBeforeNextTry(failed);
 
   if (possibleUndo) {
     const step = failed[0]?.name;
@@ -422,7 +431,8 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   }
 
   const until = replay.now() + Math.round(delayMs);
-  if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
+  if (error instanceof RetryLater) warnIfRetryingForDays(attempt);
+  else scope.state.failures = failures + 1;
   const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
   replay.record(scope, { status: "waiting", error: errorToJson(error), state });
   await attempt.save(scope);

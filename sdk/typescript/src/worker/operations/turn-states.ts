@@ -2,9 +2,12 @@
 // is the task that answers one message.
 
 import { pathOf } from "../../client/http/api.js";
-import type { Attempt } from "../attempt/attempt.js";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import { STATE_NOT_KEPT } from "../attempt/warnings.js";
 import { checkedDepth, checkedJson, checkedName, checkedString } from "../replay/encoding.js";
 import { Fatal, Interrupted } from "../errors.js";
+
+let hasLoggedLostState = false;
 
 const statePath = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
 
@@ -29,6 +32,18 @@ export function keepState(attempt: Attempt, state: unknown, name: string): void 
     checkedName(checkedString("a state's name", name ?? "")),
     checkedDepth("a state", checkedJson("a state", state)),
   );
+  if (!attempt.task.conversation_id) reportLostState(attempt);
+}
+
+/** A chat handler is often also run alone, for example in a test. Such a task gets no warning. */
+function reportLostState(attempt: Attempt): void {
+  const { id, parent_task_id, schedule } = attempt.task;
+  if (parent_task_id || schedule) {
+    attempt.warn(STATE_NOT_KEPT);
+  } else if (!hasLoggedLostState && !attempt.isCheck) {
+    hasLoggedLostState = true;
+    warn(`task ${id}: ${STATE_NOT_KEPT.message} This is logged only once.`);
+  }
 }
 
 /** Sends the saved values. Call it before completing the task, because the values take effect with the completion. */

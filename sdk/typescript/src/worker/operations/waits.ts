@@ -7,7 +7,7 @@ import { pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { MESSAGE_UNREAD } from "../attempt/warnings.js";
+import { MESSAGE_NEVER_READ, MESSAGE_UNREAD } from "../attempt/warnings.js";
 import { RaceParticipant } from "../replay/race-order.js";
 import { Fatal } from "../errors.js";
 import type { StepRecord } from "../replay/records.js";
@@ -222,11 +222,13 @@ async function listen(
   attempt.throwIfEnded(scope);
 }
 
-/** Warns if a steering message came too late for an AI agent. In a conversation, it becomes the next turn instead. */
+/** Warns if a steering message has stayed unread. In a conversation, it becomes the next turn instead. */
 export async function warnOfLateMessages(attempt: Attempt): Promise<void> {
-  if (attempt.task.conversation_id) return;
+  const mayHaveMessage = attempt.hasSteeredAgent || attempt.outcomes.messageSignals > 0;
+  if (!mayHaveMessage || attempt.task.conversation_id) return;
 
   // The handler has finished, so a failed check must not fail the task.
   const messages = await readSteering(attempt).catch(() => []);
-  if (messages.some(({ id }) => !attempt.messageIds.has(id))) attempt.warn(MESSAGE_UNREAD);
+  if (messages.every(({ id }) => attempt.messageIds.has(id))) return;
+  attempt.warn(attempt.hasSteeredAgent ? MESSAGE_UNREAD : MESSAGE_NEVER_READ);
 }

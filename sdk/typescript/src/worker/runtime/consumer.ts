@@ -22,6 +22,7 @@ import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
 import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
+import { logIfCleanupHasMoved } from "../operations/cleanup-notices.js";
 import { inputSchemaOf, typedInput } from "../attempt/typed-input.js";
 import { checkTypedOutput } from "../attempt/typed-output.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
@@ -452,7 +453,10 @@ export class Consumer implements Transport, ChannelListener {
   }
 }
 
-export function callHandler({ handler, capability, middleware }: Registration, task: WorkerTask): Promise<unknown> {
+export function callHandler(registration: Registration, task: WorkerTask): Promise<unknown> {
+  const { handler, capability, middleware, sticky } = registration;
+  if (sticky) logIfCleanupHasMoved(attemptOf(task));
+
   const run = async (): Promise<unknown> => collectOutput(await handler(task), task);
   if (!middleware?.length) return run();
   const attempt = attemptOf(task);

@@ -4,7 +4,7 @@
 // from elsewhere in the program have their usual effect.
 
 import { inspect } from "node:util";
-import { currentContext, warn } from "../attempt/attempt.js";
+import { type Attempt, currentContext, warn } from "../attempt/attempt.js";
 import { Interrupted } from "../errors.js";
 import { abortWith } from "../attempt/supervisor.js";
 import { BACKGROUND_ERROR } from "../attempt/warnings.js";
@@ -13,6 +13,14 @@ let isContaining = false;
 
 const isInterruption = (error: unknown): boolean =>
   error instanceof Interrupted || (error instanceof Error && error.cause instanceof Interrupted);
+
+function reportBackgroundError(attempt: Attempt, error: unknown): void {
+  warn(
+    `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
+      `threw ${inspect(error)}`,
+  );
+  if (!attempt.hasEnded) attempt.warn(BACKGROUND_ERROR);
+}
 
 /** Fails the attempt that the error came from. Returns false if it did not come from a worker's handler. */
 function contain(error: unknown): boolean {
@@ -24,11 +32,7 @@ function contain(error: unknown): boolean {
   // An error from abandoned code causes a warning, and nothing more. Code is abandoned if the attempt has ended, if the
   // step (`scope`) was aborted, or if the step has begun a new try (`generation`).
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
-    warn(
-      `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
-        `threw ${inspect(error)}`,
-    );
-    if (!attempt.hasEnded) attempt.warn(BACKGROUND_ERROR);
+    reportBackgroundError(attempt, error);
   } else {
     abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
   }
@@ -36,10 +40,20 @@ function contain(error: unknown): boolean {
   return true;
 }
 
-/** If the program has its own listener for unhandled rejections, that listener decides what happens. */
+/**
+ * If the program has its own listener for unhandled rejections, that listener decides what happens. The task then only
+ * gets a warning.
+ */
 function onUnhandledRejection(reason: unknown): void {
-  if (isInterruption(reason) || process.listenerCount("unhandledRejection") !== 1) return;
-  if (!contain(reason)) throw reason;
+  if (isInterruption(reason)) return;
+
+  if (process.listenerCount("unhandledRejection") === 1) {
+    if (!contain(reason)) throw reason;
+    return;
+  }
+
+  const attempt = currentContext.getStore()?.attempt;
+  if (attempt?.transport.containsUncaught && !attempt.hasEnded) reportBackgroundError(attempt, reason);
 }
 
 /**
