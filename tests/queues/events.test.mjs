@@ -343,4 +343,30 @@ describe("events", () => {
     const page = await server.request("GET", `/console/tasks/${id}`, { headers });
     assert.match(page.text, /Waiting for[^]*&lt;i&gt;[^]*paid[^]*not consumed[^]*&lt;b&gt;/);
   });
+
+  test("under another spelling give a warning if the handler has waited in vain", async () => {
+    const { fleet, worker, claimed, send } = await working();
+    const claim = await claimed();
+    for (const name of ["Paid", "unpaid"]) await send(claim.task, name, 1);
+    await act(worker, "renew", claim, { records: [taking(1)] });
+    await act(worker, "complete", claim);
+    const { warnings } = await fleet.show(claim.task);
+    assert.equal(warnings.length, 1);
+    assert.match(warnings[0].message, /'Paid'.*'paid'/);
+  });
+
+  test("that reached the parent before a waiting child existed give the child a warning", async () => {
+    const { fleet, worker, claimed, send, park } = await working();
+    const parent = await claimed();
+    async function warningsOfWaitingChild() {
+      const { id } = await delegate(worker, parent);
+      await park(await worker.next(), { paid: 0 });
+      return ((await fleet.ok(worker.agent, `GET /${id}`)).warnings ?? []).map(({ code }) => code);
+    }
+
+    await send(parent.task, "paid", 1);
+    assert.deepEqual(await warningsOfWaitingChild(), ["event_unread"]);
+    await act(worker, "renew", parent, { records: [taking(1, 1)] });
+    assert.deepEqual(await warningsOfWaitingChild(), []);
+  });
 });

@@ -413,4 +413,37 @@ describe("usage", () => {
     await worker.push("work.ready", { slots: 0 });
     assert.equal((await world.advanceUntil(fleet, claim.task, "failed", 7 * DAY_MS)).error.type, "budget_spent");
   });
+
+  test("that a budget cannot count gives its task a warning", async () => {
+    const { fleet, worker, rules, claimed, use } = await working();
+    async function warningsAfter(claim, ...reported) {
+      for (const amounts of reported) await use(claim, amounts);
+      await act(worker, "complete", claim);
+      const { warnings = [] } = await fleet.ok(fleet.owner, `GET /${claim.task.id}`);
+      return warnings.map(({ code, message }) => `${code} ${/`(\w+)`/.exec(message)[1]}`);
+    }
+    const budget = { cost: 1, images: 5 };
+
+    assert.deepEqual(await warningsAfter(await claimed(), { tokens: 9 }), []);
+    assert.deepEqual(await warningsAfter(await claimed({ budget }), { tokens: 9 }, { cost: 0 }), []);
+    assert.deepEqual(await warningsAfter(await claimed({ budget }), { tokens: 9 }), ["usage_missing cost"]);
+
+    const parent = await claimed({ budget });
+    await delegate(worker, parent);
+    assert.deepEqual(await warningsAfter(await worker.next(), { Image: 1 }), ["usage_missing images"]);
+    assert.deepEqual(await warningsAfter(parent), []);
+
+    await rules.set("daily", { use: { cost: 1 }, every: "day", then: "fail" });
+    assert.deepEqual(await warningsAfter(await claimed(), { tokens: 9 }), ["usage_missing cost"]);
+  });
+
+  test("of posted work is outside a child's own budget, and the child is warned", async () => {
+    const { fleet, worker } = await working();
+    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
+    const child = await delegate(worker, await worker.next(), { budget: { tokens: 10 } });
+    await worker.next();
+    await fleet.ok(worker.agent, `POST /${child.id}/turns`, { instruction: "unlimited" });
+    const { warnings } = await fleet.ok(worker.agent, `GET /${child.id}`);
+    assert.equal(warnings[0].code, "budget_not_inherited");
+  });
 });

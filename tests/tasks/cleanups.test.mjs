@@ -128,6 +128,21 @@ describe("cleanups", () => {
     assert.equal((await cancel({ capability: RELEASE })).done, 1);
   });
 
+  test("a withdrawn child that had one starts again with a warning", async () => {
+    const { fleet, agent, worker, claimed, defer, cleanUp } = await setUp();
+    const parent = await claimed();
+    const { id } = await delegate(worker, parent);
+    const child = await worker.next();
+    await defer(child, "reserve");
+    await commit(worker, child, [record(1, "reserve")]);
+    await commit(worker, parent, [record(1, "child", { kind: "call", status: "withdrawn", child: id })]);
+    await cleanUp();
+
+    const children = [{ task: { capability: fleet.capability, key: "again" }, record: 1 }];
+    await fleet.ok(agent, `POST /${parent.task.id}/children`, { children });
+    assert.deepEqual(await warningsOf(fleet, (await worker.next()).task), ["task_restarted"]);
+  });
+
   test("a retry needs `from`, and keeps the cleanups and withdrawals whose steps it keeps", async () => {
     const { fleet, worker, claimed, defer, withdraw, statuses, cleanUp } = await setUp();
     const claim = await claimed();

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { act, delegate } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
 import { commit, record } from "../harness/step-records.mjs";
 
 const approved = (number, more) => record(number, "pay?", { kind: "approval", result: { value: true }, ...more });
@@ -53,6 +54,35 @@ describe("retries", () => {
     const again = await fleet.give({ key: "order-7" });
     assert.deepEqual([again.id, again.existed, again.latest_retry], [task.id, true, second.id]);
     assert.equal((await fleet.show(task)).latest_retry, second.id);
+  });
+
+  test("the error of a cancellation names the task's retry", async () => {
+    const { fleet, task, cancel, retry } = await claimed();
+    await cancel();
+    const { data } = await retry();
+    const { error } = await fleet.ask(fleet.client, `POST /${task.id}/cancel`);
+    assert.equal(error.code, "TASK_NOT_ACTIVE");
+    assert.ok(error.message.includes(data.id), error.message);
+  });
+
+  test("a continued background child is warned if somebody had cancelled it", async () => {
+    for (const isCancelled of [true, false]) {
+      const { fleet, worker, claim, retry } = await claimed();
+      const child = await call(worker, claim, 1, { key: "/started:mail#1" });
+      if (isCancelled) await fleet.ok(worker.agent, `POST /${child.task.id}/cancel`);
+      await act(worker, "fail", claim, { error: "no", retry: false });
+      await until("the child has ended", async () => (await fleet.show(child.task)).status === "cancelled");
+
+      await retry();
+      const { task } = await worker.next();
+      const children = [{ task: { capability: fleet.capability, key: "mail" }, record: 1 }];
+      await fleet.ok(worker.agent, `POST /${task.id}/children`, { children });
+      const { retry_of, warnings = [] } = await fleet.show((await worker.next()).task);
+      assert.deepEqual(
+        [retry_of, warnings.map(({ code }) => code)],
+        [child.task.id, isCancelled ? ["task_restarted"] : []],
+      );
+    }
   });
 
   test("a second retry with `from` is warned that the first is still open", async () => {

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { Chat, act, delegate } from "../harness/conversations.mjs";
+import { credit } from "../harness/money.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { record } from "../harness/step-records.mjs";
@@ -314,6 +315,20 @@ describe("undos and ordered cleanups", () => {
     await world.advance(60_000);
     assert.equal((await saga.undoer.next()).task.outcome.task_id, running.id);
     for (const task of [running, idle]) await warned(saga, task, "cleanup_started_early");
+  });
+
+  test("a retry after an undo is warned if the client pays for the work again", async () => {
+    const saga = await newSaga();
+    await credit(world.server, saga.fleet.client, "10");
+    const claim = await saga.claimed({ provider_agent_id: saga.agent.id, up_to: "3" });
+    await saga.run(claim, 1, "book");
+    await saga.post(claim, "renew", { charged: "2" });
+    await saga.fail(saga.worker, claim);
+    await saga.undo();
+
+    const { warnings } = (await saga.retry(claim.task)).data;
+    assert.equal(warnings[0].code, "task_restarted");
+    assert.match(warnings[0].message, /already charged 2\b/);
   });
 
   test("a child that a retried parent continues waits for its undos, and repeats the undone step", async () => {

@@ -255,6 +255,74 @@ describe("warnings about work that changes hands or never ends", () => {
     await until("the alert ends", async () => (await alertedTasks(seller)).length === 0);
   });
 
+  test("a task is warned when only its checkpoint passes to another owner's worker", async () => {
+    const buyer = await world.fleet();
+    const [seller, rival] = [await world.fleet(buyer.capability), await world.fleet(buyer.capability)];
+    const task = await buyer.give({ audience: "anybody" });
+    const author = await seller.worker();
+    const claim = await author.next();
+    await act(author, "stream_chunk", claim, { part: { type: "step" }, checkpoint: "secret" });
+    await leave(author, claim);
+
+    assert.equal((await (await rival.worker()).next()).checkpoint.state, "secret");
+    assert.equal(codesOf(await buyer.show(task)), "records_shared");
+  });
+
+  test("a task is warned, even after its end, if its key is repeated for other work", async () => {
+    const fleet = await world.fleet();
+    const order = { key: "order-7", input: { a: 1, b: 2 } };
+    const task = await fleet.give(order);
+    assert.equal(codesOf(await fleet.give({ ...order, input: { b: 2, a: 1 } })), "");
+    assert.equal(codesOf(await fleet.give({ ...order, input: { a: 2 } })), "submission_ignored");
+
+    await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+    await fleet.give({ ...order, capability: "ship" });
+    await fleet.give({ ...order, provider_agent_id: (await fleet.agent()).id });
+    const { warnings } = await fleet.show(task);
+    assert.deepEqual(
+      warnings.map(({ message }) => /another (\w+)/.exec(message)[1]),
+      ["input", "capability", "provider"],
+    );
+  });
+
+  test("a task is warned of an ignored chunk, and of output that a resuming attempt has left", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const task = await fleet.give();
+    await act(worker, "release", await worker.next());
+    const claim = await worker.next();
+    for (const content of ["half a", "other"])
+      await act(worker, "stream_chunk", claim, { content, resume: true, idempotency_key: "1" });
+    await explains(fleet, task, "output_not_taken_back");
+
+    await act(worker, "release", claim);
+    await act(worker, "complete", await worker.next());
+    assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back,output_not_taken_back");
+  });
+
+  test("a seller is warned if it pays for another owner's free task, or gets less than its default price", async () => {
+    const [buyer, seller, supplier] = [await world.fleet(), await world.fleet(), await world.fleet()];
+    const worker = await seller.worker({ agent: await seller.agent({ price: "2" }) });
+    const { id: provider_agent_id } = await supplier.agent();
+    for (const agent of [buyer.client, worker.agent]) await credit(world.server, agent, "10");
+
+    for (const [price, childCodes, parentCodes] of [
+      [undefined, "paid_for_other_owner", ""],
+      ["1", "", "price_unpaid"],
+      ["2", "", ""],
+    ]) {
+      const task = await buyer.give({ capability: seller.capability, provider_agent_id: worker.agent.id, price });
+      const claim = await worker.next();
+      const purchase = { capability: supplier.capability, provider_agent_id, price: "1", parent_task_id: task.id };
+      const child = await seller.ok(worker.agent, "POST", purchase);
+      await act(worker, "complete", claim);
+
+      const { warnings = [] } = await seller.ok(worker.agent, `GET /${child.id}`);
+      const stored = warnings.filter(({ code }) => code !== "no_worker");
+      assert.deepEqual([codesOf({ warnings: stored }), codesOf(await buyer.show(task))], [childCodes, parentCodes]);
+    }
+  });
+
   test("a message's new task is warned of a removed handler's steps, and a strict worker stops", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();

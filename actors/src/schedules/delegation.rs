@@ -138,15 +138,15 @@ impl Schedules {
         Ok(declared)
     }
 
-    /// Call this when a worker posts or schedules work that has no budget. If the root task has
-    /// one, its client probably expects the work to be limited too.
+    /// Call this when a worker posts or schedules work that has no budget. If the task or an
+    /// ancestor has one, its client probably expects the work to be limited too.
     pub async fn warn_of_missing_budget(&self, delegation: &Delegation) -> Result<(), Refusal> {
         if !delegation.has_budget {
             return Ok(());
         }
 
-        let message = "The task has posted or scheduled work without a budget. The budget of the top-level \
-             task does not cover that work.";
+        let message = "The task has posted or scheduled work without a budget. The budget of the task or of \
+             its ancestor does not cover that work.";
         let remedy = "Pass `budget` to task.post and task.schedule.";
         self.warn(delegation, "budget_not_inherited", message.into(), remedy)
             .await
@@ -201,6 +201,7 @@ impl Schedules {
         let task = self.context.store.task_without_input(task_id).await?;
         check_worker(&task, worker.id, None)?;
 
+        let is_covered_by_budget = task.budget_task_id().is_some();
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
@@ -227,7 +228,7 @@ impl Schedules {
             None => None,
         };
 
-        let has_budget = root.budget().is_some();
+        let has_budget = is_covered_by_budget || root.budget().is_some();
         let owner = ConversationOwner {
             client: client.id,
             external_client: root.external_client,

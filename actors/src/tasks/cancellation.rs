@@ -148,6 +148,9 @@ impl TaskCancellation {
             )
             .await
         {
+            Err(refusal) if !includes_descendants => {
+                return Err(Box::pin(self.mention_retry(id, refusal)).await);
+            }
             cancelled if !includes_descendants => return cancelled,
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
                 self.context.store.task(id).await?
@@ -168,6 +171,20 @@ impl TaskCancellation {
         }
 
         Ok(task)
+    }
+
+    /// If a task cannot be cancelled because it has ended, adds its newest retry to the error. The
+    /// caller may not know of that retry, for example if a retried parent has continued its child.
+    async fn mention_retry(&self, id: TaskId, mut refusal: Refusal) -> Refusal {
+        if refusal.code == ErrorCode::TaskNotActive
+            && let Ok(Some(retry)) = self.context.store.current_retry(id).await
+        {
+            let message = format!(
+                "the task has ended, but was retried as {retry}. To stop the work, cancel that task"
+            );
+            refusal.message = Some(message);
+        }
+        refusal
     }
 
     /// Warns a task that is about to be cancelled if one of its descendants will keep running. Errors
@@ -200,7 +217,7 @@ impl TaskCancellation {
 
     /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.
     pub(crate) async fn cancel_descendants(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
-        let ending = TaskOutcome::cancelled(Some("a parent or ancestor task was cancelled"));
+        let ending = TaskOutcome::cancelled(Some(TaskOutcome::ANCESTOR_CANCELLED));
         let events = tasks
             .iter()
             .map(|task| (*task, JobEvent::End(ending.clone(), None)))

@@ -35,9 +35,11 @@ use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::trigger::Stranger;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::steps::approvals::is_background_call;
 use muster_protocol::tasks::steps::children::{
     ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
 };
+use muster_protocol::tasks::steps::restarts::revived_child_warning;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::TaskAccess;
@@ -363,6 +365,14 @@ impl ChildTasks {
             Some(previous) => {
                 let step_number = spec.step_number;
                 let mut child = self.build_child(worker, parent, spec).await?;
+                if self
+                    .is_stopped_background_child(parent, step_number, &previous)
+                    .await?
+                {
+                    let warning = revived_child_warning(&child, &previous);
+                    self.continuation.warn(&mut child, warning);
+                }
+
                 let continued = Box::pin(self.continuation.prepare(
                     child.clone(),
                     &previous,
@@ -391,12 +401,8 @@ impl ChildTasks {
                         // may have been undone, so a client would have to choose the step to
                         // restart from (`from`). No client is involved when a handler repeats a
                         // call that it has cancelled, so start the new child from the beginning.
-                        child.deduct_charges_of(&previous);
-                        let request = RetryRequest::default();
-                        let continuation = &self.continuation;
-                        Box::pin(continuation.wait_for_cleanups(&mut child, &previous, &request))
-                            .await?;
-                        (child.into(), 0)
+                        let restart = self.continuation.prepare_restart(child, &previous);
+                        (Box::pin(restart).await?, 0)
                     }
                     continued => continued?,
                 };
@@ -404,6 +410,21 @@ impl ChildTasks {
                 Ok(PreparedChild::New(new))
             }
         }
+    }
+
+    /// Returns whether `previous` is a background child that somebody has cancelled on purpose. A
+    /// child that the parent waits for is different, because the parent's retry needs its result.
+    async fn is_stopped_background_child(
+        &self,
+        parent: &Task,
+        step_number: Option<u32>,
+        previous: &Task,
+    ) -> StoreResult<bool> {
+        let Some(number) = step_number.filter(|_| previous.was_cancelled_individually()) else {
+            return Ok(false);
+        };
+        let record = if_found(self.context.store.step_record(parent.id, number).await)?;
+        Ok(record.is_some_and(|record| is_background_call(&record)))
     }
 
     /// Finds the child that an earlier run of the parent created for the same call. If a client has

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
+use muster_protocol::step_records::record::{StepKind, StepStatus};
 use muster_protocol::tasks::cleanups::progress::{
     check_only_undos_submitted, repeat_warning, undone_steps,
 };
@@ -24,6 +25,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::warnings::TaskWarning;
+use muster_protocol::tasks::steps::restarts::{repeated_charges_warning, restarted_child_warning};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::files::TaskFiles;
@@ -69,12 +71,10 @@ impl TaskContinuation {
             check_only_undos_submitted(&cleanups)?;
         }
 
-        if let Some(inherited) = &inheritance
-            && let Some(record) = &mut task.queue
-        {
+        if let Some(inherited) = &inheritance {
             let kept_records = records.iter().filter(|step| inherited.reuses(step));
             if let Some(warning) = repeat_warning(&cleanups, kept_records, task.created_at) {
-                self.warn(record, warning);
+                self.warn(&mut task, warning);
             }
         }
 
@@ -89,6 +89,10 @@ impl TaskContinuation {
         // The new task does not repeat the earlier work, so it must not charge for that work again.
         if !has_retry_point {
             task.deduct_charges_of(previous);
+        } else if request.from.is_none()
+            && let Some(warning) = repeated_charges_warning(&task, previous)
+        {
+            self.warn(&mut task, warning);
         }
 
         Box::pin(self.check_retry_chain_length(&task, previous)).await?;
@@ -119,7 +123,33 @@ impl TaskContinuation {
         ))
     }
 
-    fn warn(&self, record: &mut QueueRecord, warning: TaskWarning) {
+    /// Prepares `child` to replace the child `previous` without continuing from its step records.
+    pub(crate) async fn prepare_restart(
+        &self,
+        mut child: Task,
+        previous: &Task,
+    ) -> Result<Submission, Refusal> {
+        child.deduct_charges_of(previous);
+        Box::pin(self.wait_for_cleanups(&mut child, previous, &RetryRequest::default())).await?;
+
+        let records = self.context.store.step_outlines(previous.id).await?;
+        let repeats_work = records.iter().any(|record| {
+            matches!(record.kind, StepKind::Step | StepKind::Call)
+                && record.status == StepStatus::Completed
+        });
+        if repeats_work {
+            let warning = restarted_child_warning(&child, previous);
+            self.warn(&mut child, warning);
+        }
+        Ok(child.into())
+    }
+
+    /// Gives a warning to a task that is not stored yet.
+    pub(super) fn warn(&self, task: &mut Task, warning: TaskWarning) {
+        let Some(record) = &mut task.queue else {
+            return;
+        };
+
         let label = [("code", warning.metric_label())];
         let counters = &self.context.metrics.task_warnings;
         counters.get_or_create(&label).inc();
@@ -153,9 +183,7 @@ impl TaskContinuation {
              separately. A child from `task.call` is resumed automatically.",
             task.created_at,
         );
-        if let Some(record) = &mut task.queue {
-            self.warn(record, warning.private_to(client_side));
-        }
+        self.warn(task, warning.private_to(client_side));
         Ok(())
     }
 

@@ -14,8 +14,10 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::hash;
+use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_protocol::tasks::repeated_key::RequestedWork;
 
 use super::admission::TaskAdmission;
 use super::announcer::TaskAnnouncer;
@@ -23,10 +25,11 @@ use super::children::{ChildTasks, child_key};
 use super::factory::{CreatedTask, TaskFactory};
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::queues::{Submission, Submissions};
+use crate::queues::{Queues, Submission, Submissions};
 
 pub struct Submitter {
     pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
     pub(crate) submissions: Arc<Submissions>,
     pub(crate) announcer: Arc<TaskAnnouncer>,
     pub(crate) admission: Arc<TaskAdmission>,
@@ -35,7 +38,8 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// Creates a task for a client agent.
+    /// Creates a task for a client agent. If the key is in use, returns the earlier task instead, and
+    /// warns that task if it does other work than was requested.
     ///
     /// # Errors
     /// Fails if:
@@ -52,6 +56,50 @@ impl Submitter {
             return Box::pin(self.children.create(client, parent, request, key)).await;
         }
 
+        let requested_work = key.map(|_| RequestedWork::of(&request));
+        let mut created = self.create_top_level(client, request, key).await?;
+        if created.existed
+            && let Some(requested_work) = requested_work
+        {
+            Box::pin(self.warn_if_ignored(&requested_work, &mut created.task)).await?;
+        }
+        Ok(created)
+    }
+
+    /// Warns the `earlier` task with a submission's key, if the submission asked for other work.
+    async fn warn_if_ignored(
+        &self,
+        requested_work: &RequestedWork,
+        earlier: &mut Task,
+    ) -> Result<(), Refusal> {
+        let now = self.context.environment.now();
+        let Some(warning) = requested_work.ignored_warning(earlier, now) else {
+            return Ok(());
+        };
+        let Some(record) = &mut earlier.queue else {
+            // A direct task has no record in which to store the warning.
+            tracing::warn!(task = %earlier.id, "a submission was ignored, because it asked for other work under this task's idempotency key");
+            return Ok(());
+        };
+        if record.is_erased || !warning.fits_beside(&record.warnings) {
+            return Ok(());
+        }
+
+        record.warnings.push(warning.clone());
+        let signal = JobEvent::Signal(Signal::WarnEvenIfEnded(Box::new(warning)));
+        match self.queues.calls.apply(earlier.id, signal).await {
+            Err(refusal) if refusal.code.retryable() => Err(refusal),
+            // Any other error means that the task has just been deleted.
+            _ => Ok(()),
+        }
+    }
+
+    async fn create_top_level(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+        key: Option<RequestHash>,
+    ) -> Result<CreatedTask, Refusal> {
         let new_task = match self.factory.build(client, request, key, None).await {
             Ok(new_task) => new_task,
             Err(refusal) => {

@@ -59,7 +59,9 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
                 // Endpoints under `/v1` have their own responses.
                 if path.starts_with("/api/") {
                     add_body_errors(operation);
-                    if ["post", "put"].contains(&method.as_str()) {
+                    if ["post", "put"].contains(&method.as_str())
+                        && !PATHS_WITHOUT_IDEMPOTENCY_KEY.contains(&path.as_str())
+                    {
                         add_idempotency_key_parameter(operation, limits);
                     }
                 }
@@ -118,6 +120,14 @@ fn describe_responses(operation: &mut Map<String, Value>) {
         }
     }
 }
+
+/// The routes that ignore `Idempotency-Key`. Their options have `IdempotencyMode::None`.
+const PATHS_WITHOUT_IDEMPOTENCY_KEY: [&str; 4] = [
+    "/api/v1/files",
+    "/api/v1/files/{id}/url",
+    "/api/v1/tasks/{id}/callbacks",
+    "/api/v1/tasks/{id}/state",
+];
 
 /// Adds `Idempotency-Key` to mutating operations that have an authenticated caller.
 fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, limits: &Limits) {

@@ -1,8 +1,9 @@
 //! Converts text that a person has entered, such as the answer to a question, into a value that
 //! matches a JSON Schema.
 //!
-//! The validation covers only types, enums, required fields and the bounds of numbers. Other
-//! keywords are ignored, because the worker does the final validation.
+//! The validation covers only types, enums, required fields and the bounds of numbers.
+//! [`fits_strictly`] adds lengths and unknown fields. Other keywords are ignored, because the worker
+//! does the final validation.
 
 mod scalars;
 
@@ -15,6 +16,7 @@ use super::charset::without_byte_order_mark;
 /// in many alternatives could take exponential time.
 const DEPTH_MAX: usize = 32;
 const STEPS_MAX: usize = 10_000;
+const TEXT_BYTES_PER_STEP: usize = 1024;
 
 /// Converts the text to a value that matches the schema. The text is first tried as JSON, then as a
 /// plain string, and then as a yes/no answer. Returns the first value that matches.
@@ -50,6 +52,19 @@ pub fn fits(schema: &Value, value: &Value) -> bool {
     SchemaValidator {
         root: schema,
         steps_left: STEPS_MAX,
+        checks_sizes: false,
+    }
+    .matches(schema, value, DEPTH_MAX)
+}
+
+/// Like [`fits`], but also checks the lengths of strings and arrays, and `additionalProperties:
+/// false`. Use it only for warnings, because released clients may send values that fail these checks.
+#[must_use]
+pub fn fits_strictly(schema: &Value, value: &Value) -> bool {
+    SchemaValidator {
+        root: schema,
+        steps_left: STEPS_MAX,
+        checks_sizes: true,
     }
     .matches(schema, value, DEPTH_MAX)
 }
@@ -57,6 +72,7 @@ pub fn fits(schema: &Value, value: &Value) -> bool {
 struct SchemaValidator<'a> {
     root: &'a Value,
     steps_left: usize,
+    checks_sizes: bool,
 }
 
 fn array_items(value: &Value) -> &[Value] {
@@ -100,6 +116,27 @@ fn matches_simple_keywords(schema: &Value, value: &Value) -> bool {
         && (!value.is_object() || required.all(|name| value.get(name).is_some()))
 }
 
+/// Checks the length of a string or an array, and that an object has no forbidden field.
+fn matches_size_keywords(schema: &Value, value: &Value) -> bool {
+    let is_within = |length: usize, min_keyword: &str, max_keyword: &str| {
+        let length = length as u64;
+        schema[min_keyword].as_u64().is_none_or(|min| length >= min)
+            && schema[max_keyword].as_u64().is_none_or(|max| length <= max)
+    };
+
+    match value {
+        Value::String(text) => is_within(text.chars().count(), "minLength", "maxLength"),
+        Value::Array(items) => is_within(items.len(), "minItems", "maxItems"),
+        Value::Object(fields) => {
+            let is_closed =
+                schema["additionalProperties"] == false && schema["patternProperties"].is_null();
+            let is_declared = |name: &String| schema["properties"].get(name).is_some();
+            !is_closed || fields.keys().all(is_declared)
+        }
+        _ => true,
+    }
+}
+
 impl SchemaValidator<'_> {
     fn matches(&mut self, schema: &Value, value: &Value, depth: usize) -> bool {
         if depth == 0 || self.steps_left == 0 || (value.is_null() && schema["nullable"] == true) {
@@ -118,6 +155,14 @@ impl SchemaValidator<'_> {
             .saturating_sub(1 + keyword_entries + members);
         if !schema.is_object() {
             return true;
+        }
+
+        if self.checks_sizes {
+            let text_steps = value.as_str().map_or(0, str::len) / TEXT_BYTES_PER_STEP;
+            self.steps_left = self.steps_left.saturating_sub(text_steps);
+            if !matches_size_keywords(schema, value) {
+                return false;
+            }
         }
 
         let root = self.root;

@@ -183,6 +183,29 @@ impl StreamLog {
         self.seqs_by_key.get(key).copied()
     }
 
+    /// Returns whether the chunk `seq` certainly has other text than `repeat`, which has the same
+    /// idempotency key. Returns `false` if the chunk is no longer in memory.
+    #[must_use]
+    pub fn has_other_text(&self, seq: u64, repeat: &NewChunk) -> bool {
+        #[derive(serde::Deserialize)]
+        struct Body {
+            content: String,
+        }
+
+        let stored = seq
+            .checked_sub(self.first_in_memory())
+            .and_then(|index| self.chunks.get(usize::try_from(index).ok()?));
+        let Some(Ok(Body { content })) = stored.map(|chunk| chunk.body.parse()) else {
+            return false;
+        };
+
+        // The stored text has an extra first character if the text before it ended with half of one.
+        let text = repeat.content.text.as_str();
+        repeat.content.surrogates.is_empty()
+            && content != text
+            && content.strip_prefix(char::REPLACEMENT_CHARACTER) != Some(text)
+    }
+
     /// Returns the checksum of a chunk that is in memory. The checksum of the newest durable chunk
     /// is known even after that chunk was evicted.
     #[must_use]

@@ -26,6 +26,7 @@ pub mod peer_messages;
 pub mod position;
 pub mod record;
 pub mod refunds;
+pub mod repeated_key;
 pub mod selection;
 pub mod staff_questions;
 pub mod steps;

@@ -22,4 +22,5 @@
 
 pub mod paid;
 pub mod report;
+pub mod uncounted;
 pub mod view;

@@ -66,6 +66,8 @@ pub(super) struct ChunkWriter {
     /// Whether the store had lost chunks, and the task's queue had not been told yet. This is the
     /// result of the last check.
     has_unreported_loss: bool,
+    /// Whether this node has reported a chunk that repeated a key with other text.
+    has_reported_changed_repeat: bool,
 }
 
 impl ChunkWriter {
@@ -238,6 +240,7 @@ impl ChunkAppender<'_> {
             Some(LOOKUP_FAILED) => return ack.refuse(&ErrorCode::StoreUnavailable.into()),
             Some(seq) => {
                 metrics.chunks_deduplicated.inc();
+                self.report_changed_repeat(seq, &chunk);
                 return self.acknowledge(ack, seq);
             }
         }
@@ -263,6 +266,35 @@ impl ChunkAppender<'_> {
         self.collect_step_writes(by, &mut chunk);
         self.append(chunk);
         self.acknowledge(ack, self.log.last_seq());
+    }
+
+    /// Warns the task if `repeat` has the key of the chunk `seq`, but other text. The repeat is not
+    /// rejected, because the stored output may already be complete.
+    fn report_changed_repeat(&mut self, seq: u64, repeat: &NewChunk) {
+        if self.writer.has_reported_changed_repeat || !self.log.has_other_text(seq, repeat) {
+            return;
+        }
+        self.writer.has_reported_changed_repeat = true;
+
+        let task = self.task.record.id;
+        let has_queue_record = self.task.record.queue.is_some();
+        let Some(queues) = self.io.registry.queues().filter(|_| has_queue_record) else {
+            tracing::warn!(%task, seq, "a chunk was ignored, because a chunk with other text has the same idempotency key");
+            return;
+        };
+
+        let warning = TaskWarning::from_server(
+            "output_not_taken_back",
+            "A chunk was ignored because an earlier chunk has the same idempotency key, although their \
+             texts differ. The output may be a mix of two answers.",
+            "Resend only the same text under a key. Give new text new keys.",
+            self.io.context().environment.now(),
+        );
+        runtime::spawn(async move {
+            if let Err(refusal) = queues.warn(task, warning).await {
+                tracing::warn!(%task, seq, ?refusal, "cannot warn a task of an ignored chunk");
+            }
+        });
     }
 
     /// Checks that the sender may write, and settles whether its attempt continues earlier output.
@@ -359,9 +391,11 @@ impl ChunkAppender<'_> {
         let mut keeps_doubtful_output = false;
         if self.task.check_claim(by, claim).is_ok() {
             if self.abandons_unfinished_output(claim) {
-                // If this actor started after the last chunk was written, it cannot know whether
-                // the worker had set `resume`. It then keeps the output to be safe.
-                keeps_doubtful_output = self.writer.appended_at_ms.is_none();
+                // If the earlier attempt had set `resume`, this one may mean to continue too. If this
+                // actor started after the last chunk was written, it cannot know whether the worker
+                // had set `resume`. In both cases, it keeps the output to be safe.
+                keeps_doubtful_output = self.writer.resuming_attempt >= self.log.attempt()
+                    || self.writer.appended_at_ms.is_none();
                 if !keeps_doubtful_output {
                     self.discard_unfinished_output(claim);
                 }
@@ -382,7 +416,7 @@ impl ChunkAppender<'_> {
     /// Returns whether an earlier attempt has left unfinished output, and this attempt has neither
     /// written anything nor is known to continue that output.
     fn abandons_unfinished_output(&self, claim: ChunkClaim) -> bool {
-        let resumes = claim.resume || self.writer.resuming_attempt >= self.log.attempt();
+        let resumes = claim.resume || self.writer.resuming_attempt == claim.attempt;
         let has_written_nothing = claim.attempt > self.log.attempt();
         let summary = self.log.summary();
         let has_unfinished_output = summary.keep_seq < summary.last_seq;

@@ -233,6 +233,8 @@ pub enum Signal {
     ExternalEventStored(String),
     /// The server has noticed something about this task while it was changing another record.
     Warn(Box<TaskWarning>),
+    /// Like `Warn`, but the warning is stored even if the task has ended.
+    WarnEvenIfEnded(Box<TaskWarning>),
 }
 
 impl WorkerAction {

@@ -224,12 +224,11 @@ impl Job {
     /// Creates the job for a task that has just been submitted.
     #[must_use]
     pub fn new_task(task: Arc<Task>) -> Self {
-        let job = Self::from_stored_task(Task::clone(&task), None);
-        Self {
-            as_created: Some(task),
-            is_changed: true,
-            ..job
-        }
+        let mut job = Self::from_stored_task(Task::clone(&task), None);
+        job.as_created = Some(task);
+        job.is_changed = true;
+        job.warn_if_paid_for_stranger();
+        job
     }
 
     /// Creates the job for a stored task, given its row in the queue table if it has one.

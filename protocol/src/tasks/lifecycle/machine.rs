@@ -44,7 +44,7 @@ pub use self::worker_calls::GRACE_MS;
 
 use self::worker_calls::IncomingCall;
 use super::era::DoubtfulFailover;
-use super::event::{ClaimEndReason, JobEffect, JobEvent, WorkerAction, WorkerIdentity};
+use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WorkerAction, WorkerIdentity};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
@@ -257,7 +257,9 @@ fn route_event(
         (&JobEvent::AddRetriedChild(child), _) if !status.is_final() => {
             state.open_children.push(child)
         }
-        (JobEvent::Signal(signal), _) if !status.is_final() => {
+        (JobEvent::Signal(signal), _)
+            if !status.is_final() || matches!(signal, Signal::WarnEvenIfEnded(_)) =>
+        {
             incoming_signals::apply(state, effects, now, signal);
         }
         _ => {}

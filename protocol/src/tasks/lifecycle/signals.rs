@@ -69,8 +69,7 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
         // something else finished first. The worker then marks the call as withdrawn. Cancel the
         // children of all withdrawn calls.
         JobEffect::Steps(_, writes) => {
-            let error =
-                TaskOutcome::cancelled(Some("the parent task no longer needs this task")).document;
+            let error = TaskOutcome::cancelled(Some(TaskOutcome::NO_LONGER_NEEDED)).document;
             writes
                 .withdrawn()
                 .filter_map(|record| record.child)
@@ -161,7 +160,7 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
     if !has_completed {
         let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
         for child in &job.state.open_children {
-            let error = TaskOutcome::cancelled(Some("its parent has ended")).document;
+            let error = TaskOutcome::cancelled(Some(TaskOutcome::PARENT_ENDED)).document;
             // Both signals cancel the child. `Orphan` also records that a retry of the parent will
             // continue the child.
             let signal = if has_failed {

@@ -60,7 +60,7 @@ impl TaskQuestion {
         if schema.is_null() || (*value == Json::null() && self.is_default(value)) {
             return false;
         }
-        parse_if_small(value).is_some_and(|parsed| !schema_input::fits(&schema, &parsed))
+        parse_if_small(value).is_some_and(|parsed| !schema_input::fits_strictly(&schema, &parsed))
     }
 
     /// Returns the parsed schema, or null if there is none. An approval is always a boolean,
@@ -156,5 +156,28 @@ mod tests {
         assert!(form.is_mismatch(&Json::from_value(&answer)));
         assert_eq!(checked(&form, &answer), Ok(answer));
         assert!(!form.is_mismatch(&Json::from_value(&json!({ "ok": false }))));
+    }
+
+    #[test]
+    fn a_wrong_length_or_a_forbidden_field_is_a_mismatch_but_is_not_rejected() {
+        let closed = json!({ "properties": { "a": {} }, "additionalProperties": false });
+        for (schema, valid, invalid) in [
+            (
+                json!({ "type": "string", "maxLength": 2 }),
+                json!("éé"),
+                json!("abc"),
+            ),
+            (
+                json!({ "type": "array", "minItems": 1 }),
+                json!([1]),
+                json!([]),
+            ),
+            (closed, json!({ "a": 1 }), json!({ "b": 1 })),
+        ] {
+            let asked = question(&schema, None);
+            assert!(!asked.is_mismatch(&Json::from_value(&valid)), "{valid}");
+            assert!(asked.is_mismatch(&Json::from_value(&invalid)), "{invalid}");
+            assert_eq!(checked(&asked, &invalid), Ok(invalid));
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The outcome of a task: its final status, and its output or error.
 
+use super::errors::error_reason;
 use super::{Task, TaskAction, TaskStatus};
 use crate::base::error_code::Refusal;
 use crate::base::error_truncation::truncate_error;
@@ -16,6 +17,12 @@ pub struct TaskOutcome {
 }
 
 impl TaskOutcome {
+    /// The reasons with which the server cancels a task on behalf of its ancestors. Stored tasks are
+    /// recognised by these texts, so the texts cannot change.
+    pub const PARENT_ENDED: &str = "its parent has ended";
+    pub const NO_LONGER_NEEDED: &str = "the parent task no longer needs this task";
+    pub const ANCESTOR_CANCELLED: &str = "a parent or ancestor task was cancelled";
+
     #[must_use]
     pub fn completed(result: Json) -> Self {
         Self {
@@ -128,5 +135,20 @@ impl TaskOutcome {
         payload.extend_from_slice(self.document.as_bytes());
         payload.push(b'}');
         (event, Json::from_trusted_bytes(payload.into()))
+    }
+}
+
+impl Task {
+    /// Returns whether the task was cancelled, but not because of one of its ancestors.
+    #[must_use]
+    pub fn was_cancelled_individually(&self) -> bool {
+        let ancestors_reasons = [
+            TaskOutcome::PARENT_ENDED,
+            TaskOutcome::NO_LONGER_NEEDED,
+            TaskOutcome::ANCESTOR_CANCELLED,
+        ];
+        let reason = self.error.as_ref().and_then(error_reason);
+        self.status == TaskStatus::Cancelled
+            && reason.is_none_or(|reason| !ancestors_reasons.contains(&reason.as_str()))
     }
 }

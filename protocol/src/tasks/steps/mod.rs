@@ -26,6 +26,7 @@
 pub mod approvals;
 pub mod children;
 mod handled_failures;
+pub mod restarts;
 pub mod retry;
 pub mod versions;
 pub mod view;

@@ -241,7 +241,7 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
         client_request(
             event::OUTPUT_STREAM,
             "Sends a chunk of output from the provider. The server replies once the chunk is stored.",
-            CHANNEL_CHUNK,
+            SENT_OUTPUT_CHUNK,
             CHANNEL_CHUNK_REPLY,
         ),
         client_request(

@@ -41,6 +41,7 @@ use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
 use crate::tables::tasks::{cleanups, descendants, events, holds, idempotency_keys, steps, waits};
+use crate::tables::usage::uncounted::warn_of_uncounted_usage;
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.
@@ -135,8 +136,12 @@ pub async fn apply(
         if job.may_have_completed_with_events() {
             Box::pin(events::batch::warn_of_unread_events(sql, job, batch.now)).await?;
         }
+        if job.may_have_missed_ancestors_event() {
+            Box::pin(events::batch::warn_of_ancestors_events(sql, job, batch.now)).await?;
+        }
         waits::save(sql, job, batch.now).await?;
     }
+    Box::pin(warn_of_uncounted_usage(sql, &mut jobs, rules, batch.now)).await?;
 
     conversations::batch::write(sql, &result.conversations, batch.now).await?;
     prepare_reclaimed_tasks(sql, &mut jobs).await?;

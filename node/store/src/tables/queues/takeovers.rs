@@ -1,4 +1,4 @@
-//! Warns the tasks whose step records pass to a worker of another owner. See [`Takeover`].
+//! Warns the tasks whose step records or checkpoint pass to a worker of another owner. See [`Takeover`].
 
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -6,7 +6,7 @@ use muster_protocol::tasks::lifecycle::job::{Job, Takeover};
 use muster_protocol::tasks::record::Task;
 
 use crate::sql::{Row, Sql, SqlFailure, Value};
-use crate::tables::tasks::reads;
+use crate::tables::tasks::{reads, waits};
 
 /// Call this after the batch has assigned its jobs, so that a warning commits with its claim.
 pub(super) async fn warn_of_shared_records(
@@ -25,11 +25,21 @@ pub(super) async fn warn_of_shared_records(
         };
         if let Some(previous_agent) = previous_agent
             && have_different_owners(sql, previous_agent, task.provider).await?
+            && has_saved_work(sql, task).await?
         {
             job.warn_of_shared_records(previous_agent, now);
         }
     }
     Ok(())
+}
+
+/// Returns whether the task has step records or a checkpoint.
+async fn has_saved_work(sql: &Sql<'_>, task: &Task) -> Result<bool, SqlFailure> {
+    let record = task.queue.as_ref();
+    if record.is_some_and(|record| record.replay.is_some()) {
+        return Ok(true);
+    }
+    Ok(waits::checkpoint(sql, task.id).await?.is_some())
 }
 
 /// Returns the agent that last worked on one of the tasks whose records `retry` has inherited.

@@ -12,6 +12,7 @@ pub mod gaps;
 mod pages;
 mod reports;
 mod sums;
+pub mod uncounted;
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! In a *takeover*, an agent claims a task from a queue that several owners share, and receives the
-//! task's step records. If an agent of another owner wrote those records, they may contain that
+//! task's step records or checkpoint. If an agent of another owner wrote them, they may contain that
 //! owner's secrets.
 
 use super::Job;
@@ -24,14 +24,15 @@ impl Takeover {
             record.options.audience,
             QueueAudience::Anybody | QueueAudience::Team(_)
         );
-        if !is_shared || record.replay.is_none() {
+        if !is_shared {
             return None;
         }
 
         match record.recent_workers.first() {
             Some(previous) if *previous == agent => None,
             Some(previous) => Some(Self::FromAgent(*previous)),
-            None => Some(Self::FromRetriedTasks),
+            // A retry inherits step records, but no checkpoint.
+            None => record.replay.as_ref().map(|_| Self::FromRetriedTasks),
         }
     }
 }
@@ -45,7 +46,7 @@ impl Job {
         let warning = TaskWarning::from_server(
             "records_shared",
             "The task has passed from one owner's worker to another's, so both owners know its step \
-             records and callback URLs.",
+             records, checkpoint and callback URLs.",
             "Replace any secret in those records. To keep a task with one owner, address it to an agent.",
             now,
         );

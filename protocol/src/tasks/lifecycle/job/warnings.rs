@@ -8,8 +8,9 @@ use crate::base::time::Timestamp;
 use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
-use crate::tasks::record::{Side, TaskStatus};
+use crate::tasks::record::{Side, Task, TaskStatus};
 
 /// The task that had an idempotency key before a new task has reused the key.
 #[derive(Clone, Copy, Debug)]
@@ -130,6 +131,86 @@ impl Job {
             now,
         );
         self.warn(warning, now);
+    }
+
+    /// Warns a completed task of an event whose name is another spelling of the name `awaited`, for
+    /// which the handler has waited in vain.
+    pub fn warn_of_misspelt_event(&mut self, name: &str, awaited: &str, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "event_unread",
+            format!(
+                "The task has completed without receiving an event '{name}'. Its handler waited for \
+                 '{awaited}' instead, and that wait timed out or lost a race."
+            ),
+            "Spell the event's name the same way in the sender and in the handler. Act on the event if \
+             it still matters.",
+            now,
+        );
+        self.warn(warning, now);
+    }
+
+    /// Returns whether this transaction has parked a child that waits for an event, and has never
+    /// been sent one. Another owner's worker must not learn of the events of the child's ancestors.
+    #[must_use]
+    pub fn may_have_missed_ancestors_event(&self) -> bool {
+        let is_own_new_child = |task: &Task| {
+            let is_own = task.is_for_own_workers() || task.provider == task.client;
+            // A retry inherits the events of the earlier task.
+            is_own && task.parent().is_some() && !task.is_retry()
+        };
+        let is_parking = |effect: &JobEffect| matches!(effect, JobEffect::Parked(_));
+
+        !self.awaited_events().is_empty()
+            && !self.state.has_external_events
+            && self.task().is_some_and(is_own_new_child)
+            && self.effects.iter().any(is_parking)
+    }
+
+    /// Returns the names of the events that the parked task is waiting for.
+    #[must_use]
+    pub fn awaited_events(&self) -> Vec<String> {
+        self.state.waits.awaited_events.iter().cloned().collect()
+    }
+
+    /// Warns a waiting child of an event that reached its ancestor before the child was created.
+    pub fn warn_of_ancestors_event(&mut self, name: &str, ancestor: TaskId, now: Timestamp) {
+        let warning = TaskWarning::from_server(
+            "event_unread",
+            format!(
+                "The task waits for an event '{name}'. Such an event reached its ancestor {ancestor} \
+                 before this task existed, so this task will not receive that event."
+            ),
+            "If the event was meant for this task, send it again. To avoid this, receive the event in \
+             the ancestor.",
+            now,
+        );
+        self.warn(warning, now);
+    }
+
+    /// Warns a new child whose price goes into escrow, although another owner has caused the work
+    /// without paying. The warning is on the child, because the other owner can read the parent and
+    /// must not learn that its requests cost money.
+    pub(super) fn warn_if_paid_for_stranger(&mut self) {
+        let Some(task) = self.task() else {
+            return;
+        };
+        let pays_others = task.payment.escrow == EscrowState::Held
+            && !task.is_for_own_workers()
+            && task.provider != task.client;
+        if !pays_others || task.stranger().is_none() {
+            return;
+        }
+
+        let warning = TaskWarning::from_server(
+            "paid_for_other_owner",
+            "Your agent pays for this task. Another owner has caused it with a task or a message for \
+             which nothing is in escrow, and can do so again until your balance is empty.",
+            "Give the handler a price, or restrict who can contact the agent. If the service is free on \
+             purpose, keep the agent's balance low.",
+            task.created_at,
+        );
+        let client_side = task.client_side();
+        self.warn_at_creation(warning.private_to(client_side));
     }
 
     /// Returns whether this transaction has failed or cancelled a task that may have descendants.

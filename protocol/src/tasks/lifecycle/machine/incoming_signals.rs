@@ -44,7 +44,9 @@ pub(super) fn apply(
             }
         }
 
-        Signal::Warn(warning) => effects.push(JobEffect::Warned(warning.clone())),
+        Signal::Warn(warning) | Signal::WarnEvenIfEnded(warning) => {
+            effects.push(JobEffect::Warned(warning.clone()));
+        }
         Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
         Signal::CleanupAheadCancelled(ended_task) => {
             if matches!(state.phase, JobPhase::BehindEarlierTask(_)) {

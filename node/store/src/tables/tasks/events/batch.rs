@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::spelling::{NameMatch, suggest_name};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::events::event::{AwaitedEvents, DEAL_PREFIX, EventKey};
@@ -151,9 +152,9 @@ pub async fn insert_new_events(
 /// Warns a task that has just completed of the events that its handler has missed. Call this after
 /// the batch has written its step records and events.
 ///
-/// An event counts only if the handler's last wait for its name ended without an event. Other unread
-/// events are normal: a service may report one result twice, and an event that is addressed by tags
-/// also reaches tasks that never wait for it.
+/// An event counts only if the handler's last wait for its name, or for another spelling of that
+/// name, ended without an event. Other unread events are normal: a service may report one result
+/// twice, and an event that is addressed by tags also reaches tasks that never wait for it.
 pub async fn warn_of_unread_events(
     sql: &Sql<'_>,
     job: &mut Job,
@@ -178,9 +179,70 @@ pub async fn warn_of_unread_events(
     let has_given_up_by_name: HashMap<String, bool> = waits.into_iter().collect();
 
     for name in unread_names {
-        if has_given_up_by_name.get(&name) == Some(&true) && !name.starts_with(DEAL_PREFIX) {
-            job.warn_of_unread_event(&name, now);
+        if name.starts_with(DEAL_PREFIX) {
+            continue;
         }
+        match has_given_up_by_name.get(&name) {
+            Some(true) => job.warn_of_unread_event(&name, now),
+            Some(false) => {}
+            None => {
+                if let Some(awaited) = other_spelling_given_up(&name, &has_given_up_by_name) {
+                    job.warn_of_misspelt_event(&name, awaited, now);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns another spelling of `name` for which the handler has waited in vain. A name that differs
+/// by a letter or two does not count, because "unapproved" is no misspelling of "approved".
+fn other_spelling_given_up<'a>(
+    name: &str,
+    has_given_up_by_name: &'a HashMap<String, bool>,
+) -> Option<&'a str> {
+    /// Each unread name is compared with each of these names, while the batch holds its locks.
+    const COMPARED_NAMES_MAX: usize = 16;
+
+    let given_up_names = has_given_up_by_name
+        .iter()
+        .filter(|(_, has_given_up)| **has_given_up)
+        .map(|(awaited, _)| awaited.as_str())
+        .take(COMPARED_NAMES_MAX);
+    let suggestion = suggest_name(name, given_up_names)?;
+    (suggestion.match_kind == NameMatch::Spelling).then_some(suggestion.name)
+}
+
+/// Warns a child that has just been parked if an event that it waits for has already reached an
+/// ancestor of the same owner, which has not received it. An event that is addressed by tags reaches
+/// only the tasks that exist at that time.
+pub async fn warn_of_ancestors_events(
+    sql: &Sql<'_>,
+    job: &mut Job,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let Some((task, record)) = job.task().zip(job.record()) else {
+        return Ok(());
+    };
+    let links = &record.links;
+    let own_ancestors = links.ancestors.iter().skip(links.foreign_ancestor_count);
+    let mut names = job.awaited_events();
+    names.retain(|name| !name.starts_with(DEAL_PREFIX));
+
+    let query = "SELECT name, task FROM task_events e
+        WHERE task = ANY(?1) AND name = ANY(?2) AND at <= ?3 AND body IS NOT NULL AND withheld_from IS NULL
+            AND NOT EXISTS (SELECT 1 FROM steps s WHERE s.task = e.task AND s.event = e.number)
+        ORDER BY task, number LIMIT 1";
+    let parameters = [
+        Value::ids(own_ancestors.copied()),
+        Value::Texts(names.iter().map(String::as_str).collect()),
+        task.created_at.into(),
+    ];
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let missed: Option<(String, TaskId)> = sql.optional(query, &parameters, read).await?;
+
+    if let Some((name, ancestor)) = missed {
+        job.warn_of_ancestors_event(&name, ancestor, now);
     }
     Ok(())
 }
