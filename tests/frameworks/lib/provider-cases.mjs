@@ -8,6 +8,7 @@
 //   cancelled      the orders that the tool cancelled; by default none
 //   usage          the task's meters, where `cost` is the sum of the three detailed counts
 //   shown          the parts other than plain text, in short
+//   warnings       the codes of the task's warnings
 //   told           words that the last request contains
 //
 // With `isNative`, the status and the number of requests are those of a run without Muster.
@@ -99,7 +100,9 @@ const CASES = [
     replies: [calling("refund", "1"), ANSWER],
     expected: answered(2, { told: ["voucher"] }),
   },
-  showing("the answer was cut short", { finish: "length" }, ["chat", "anthropic", "gemini"], ["length"]),
+  showing("the answer was cut short", { finish: "length" }, ["chat", "anthropic", "gemini"], ["length"], {
+    warnings: ["answer_truncated"],
+  }),
   showing("the model makes an image", { image: PNG }, ["responses", "gemini"], [`data:image/png;base64,${PNG}`]),
   showing("the model cites a page", { citation: SOURCE }, ["responses"], [SOURCE]),
   showing(
@@ -139,6 +142,7 @@ const SHORT = {
   "a call's id is reused": "chat",
   "a result is hard to serialize": "chat",
   "a denial has a reason": "chat",
+  "the answer was cut short": "chat",
   "the model makes an image": "responses",
   "the model cites a page": "responses",
   "messages have phases": "responses",

@@ -16,7 +16,7 @@ from collections import ChainMap
 
 from comparison import Pattern
 from scripted_model import Reply, say
-from sqlalchemy import Integer, StaticPool, create_engine, insert
+from sqlalchemy import Integer, StaticPool, create_engine, insert, text
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 from muster_agents import TaskFailed
@@ -346,6 +346,31 @@ def check_uncommitted_rows(comparison, call_tools):
     assert [name for name in names if f"{name}`" in messages] == ["added", "flushed", "inserted"]
 
 
+def check_uncommitted_sql(comparison, call_tools):
+    def connect():
+        connection = sqlite3.connect(":memory:", check_same_thread=False)
+        connection.execute("CREATE TABLE orders (id)")
+        return connection
+
+    async def order(context):
+        context["queried"].execute(text("SELECT * FROM orders"))
+        context["committed"].execute("INSERT INTO orders VALUES (7)")
+        context["committed"].commit()
+        context["session"].execute(text(" insert into orders values (7)"))
+        context["connection"].execute("INSERT INTO orders VALUES (7)")
+
+    names = ["queried", "session", "committed", "connection"]
+
+    async def handler(world, task):
+        sessions = [Session(create_engine("sqlite://", creator=connect)) for _ in range(2)]
+        context = dict(zip(names, [*sessions, connect(), connect()], strict=True))
+        await call_tools(world, task, context, [order])
+        await task.approve("Pay?")
+
+    messages = messages_of(outcome_when_strict(comparison, handler))
+    assert [name for name in names if f"{name}`" in messages] == ["session", "connection"]
+
+
 def outcome_when_strict(comparison, handler):
     async def strict_handler(world, task):
         task._attempt.is_strict = True
@@ -558,6 +583,7 @@ CHECKS = [
     check_parallel_agents_with_threads,
     check_parallel_agents_that_share_a_context,
     check_uncommitted_rows,
+    check_uncommitted_sql,
     check_objects_of_a_library,
     check_cache_of_a_library,
     check_data_that_is_too_large_to_track,

@@ -108,6 +108,7 @@ class Table:
             "cancelled": cancelled,
             "usage": "usage" in expected and {name: str(it) for name, it in task.usage()["own"].items()},
             "shown": "shown" in expected and outcome and list(filter(None, map(in_short, outcome.parts))),
+            "warnings": outcome and [warning["code"] for warning in outcome.warnings],
             "told": [word for word in expected.get("told", ()) if word in json.dumps(requests[-1])],
         }
         seen = {name: seen[name] for name in expected}

@@ -11,13 +11,15 @@ from context_cases import CHECKS, check_credential_in_data, check_parallel_chang
 from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
+from langchain_core.tools import tool
 from langgraph.channels import UntrackedValue
 from langgraph.func import entrypoint
 from langgraph.func import task as graph_task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 from langgraph.types import interrupt
-from langgraph_support import answering, parts, sequence
+from langgraph_support import answering, model_of, parts, sequence
+from refused_messages import check_refused_messages
 from test_langgraph_runs import bench, beside, said, saying  # noqa: F401
 
 from muster_agents import Fatal, Retry
@@ -337,3 +339,62 @@ def test_a_guardrail_that_replaces_a_streamed_answer_causes_a_warning(bench, cha
     bench.use(handler)
     codes = [warning["code"] for warning in bench.turn("one").task.get().get("warnings", ())]
     assert ("output_not_taken_back" in codes) == is_warned
+
+
+def test_a_replaced_reply_before_the_answer_causes_a_warning(bench):
+    def redact(state):
+        return {"messages": [state["messages"][-1].model_copy(update={"content": "No."})]}
+
+    nodes = {"draft": answering(saying("Secret.")), "redact": redact, "answer": answering(saying("Bye."))}
+    bench.use_graph(sequence(**nodes).compile())
+    assert codes(bench.turn()) == ["output_not_taken_back"]
+
+
+def test_a_message_that_the_handler_refused_is_hidden(comparison):
+    check_refused_messages(comparison, lambda world, task: run(task, create_agent(model_of(world))))
+
+
+def test_unnamed_agents_with_other_tools_or_fields_are_reported(bench):
+    class WithNote(AgentState):
+        note: str
+
+    @after_agent(state_schema=WithNote)
+    def note(_state, _runtime):
+        return {"note": "private"}
+
+    async def handler(task):
+        tools = [tool(name, description="Acts.")(lambda: None) for name in task.text.split()]
+        await run(task, create_agent(saying("Hi."), tools, middleware=[note] * ("noting" in task.text)))
+
+    bench.use(handler)
+    turns = ["look", "look pay", "pay noting", "pay", "refund"]
+    assert [codes(bench.turn(text)) for text in turns] == [[], [], [], *[["memory_conflict"]] * 2]
+
+
+def test_a_graph_with_its_own_input_reports_an_unfinished_turn(bench):
+    class Cart(TypedDict):
+        items: Annotated[list, operator.add]
+
+    def check(state):
+        if "fail" in state["items"]:
+            raise Fatal("no")
+
+    async def handler(task):
+        await run(task, sequence(Cart, check=check).compile(), {"items": [task.text]})
+
+    bench.use(handler)
+    assert codes(bench.turn("tea")) == []
+    bench.failure("fail")
+    assert [codes(bench.turn("jam")) for _ in range(2)] == [["memory_conflict"], []]
+
+
+def test_a_subgraph_that_runs_over_budget_is_reported(bench):
+    inner = sequence(note=lambda _: None).compile()
+
+    async def research(state):
+        await saying("One.").ainvoke(state["messages"])
+        return await inner.ainvoke(state)
+
+    bench.use_graph(sequence(research=research).compile())
+    outcome = bench.turn(budget={"requests": 1}, if_spent="ask", answers=lambda _: True)
+    assert codes(outcome) == ["rule_not_enforced"]

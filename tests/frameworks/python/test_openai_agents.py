@@ -1,5 +1,6 @@
 """An agent of the OpenAI Agents SDK does on Muster what it does without."""
 
+import asyncio
 import contextlib
 import dataclasses
 import itertools
@@ -15,12 +16,14 @@ from agents import Agent, ComputerTool, GuardrailFunctionOutput, RunContextWrapp
 from agents.sandbox import SandboxAgent
 from attachments import check_attachments
 from comparison import IS_FULL_SIZE, Comparison, Pattern, cost, usage_of
+from context_cases import codes_of
 from interrupted_answers import check_interrupted_answers
 from openai_agents_runs import by_agent, config, in_turn, parts, pattern, texts, tool
+from refused_messages import check_refused_messages
 from scripted_model import Reply, call, say
 from scripted_responses import ResponsesWorld, act
 
-from muster_agents import Fatal, TaskFailed, Worker
+from muster_agents import Fatal, Retry, TaskFailed, Worker
 from muster_agents.openai_agents import run
 from muster_agents.testing import TestServer
 
@@ -461,3 +464,63 @@ def test_a_run_inside_a_tool_inherits_the_approver_unless_it_has_its_own(compari
 
     script = by_agent(outer=in_turn(call("delegate")), inner=in_turn(call("pay")))
     assert comparison.respondents(script, handler) == [own.get("approver", "owner")]
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_an_agent_in_a_thread_causes_a_warning_unless_its_usage_is_reported(converse, is_reported):
+    async def handler(world, task):
+        @function_tool
+        async def consult():
+            inner = Agent("inner", instructions="inner")
+            await asyncio.to_thread(agents.Runner.run_sync, inner, "go", run_config=config(world))
+            if is_reported:
+                await task.use(tokens=15)
+
+        await run(task, Agent("outer", instructions="outer", tools=[consult]), run_config=config(world))
+
+    world = converse(by_agent(outer=in_turn(call("consult")), inner=in_turn()), handler)
+    assert len(world.requests) == 3
+    assert codes_of(world.outcomes[0]) == ([] if is_reported else ["usage_missing"])
+
+
+@pytest.mark.parametrize("work", ["request", "step", "none"])
+def test_a_handoff_s_callback_that_repeats_work_is_reported(converse, work):
+    async def handler(world, task):
+        async def choose(_context, _arguments):
+            if work == "request":
+                await asyncio.sleep(0)
+            elif work == "step":
+                await task.step("ticket", asyncio.sleep, 0)
+            return Agent("clerk", instructions="clerk")
+
+        handoff = agents.Handoff("transfer", "Transfers.", {}, choose, "clerk")
+        await run(task, Agent("desk", instructions="desk", handoffs=[handoff]), run_config=config(world))
+        await task.approve("Done?")
+
+    world = converse(by_agent(desk=lambda _: call("transfer"), clerk=lambda _: say("Hi.")), handler)
+    assert codes_of(world.outcomes[0]) == (["step_restarted"] if work == "request" else [])
+
+
+def test_an_agent_as_tool_that_is_one_step_reports_its_restart(comparison):
+    async def handler(world, task):
+        clerk = Agent("clerk", instructions="clerk", tools=[tool(world, "pay")])
+
+        async def extract(result):
+            if task.text == "fail" and task.attempt == 1:
+                raise Retry(0)
+            return result.final_output
+
+        options = {"on_stream": lambda _: None, "custom_output_extractor": extract}
+        delegate = clerk.as_tool("delegate", "Asks.", failure_error_function=None, **options)
+        await run(task, Agent("desk", instructions="desk", tools=[delegate]), run_config=config(world))
+
+    script = by_agent(desk=in_turn(call("delegate", input="go")), clerk=in_turn(call("pay")))
+    for text, count, codes in (("fail", 2, ["step_restarted"]), ("pass", 1, [])):
+        name = uuid.uuid4().hex
+        world = comparison._worlds[name] = ResponsesWorld(Pattern("", script, None, handler))
+        outcome = comparison.server.run("agent", text, conversation=name)
+        assert (len(world.effects), codes_of(outcome)) == (count, codes)
+
+
+def test_a_message_that_the_handler_refused_is_hidden(comparison):
+    check_refused_messages(comparison, lambda world, task: run(task, Agent("a"), run_config=config(world)))

@@ -69,6 +69,23 @@ def test_a_replay_makes_the_same_change_even_if_two_steps_have_recorded_it(chang
     assert for_older_release == shop
 
 
+class Account(BaseModel):
+    token: str = ""
+    visits: int = 0
+
+    def __getstate__(self):
+        state = super().__getstate__()
+        del state["__dict__"]["token"]
+        return state
+
+
+def test_a_field_that_a_model_omits_from_its_pickle_is_not_recorded():
+    account = Account()
+    recorded = record(account, lambda _: vars(account).update(token="secret", visits=1))
+    assert [change["label"] for change in recorded["changes"]] == ["context.visits"]
+    assert account.token == "secret"
+
+
 def test_an_object_in_two_places_changes_in_both():
     order = Order()
     recorded = record({"orders": [order], "current": order}, lambda _: setattr(order, "status", "paid"))
@@ -217,6 +234,30 @@ def test_a_replay_restores_what_a_hook_has_stored_on_itself(comparison):
         return [task.attempt, hooks.calls]
 
     assert outcome_of(comparison, handler).result == [2, 1]
+
+
+def test_a_replay_that_overwrites_another_count_is_reported(comparison):
+    async def count(context):
+        for name in ("shared", "saved"):
+            context[name] += 1
+        context["updated_at"] = 1.8e9
+
+    async def handler(world, task):
+        # The tools have saved one count to a database, and someone else has raised the other.
+        counts = {"shared": 0, "saved": 0} if task.attempt == 1 else {"shared": 5, "saved": 2}
+        context = {**counts, "updated_at": 1.7e9 + task.attempt}
+
+        async def again(context):
+            await count(context)
+
+        await call_tools(world, task, context, [count, again])
+        await task.approve("Pay?")
+        return context["shared"]
+
+    outcome = outcome_of(comparison, handler)
+    (warning,) = outcome.warnings
+    assert (outcome.result, warning["code"]) == (2, "run_state_changed")
+    assert "`context.shared`" in warning["message"]
 
 
 def test_a_tool_that_waits_is_reported(comparison):

@@ -20,6 +20,7 @@ from pydantic_ai.capabilities import Hooks, Instrumentation
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai_patterns import Chat, approved, last_request, model, pattern, replies, tool
+from refused_messages import check_refused_messages
 from scripted_model import Reply, call, say
 
 from muster_agents.pydantic_ai import run
@@ -235,3 +236,7 @@ def test_a_run_inside_a_tool_inherits_the_approver_unless_it_has_its_own(compari
 
     script = replies(call("delegate"), inner=[call("pay")])
     assert comparison.respondents(script, handler) == [own.get("approver", "owner")]
+
+
+def test_a_message_that_the_handler_refused_is_hidden(comparison):
+    check_refused_messages(comparison, lambda world, task: run(task, Agent(model(world))))

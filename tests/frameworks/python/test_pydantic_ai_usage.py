@@ -4,16 +4,22 @@ import asyncio
 import pickle
 from contextlib import suppress
 
+import pytest
 from comparison import Pattern, cost, usage_of
+from context_cases import codes_of
 from interrupted_answers import check_interrupted_answers
-from pydantic_ai import Agent, RunContext
+from pydantic_ai import Agent, CompactionPart, ModelRequest, ModelResponse, RequestUsage, RunContext, TextPart
+from pydantic_ai.capabilities import NativeCompaction
 from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as FixedModel
+from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai_patterns import approved, model, replies
 from scripted_model import Reply, call
 
 from muster_agents import Fatal, TaskFailed, Worker
 from muster_agents.pydantic_ai import run
+from muster_agents.pydantic_ai._compaction import _CompactingModel
 
 
 def test_each_request_of_agent_and_delegates_counts_once_over_approvals_and_budgets(comparison):
@@ -128,3 +134,40 @@ def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(compar
 
 def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
     check_interrupted_answers(comparison, lambda world, task: run(task, Agent(model(world))))
+
+
+def test_an_unknown_cost_causes_a_warning_only_under_a_budget(comparison):
+    def handler(world, task):
+        return run(task, Agent(model(world)), cost=lambda *_: None)
+
+    pattern = Pattern("", replies(), None, handler, turns=("one",))
+    assert codes_of(comparison.with_budget(pattern, cost=1).outcomes[0]) == ["usage_missing"]
+    assert codes_of(comparison.on_muster(pattern).outcomes[0]) == []
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_compaction_is_counted_and_not_repeated(comparison, monkeypatch, is_upgraded):
+    async def handler(world, task):
+        class Compacting(FunctionModel):
+            async def compact_messages(self, request_context, *, instructions=None):
+                world.effect("compact")
+                return ModelResponse([CompactionPart("Summary.")], usage=RequestUsage(input_tokens=1000))
+
+        def answer(messages, _):
+            world.effect("answer")
+            return ModelResponse([TextPart("Hi.")], usage=RequestUsage(input_tokens=1))
+
+        task._attempt.is_strict = True
+        compacting = Compacting(answer, profile={"supports_compaction_on_demand": True})
+        agent = Agent(compacting, capabilities=[NativeCompaction()])
+        history = [ModelRequest.user_text_prompt("Hello."), ModelResponse([TextPart("Hello.")])]
+        with monkeypatch.context() as patch:
+            # An older release did not record the compaction.
+            if is_upgraded and task.attempt == 1:
+                patch.setattr(_CompactingModel, "compact_messages", WrapperModel.compact_messages)
+            await run(task, agent, prompt="go", message_history=history, compact=True)
+        await task.approve("Pay?")
+
+    world = comparison.with_budget(Pattern("", None, None, handler), tokens=9999)
+    assert world.effects == [["compact"], ["answer"], *[["compact"]] * is_upgraded]
+    assert (world.usage["requests"], world.usage["tokens"], world.outcomes[0].warnings) == ("2", "1001", [])

@@ -17,6 +17,8 @@ from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
+from .adapter_warnings import cost_unknown, describe_model, response_truncated
+from .response_parts import TRUNCATION_REASONS
 
 # The names that OpenAI-compatible servers use for these counts.
 CACHED_FIELDS = ("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
@@ -38,7 +40,10 @@ class ModelUsage:
 
 
 Cost = Callable[[str | None, ModelUsage], Amount | None]
-"""A function that receives the model name and the token usage, and returns the cost of the request."""
+"""A function that receives the model name and the token usage, and returns the cost of the request.
+
+If it returns None in a task that has a budget, the task gets the warning `usage_missing`.
+"""
 
 
 @dataclass(frozen=True)
@@ -67,13 +72,18 @@ class ModelMeter:
                 # repeat the request and pay for it again.
                 await meters.count_usage(self.attempt, amounts)
                 self.attempt.fail_with(
-                    Fatal(f"the `cost` function failed for {_describe_model(model)}: {error!r}")
+                    Fatal(f"the `cost` function failed for {describe_model(model)}: {error!r}")
                 )
                 return
         await meters.count_usage(self.attempt, amounts)
 
     def _cost_of(self, model: str | None, usage: ModelUsage) -> Amount | None:
-        amount = self.cost(model, usage) if self.cost else None
+        if not self.cost:
+            return None
+
+        amount = self.cost(model, usage)
+        if amount is None and self.attempt._has_budget:
+            self.attempt.warn(cost_unknown(model))
         if amount is not None and not 0 <= float(str(amount)) < math.inf:
             raise ValueError(f"{amount!r} is not a valid amount: return a finite number that is 0 or more")
         return amount
@@ -155,10 +165,6 @@ def openai_usage(reported: Any) -> ModelUsage | None:
     )
 
 
-def _describe_model(name: str | None) -> str:
-    return f"the model {name!r}" if name else "an unnamed model"
-
-
 def warn_of_missing_usage(meter: ModelMeter, model: str | None) -> None:
     meter.attempt.warn(warnings.usage_missing(model))
 
@@ -167,6 +173,12 @@ def warn_of_interruption(meter: ModelMeter, model: str | None) -> None:
     """Call this if a response broke off after it had begun. Providers send the final usage at the end."""
     if not meter.attempt.has_ended:
         meter.attempt.warn(warnings.usage_interrupted(model))
+
+
+def warn_if_truncated(attempt: Attempt, finish_reason: str | None) -> None:
+    """Call this for a response that the application receives as if it were complete."""
+    if finish_reason and finish_reason in TRUNCATION_REASONS:
+        attempt.warn(response_truncated(finish_reason))
 
 
 pin_class_paths(__name__, "muster_agents._model_usage")

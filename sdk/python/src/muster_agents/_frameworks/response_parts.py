@@ -18,6 +18,9 @@ from .._shared.values import Object
 # part and a request, which add their own levels of nesting.
 _LEVELS_MAX = 50
 
+TRUNCATION_REASONS = ("length", "content_filter")
+"""The finish reasons of a response that the provider has cut off."""
+
 TRUNCATED_ARGUMENTS = "{"
 """A lone brace, which is invalid JSON on purpose.
 
@@ -88,7 +91,7 @@ def finish_parts(reason: str | None) -> list[WorkerPart]:
     """If the provider has truncated the answer, returns a part that tells clients so. Otherwise returns no
     parts.
     """
-    is_truncated = reason in ("length", "content_filter")
+    is_truncated = reason in TRUNCATION_REASONS
     return [{"type": "raw", "protocol": "openai", "event": {"finish_reason": reason}}] if is_truncated else []
 
 

@@ -130,7 +130,7 @@ async def run(
     if graph_run.view.has_replaced_answer(result):
         task._attempt.warn(warnings.answer_replaced())
     await _write_withheld_answer(task, graph_run.view, result)
-    graph_run.memory.save(saver, state)
+    await graph_run.memory.save(saver, state)
     return result
 
 

@@ -26,7 +26,7 @@ from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from langgraph.pregel import Pregel
 
-from .._frameworks.model_usage import current_meter
+from .._frameworks.model_usage import current_meter, warn_if_truncated
 from .._shared import warnings
 from .._shared.threads import result_of
 from ._context import NodeContexts
@@ -217,6 +217,8 @@ class Callbacks(BaseCallbackHandler):
             except Exception as error:
                 self.on_llm_error(error, run_id=run_id)
                 raise
+            if not reply.tool_calls:
+                warn_if_truncated(request.meter.attempt, finish_reason_of(reply))
         self._end_request(run_id, response)
         self._end_call(run_id, reply)
 

@@ -11,16 +11,20 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from langchain_core.messages import AIMessage, ToolMessage
-from langgraph.channels import AnyValue, EphemeralValue, LastValue
+from langgraph.channels import AnyValue, BinaryOperatorAggregate, EphemeralValue, LastValue
 from langgraph.constants import START
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from .._attempt.attempt import Attempt
+from .._frameworks.adapter_warnings import memory_of_similar_graph, unfinished_turn_missing
+from .._frameworks.refused_messages import was_refused, without_refused
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import history_of, read_turns
+from .._rest.api import path_of
 from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
@@ -38,6 +42,10 @@ _NO_ANSWER = "[No answer]"
 # LangChain's `PIIMiddleware` raises this error to block a message. Later turns must omit the blocked message,
 # because it would get them blocked too.
 _BLOCKED_ERROR_TYPE = "PIIDetectionError"
+# The name that LangGraph gives to every unnamed graph.
+_DEFAULT_GRAPH_NAME = "LangGraph"
+# A run with its own input looks at no more than this many earlier turns, to find one that is unfinished.
+_CHECKED_TURNS_MAX = 10
 # The memory names that the graph runs of an attempt are using.
 _names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
@@ -116,6 +124,18 @@ class Memory:
         saved_nodes = self._saved_state.get("nodes")
         if self._has_default_name and saved_nodes and set(saved_nodes).isdisjoint(self._node_names):
             attempt.warn(warnings.memory_of_other_graph(name))
+        elif self._has_default_name and self._may_be_other_unnamed_graph():
+            attempt.warn(memory_of_similar_graph(name))
+
+    def _may_be_other_unnamed_graph(self) -> bool:
+        """All graphs of `create_agent` have the same nodes, so only their fields and tools tell them apart."""
+        if self._graph.get_name() != _DEFAULT_GRAPH_NAME:
+            return False
+
+        loses_field = any(name not in self._graph.channels for name in self._saved_state.get("fields", ()))
+        saved_tools = set(self._saved_state.get("tools", ()))
+        tools = _tool_names(self._graph)
+        return loses_field or bool(saved_tools and tools and saved_tools.isdisjoint(tools))
 
     @property
     def _node_names(self) -> list[str]:
@@ -138,9 +158,10 @@ class Memory:
     async def conversation(self) -> Object:
         """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
+        turns = without_refused(self._task._attempt, self._turns)
         if not self._has_earlier_messages:
-            return {"messages": self._history_of(self._turns).openai()}
-        history = self._unseen_turns()
+            return {"messages": self._history_of(turns).openai()}
+        history = self._unseen_history(turns)
         # Model APIs reject a tool call that has no result.
         results = [
             {"role": "tool", "tool_call_id": id, "content": _NO_RESULT}
@@ -151,8 +172,8 @@ class Memory:
     def _history_of(self, turns: list[Turn]) -> History:
         return history_of(self._task._attempt, turns)
 
-    def _unseen_turns(self) -> History:
-        *turns, current = self._turns
+    def _unseen_history(self, unseen_turns: list[Turn]) -> History:
+        *turns, current = unseen_turns
         earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
         exchanges = self._history_of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
@@ -167,7 +188,7 @@ class Memory:
             "id"
         ] in self._saved_state.get("blocked", ())
 
-    def save(self, saver: Saver, state: Any) -> None:
+    async def save(self, saver: Saver, state: Any) -> None:
         # If the state has only messages, the next turn can pass them again.
         has_other_values = not isinstance(state, Mapping) or any(name != "messages" for name in state)
         if self._name is None:
@@ -175,26 +196,40 @@ class Memory:
                 self._task._attempt.warn(warnings.graph_state_not_saved(self._unsaved_reason))
             return
 
-        has_state = self._has_earlier_messages or "messages" in self._graph.channels
-        if has_state and has_other_values and self._follows_unfinished_turn():
-            self._task._attempt.warn(warnings.graph_state_rolled_back())
+        if _accumulates_state(self._graph):
+            await self._warn_of_unfinished_turn(has_other_values)
 
         saved_state: GraphState = {
             "upto": self._task.id,
             "open": _open_calls(state),
             "nodes": self._node_names,
+            "fields": _field_names(self._graph, state),
+            "tools": _tool_names(self._graph),
         }
         if self._thread:
             saved_state["thread"] = self._thread
         self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
 
-    def _follows_unfinished_turn(self) -> bool:
-        """Returns whether the graph has received the messages of a turn that ended before it could save a state."""
-        for turn in reversed(self._turns[:-1]):
+    async def _warn_of_unfinished_turn(self, has_other_values: bool) -> None:
+        attempt = self._task._attempt
+        if self._reads_conversation:
+            if has_other_values and self._follows_unfinished_turn(self._turns):
+                attempt.warn(warnings.graph_state_rolled_back())
+        # Usually the previous turn has saved the state, so the history need not be read.
+        elif attempt.task.get("previous_task_id") not in (None, self.upto):
+            path = f"{path_of('tasks', self._task.id)}/history"
+            turns = await attempt.api.turns(path, after=self.upto, last=_CHECKED_TURNS_MAX, files="reference")
+            if self._follows_unfinished_turn(turns):
+                attempt.warn(unfinished_turn_missing())
+
+    def _follows_unfinished_turn(self, turns: list[Turn]) -> bool:
+        """Returns whether a turn since the saved state ended before it could save a state of its own."""
+        for turn in reversed(turns[:-1]):
             if turn["id"] == self.upto:
                 return False
-            # The graph does not receive the message of a blocked turn.
-            if turn["status"] in ("cancelled", "failed") and not self._was_blocked(turn):
+            # A blocked or refused turn is meant to leave nothing behind.
+            is_dropped = self._was_blocked(turn) or was_refused(turn)
+            if turn["status"] in ("cancelled", "failed") and not is_dropped:
                 return True
         return False
 
@@ -234,6 +269,21 @@ def _collects_messages(graph: Graph) -> bool:
     if channel := graph.channels.get("messages"):
         return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
     return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
+
+
+def _accumulates_state(graph: Graph) -> bool:
+    """Returns whether a turn builds on the saved state. Other graphs may simply overwrite all their fields."""
+    has_reducer = any(isinstance(channel, BinaryOperatorAggregate) for channel in graph.channels.values())
+    return has_reducer or "messages" in graph.channels or _collects_messages(graph)
+
+
+def _field_names(graph: Graph, state: Any) -> list[str]:
+    return [name for name in state if name in graph.channels] if isinstance(state, Mapping) else []
+
+
+def _tool_names(graph: Graph) -> list[str]:
+    tool_nodes = (node.bound for node in graph.nodes.values() if isinstance(node.bound, ToolNode))
+    return [name for node in tool_nodes for name in node.tools_by_name]
 
 
 def _open_calls(state: Any) -> list[str | None]:

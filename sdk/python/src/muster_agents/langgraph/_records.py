@@ -69,3 +69,6 @@ class GraphState(SavedRows, SavedState, total=False):
     # The names of the graph's nodes, and the `thread_id` that the application has passed, if any.
     nodes: list[str]
     thread: str
+    # The names of the state's fields that have a value, and of the graph's tools.
+    fields: list[str]
+    tools: list[str]

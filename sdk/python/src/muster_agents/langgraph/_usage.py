@@ -15,6 +15,7 @@ from langchain_core.messages.ai import UsageMetadata, add_usage
 from langchain_core.outputs import ChatGeneration, LLMResult
 
 from .._attempt.attempt import Attempt
+from .._frameworks.adapter_warnings import graph_over_budget
 from .._frameworks.model_usage import (
     ModelMeter,
     ModelUsage,
@@ -176,11 +177,16 @@ class GraphUsage:
         The graph is stuck if nothing else is running, but parking the task would lose work. A stuck graph
         continues even without budget, until the task can be parked safely.
         """
-        may_continue = not self._attempt.stop.is_draining and await has_budget_capacity(self._attempt)
+        is_draining = self._attempt.stop.is_draining
+        may_continue = not is_draining and await has_budget_capacity(self._attempt)
         is_idle = journal.is_idle_except(self._blocked_nodes) and not journal.can_resume_at(
             self._blocked_nodes
         )
-        if may_continue or (is_idle and self._was_idle):
+        if may_continue:
+            self._release()
+        elif is_idle and self._was_idle:
+            if not is_draining:
+                self._attempt.warn(graph_over_budget())
             self._release()
         else:
             self._next_check_at = time.monotonic() + _CHECK_SECONDS

@@ -173,10 +173,17 @@ class View:
             return False
 
         # A guardrail either changes the reply, or removes the reply and adds a message of its own.
-        last = answers[-1]
+        *earlier, last = answers
+        # Replies that only call tools share the key of the empty text, which withdrawing one of them forgets.
+        if any(self._is_changed_reply(answer) for answer in earlier if answer.text):
+            return True
         if f"reply {last.id}" in self._shown_keys:
-            return f"text {digest(str(last.text))}" not in self._shown_keys
+            return self._is_changed_reply(last)
         return self._has_removed_reply
+
+    def _is_changed_reply(self, message: AIMessage) -> bool:
+        is_reply = f"reply {message.id}" in self._shown_keys
+        return is_reply and f"text {digest(str(message.text))}" not in self._shown_keys
 
     def forget(self, keys: set[str]) -> None:
         """Forgets the keys of a reply that was withdrawn."""

@@ -27,6 +27,7 @@ from agents import (
 from openai import OpenAIError
 
 from .._frameworks.approvals import approving, current_approver
+from .._frameworks.context.steps import warn_of_overwrites
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
@@ -118,6 +119,8 @@ async def run(
         decide_retry(error, lambda cause: isinstance(cause, OpenAIError))
         raise
     finally:
+        if not steps.is_inside_step and not task._attempt.has_ended:
+            warn_of_overwrites(task._attempt)
         # Close the model provider unless it came from the caller. The SDK does not close a provider that it
         # receives in a config.
         if not isinstance(run_config, RunConfig) and "model_provider" not in (run_config or {}):

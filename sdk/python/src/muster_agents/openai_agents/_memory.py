@@ -13,6 +13,7 @@ from typing import Any
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
 from .._frameworks.memories import SavedMemory
+from .._frameworks.refused_messages import has_answer, without_refused
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
@@ -157,7 +158,7 @@ class Memory:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        history = history_of(self._task._attempt, turns)
+        history = history_of(self._task._attempt, without_refused(self._task._attempt, turns))
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Give a call a new id if a saved call already has its id. Otherwise the SDK would send only one of
@@ -188,8 +189,7 @@ def _without_rejected(task: Task, turns: list[Turn], rejected_ids: list[str]) ->
 
 
 def _is_unanswered(turn: Turn) -> bool:
-    has_output = any(part["type"] in ("text", "tool_call") for part in turn["parts"])
-    return turn["status"] != "completed" and not has_output
+    return turn["status"] != "completed" and not has_answer(turn)
 
 
 def _was_rejected(turn: Turn) -> bool:

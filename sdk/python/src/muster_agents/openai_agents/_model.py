@@ -25,7 +25,7 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
-from .._frameworks.model_usage import current_meter, openai_usage, warn_of_interruption
+from .._frameworks.model_usage import current_meter, openai_usage, warn_if_truncated, warn_of_interruption
 from .._frameworks.provider_errors import NO_FINISH_REASON
 from .._frameworks.response_parts import TRUNCATED_ARGUMENTS, Phases, finish_parts
 from .._shared.parts import WorkerPart
@@ -143,6 +143,8 @@ class RecordedModel(Model):
         # invalid ones, so that the tool does not run with its defaults.
         if finish_markers and calls and calls[-1].get("arguments", "") in ("", "{}"):
             calls[-1]["arguments"] = TRUNCATED_ARGUMENTS
+        if not calls:
+            warn_if_truncated(self._steps.task._attempt, observed.finish_reason)
 
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""
         parts = citations_in(output) + ([] if calls else finish_markers)

@@ -31,13 +31,16 @@ from agents import (
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
 
+from .._frameworks.adapter_warnings import agent_in_thread_not_metered
 from .._frameworks.approvals import ask_approval, denial_message
 from .._frameworks.model_usage import current_meter
+from .._frameworks.uncounted_runs import note_uncounted_run
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
 from ._model import RecordedModel, RecordedProvider
+from ._repeats import warn_if_subagent_restarts, watching_handoff
 from ._steering import Steering
 from ._steps import Steps, as_json, call_maybe_async
 from ._tools import Tools
@@ -236,7 +239,9 @@ class Recorder:
             if not target:
                 # This handoff chooses its agent at run time. An agent cannot be stored in a record, so the
                 # function is not a step, and a replay calls it again.
-                return self._recorded_agent(await original.on_invoke_handoff(context, arguments))
+                with watching_handoff(self.steps.task._attempt, original.tool_name):
+                    chosen = await original.on_invoke_handoff(context, arguments)
+                return self._recorded_agent(chosen)
             await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
             return self._recorded_agent(target)
 
@@ -289,29 +294,38 @@ class _RecordingRunner(AgentRunner):
             # history twice. A run with such an option is therefore not recorded. It runs entirely inside the
             # tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
+                if caller:
+                    warn_if_subagent_restarts(caller.steps.task._attempt, starting_agent)
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
             return await recorder.run(self._inner.run, starting_agent, input, options)
 
     def run_sync(self, *args: Any, **options: Any) -> Any:
-        return self._inner.run_sync(*args, **options)
+        return self._inner.run_sync(*args, **_metered(options))
 
-    def run_streamed(self, *args: Any, **options: Any) -> Any:
+    def run_streamed(self, starting_agent: Agent[Any], *args: Any, **options: Any) -> Any:
+        if caller := _calling_recorder.get():
+            warn_if_subagent_restarts(caller.steps.task._attempt, starting_agent)
+
         # Clear the calling recorder, because the streamed run would inherit it. Any run started inside the
         # streamed run would then be mistaken for the caller's agent tool.
         with _called_by(None):
-            return self._inner.run_streamed(*args, **_metered(options))
+            return self._inner.run_streamed(starting_agent, *args, **_metered(options))
 
 
 def _metered(options: Object) -> Object:
     """Returns the options with hooks that count the run's model usage.
 
     This is for an unrecorded run that begins inside a recorded one, such as `Runner.run` in a guardrail. For
-    any other run, the options are returned unchanged.
+    any other run, the options are returned unchanged. A run in another thread is only reported, because it
+    cannot wait for the worker's event loop, which may be waiting for that thread.
     """
     meter = current_meter.get(None)
     config = options.get("run_config")
     is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)
-    if not meter or is_recorded or not meter.attempt.is_own_thread():
+    if not meter or is_recorded:
+        return options
+    if not meter.attempt.is_own_thread():
+        note_uncounted_run(agent_in_thread_not_metered())
         return options
     return {**options, "hooks": MeteringHooks(meter, options.get("hooks"), config)}

@@ -15,6 +15,7 @@ from pydantic_core import to_jsonable_python
 
 from .._frameworks.context.changes import Root
 from .._frameworks.context.steps import TrackedStep, begin_tracking, variables_used_by
+from .._frameworks.uncounted_runs import watching_uncounted_runs
 from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
@@ -113,7 +114,8 @@ class Steps:
         tracked = TrackedStep(self.task._attempt, f"the step {name!r}", {} if name == "model" else roots)
 
         async def perform(*_identity: object) -> Object:
-            result = await tracked.track(work)
+            with watching_uncounted_runs(self.task._attempt):
+                result = await tracked.track(work)
             lost = tracked.take_lost_data()
             self.raise_if_fatal()
             if lost:

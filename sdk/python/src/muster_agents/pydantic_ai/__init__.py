@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any, TypeVar
 
-from pydantic_ai import Agent, UserContent
+from pydantic_ai import Agent, ModelResponse, UserContent
 from pydantic_ai.capabilities import ReinjectSystemPrompt
 from pydantic_ai.exceptions import (
     ContentFilterError,
@@ -32,21 +32,23 @@ from pydantic_ai.exceptions import (
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.context.steps import begin_tracking
 from .._frameworks.memories import SavedMemory
-from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._frameworks.model_usage import Cost, ModelUsage, metering, warn_if_truncated
 from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
+from .._frameworks.uncounted_runs import watching_uncounted_runs
 from .._shared import warnings
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
-from ._memory import input_of, new_state_files, read_conversation, read_saved_messages, save_messages
+from ._compaction import RecordCompaction
+from ._memory import Prompt, input_of, new_state_files, read_conversation, read_saved_messages, save_messages
 from ._model import RecordModel
 from ._output import RecordOutput
 from ._run import RecordRun
 from ._steering import Steering
 from ._steps import Steps
 from ._tools import RecordTools
-from ._usage import counted_by_steps, watching_delegates
+from ._usage import counted_by_steps
 from ._view import View
 
 __all__ = ["ModelUsage", "Output", "run"]
@@ -125,21 +127,23 @@ async def run(
     begin_tracking(task._attempt)
     files = new_state_files(task)
     saved_memory = None if memory is None else SavedMemory(task, memory)
+    identifying_prompt = options.get("user_prompt")
     if not has_own_input:
-        await _add_conversation(task, saved_memory, options, files)
+        identifying_prompt = await _add_conversation(task, saved_memory, options, files)
     elif saved_memory:
         saved_messages = await read_saved_messages(saved_memory, files)
         has_results = bool(options.get("deferred_tool_results"))
         options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
     # The identity of a run with its own prompt has no memory name, as in the records of older releases.
-    identity = [agent.name, None if has_own_input else memory, options.get("user_prompt")]
+    identity = [agent.name, None if has_own_input else memory, identifying_prompt]
     steps = Steps(task, identity, options.get("timeout"))
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
     chosen_approver = approver or current_approver.get()
     options["capabilities"] += [
         RecordRun(steps),
         RecordModel(steps, view),
+        RecordCompaction(steps),
         RecordTools(steps, view, chosen_approver),
         RecordOutput(steps, view),
         *([Steering(steps)] if steering else []),
@@ -152,7 +156,7 @@ async def run(
             # run, `counted_by_steps` keeps that tool from counting the same usage again.
             metering(task._attempt, cost),
             approving(chosen_approver, was_ignored=not approver),
-            watching_delegates(task._attempt),
+            watching_uncounted_runs(task._attempt),
             counted_by_steps(options) as run_options,
         ):
             result = await agent.run(**run_options)
@@ -168,6 +172,9 @@ async def run(
     finally:
         _is_in_run.reset(token)
 
+    responses = [message for message in result.new_messages() if isinstance(message, ModelResponse)]
+    warn_if_truncated(task._attempt, responses[-1].finish_reason if responses else None)
+
     output: Output = result.output
     await view.show_answer(output)
     if saved_memory:
@@ -177,15 +184,18 @@ async def run(
 
 async def _add_conversation(
     task: Task, memory: SavedMemory | None, options: Object, files: StateFiles
-) -> None:
-    saved_messages, exchanges = await read_conversation(task, memory, files)
-    messages, options["user_prompt"] = input_of(
-        saved_messages,
-        exchanges,
-        options.get("user_prompt"),
-        has_results=bool(options.get("deferred_tool_results")),
-    )
+) -> Prompt | None:
+    """Adds the conversation to `options`, and returns the prompt that identifies the run.
+
+    That prompt includes refused messages, as in the records of older releases.
+    """
+    saved_messages, exchanges, full_prompt = await read_conversation(task, memory, files)
+    own_prompt: Prompt | None = options.get("user_prompt")
+    has_results = bool(options.get("deferred_tool_results"))
+    messages, prompt = input_of(saved_messages, exchanges, own_prompt, has_results=has_results)
+    options["user_prompt"] = prompt
     options["message_history"] = messages
     if messages and not saved_messages:
         # pydantic-ai adds the agent's system prompts only to an empty history, so request them explicitly.
         options["capabilities"].append(ReinjectSystemPrompt())
+    return own_prompt or full_prompt or prompt

@@ -21,12 +21,10 @@ from pydantic_ai.settings import ModelSettings
 from .._frameworks.model_usage import current_meter
 from .._frameworks.response_parts import Phases
 from .._operations.meters import uninterrupted
-from ._steps import Codec, StepResult, Steps
+from ._steps import RESPONSE, StepResult, Steps
 from ._streams import WatchedStream, invalidate_truncated_call
 from ._usage import report_request
 from ._view import View
-
-_RESPONSE = Codec(ModelResponse)
 
 
 @dataclass
@@ -134,7 +132,7 @@ class _RecordedModel(WrapperModel):
             invalidate_truncated_call(response)
             shown = await view.write_from_model(response, tools, is_streamed)
             return {
-                "response": _RESPONSE.dump(response),
+                "response": RESPONSE.dump(response),
                 "shown": shown,
                 "tools": known_called_tools(response),
             }
@@ -144,7 +142,7 @@ class _RecordedModel(WrapperModel):
         self._steps.is_legacy_response = isinstance(recorded, list)
         if self._steps.is_legacy_response:
             recorded = {"response": recorded[0], "shown": True}
-        response: ModelResponse = _RESPONSE.load(recorded["response"])
+        response: ModelResponse = RESPONSE.load(recorded["response"])
 
         # Fail if the agent's tools have changed since the response was recorded. Otherwise, the replay could
         # treat a tool as unknown although that tool has already run. It could also run a tool that was never

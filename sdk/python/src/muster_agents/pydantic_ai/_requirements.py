@@ -8,7 +8,8 @@ FRAMEWORK.check(
         "pydantic_ai": "Agent._output_validators RunContext._durable_operations",
         "pydantic_ai._model_request_attempts": "carried_attempts",
         "pydantic_ai.capabilities": """
-            AbstractCapability._prepare_run_context HandleDeferredToolCalls._takes_token Hooks._registry""",
+            AbstractCapability._compact_history_for AbstractCapability._prepare_run_context
+            HandleDeferredToolCalls._takes_token Hooks._registry""",
         "pydantic_ai.durable_exec": "DurabilityEngineSpec._suspends_by_ending_run",
         "pydantic_ai.durable_exec._capability_operation": """
             CapabilityMethodDeclaration _declares_durable_operations bind_declaration_body

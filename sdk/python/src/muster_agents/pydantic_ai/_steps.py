@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn, TypedDict
 
 from pydantic import ConfigDict, TypeAdapter
-from pydantic_ai import RunUsage
+from pydantic_ai import ModelResponse, RunUsage
 from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
 from .._replay.digests import digest_of_arguments
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import Record, RecordChanges
 from .._replay.scope import Scope
 from .._shared import warnings
@@ -61,6 +62,7 @@ class Codec:
 
 
 CALL_RESULT = Codec(CallToolResult)
+RESPONSE = Codec(ModelResponse)
 USAGE = Codec(RunUsage)
 
 
@@ -87,6 +89,20 @@ class Steps:
     async def request(self, work: Callable[[], Awaitable[Any]]) -> Any:
         self._request_count += 1
         return await self.run("model", work)
+
+    def was_replayed_without(self, name: str) -> bool:
+        """Returns whether an earlier attempt sent the next request, but recorded no step `name` before it."""
+        attempt = self.task._attempt
+        unreached = attempt.replay.recorded_path_of(attempt.scope()).skipped_effects()
+        recorded = {
+            (record["name"], (record.get("digest") or "").removeprefix(PARTIAL_PREFIX))
+            for record in unreached
+        }
+        own_digest = digest_of_arguments((self.identity, self._request_count), {})
+        next_digest = digest_of_arguments((self.identity, self._request_count + 1), {})
+        # The oldest releases recorded no digest.
+        has_next_request = ("model", next_digest) in recorded or ("model", "") in recorded
+        return has_next_request and (name, own_digest) not in recorded
 
     async def run(self, name: str, work: Callable[[], Awaitable[Any]], *identity: object) -> Any:
         async def identified(*_arguments: object) -> Any:

@@ -18,7 +18,6 @@ from pydantic_ai._model_request_attempts import carried_attempts
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.models import Model
 
-from .._attempt.attempt import Attempt
 from .._frameworks.model_usage import (
     CACHE_WRITE_FIELDS,
     CACHED_FIELDS,
@@ -28,6 +27,7 @@ from .._frameworks.model_usage import (
     warn_of_interruption,
     warn_of_missing_usage,
 )
+from .._frameworks.uncounted_runs import note_uncounted_run, watching_uncounted_runs
 from .._shared import warnings
 from .._shared.values import Object
 
@@ -40,12 +40,6 @@ class _DelegatedUsage:
     counted: RunUsage
 
 
-@dataclass
-class _DelegateWatch:
-    has_uncounted_delegate: bool = False
-
-
-_watch: ContextVar[_DelegateWatch | None] = ContextVar("muster_delegate_watch", default=None)
 _delegated: ContextVar[_DelegatedUsage | None] = ContextVar("muster_delegated_usage", default=None)
 _original_iter = Agent.iter
 
@@ -105,7 +99,7 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
     delegated = _DelegatedUsage(usage, copy(usage))
     token = _delegated.set(delegated)
     try:
-        with watching_delegates(current_meter.get().attempt):
+        with watching_uncounted_runs(current_meter.get().attempt):
             yield
     finally:
         _delegated.reset(token)
@@ -132,24 +126,6 @@ def counted_by_steps(options: Object) -> Iterator[Object]:
         delegated.counted.incr(run_usage - before)
 
 
-@contextmanager
-def watching_delegates(attempt: Attempt) -> Iterator[None]:
-    """Warns if the enclosed code runs a delegate whose tokens nothing counts.
-
-    The tokens are not counted here, because the application may report them with `task.use`.
-    """
-    watch = _DelegateWatch()
-    report_count = attempt.own_usage_report_count
-    token = _watch.set(watch)
-    try:
-        yield
-    finally:
-        _watch.reset(token)
-        has_reported = attempt.own_usage_report_count > report_count
-        if watch.has_uncounted_delegate and not has_reported and not attempt.has_ended:
-            attempt.warn(warnings.agent_not_metered())
-
-
 @wraps(_original_iter)
 def _watched_iter(agent: Agent[Any, Any], *args: Any, **options: Any) -> Any:
     """Notices an agent that starts inside Muster's `run`. Elsewhere, this only calls the original method.
@@ -157,13 +133,13 @@ def _watched_iter(agent: Agent[Any, Any], *args: Any, **options: Any) -> Any:
     The method is replaced for the whole process, because pydantic-ai has no hook for all agents. Every way to run
     an agent calls `Agent.iter`.
     """
-    if watch := _watch.get():
+    if current_meter.get(None):
         delegated = _delegated.get()
         is_counted_by_tool = delegated is not None and options.get("usage") is delegated.usage
         capabilities = options.get("capabilities") or ()
         is_recorded = any(getattr(capability, "counts_requests", False) for capability in capabilities)
         if not is_counted_by_tool and not is_recorded:
-            watch.has_uncounted_delegate = True
+            note_uncounted_run(warnings.agent_not_metered())
     return _original_iter(agent, *args, **options)
 
 

@@ -5,6 +5,7 @@ application's own objects are tracked too. A library's objects are not, because 
 other internals. The exception is a container, such as a NumPy array, which is tracked as a whole.
 """
 
+import copy
 import dataclasses
 import enum
 import functools
@@ -36,6 +37,7 @@ _COLLECTIONS = (dict, tuple, set, *_SEQUENCES)
 _LIBRARY_FOLDERS = ("site-packages", "dist-packages")
 _OWN_PACKAGE = "muster_agents"
 _GENERIC_CLASSES = (types.SimpleNamespace, UserDict, UserList)
+_MODEL_STATE_SECTIONS = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
 
 # For each object's `id()`, the token of the only attempt that has seen the object, or None if several have.
 _viewers: dict[int, object | None] = {}
@@ -189,8 +191,10 @@ def attributes_of(value: Any) -> Members:
     """Returns an object's attributes, except for those that its own `__getstate__` leaves out."""
     attributes = _all_attributes(value)
     get_state = getattr(type(value), "__getstate__", None)
-    if get_state is getattr(object, "__getstate__", None) or is_model(type(value)):
+    if get_state is getattr(object, "__getstate__", None):
         return attributes
+    if is_model(type(value)):
+        return _pickled_attributes_of_model(value, attributes)
 
     try:
         state = value.__getstate__()
@@ -199,6 +203,22 @@ def attributes_of(value: Any) -> Members:
     if isinstance(state, dict):
         return {name: item for name, item in attributes.items() if name in state}
     return attributes if state else {}
+
+
+def _pickled_attributes_of_model(model: Any, attributes: Members) -> Members:
+    if type(model).__getstate__.__module__.partition(".")[0] == "pydantic":
+        return attributes
+
+    try:
+        # Pydantic's state has the model's own `__dict__`, from which the method may delete an attribute.
+        state = copy.copy(model).__getstate__()
+    except (TypeError, pickle.PicklingError):
+        return attributes
+    if not isinstance(state, dict):
+        return attributes
+
+    names = set(state).union(*(state.get(section) or () for section in _MODEL_STATE_SECTIONS))
+    return {name: item for name, item in attributes.items() if name in names}
 
 
 def _all_attributes(value: Any) -> Members:

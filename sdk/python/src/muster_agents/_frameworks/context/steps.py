@@ -70,6 +70,12 @@ def restore(attempt: Attempt, tracker: Tracker, call: Call, recorded: RecordedCh
     attempt.raise_if_ended()
 
 
+def warn_of_overwrites(attempt: Attempt) -> None:
+    """Call this when a run has ended, and so has restored all its recorded changes."""
+    for warning in _states[attempt].tracker.overwrites.take_warnings():
+        attempt.warn(warning)
+
+
 class TrackedStep:
     """Put `restoring` around the step, and run the step's function through `track`."""
 

@@ -15,10 +15,12 @@ from typing import Any, TypedDict
 from ..._replay.records import RecordChanges
 from ..._shared import warnings
 from ..._shared.errors import Fatal, ReplayDiverged
+from ..adapter_warnings import context_overwritten
 from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
 from .credentials import has_certain_credential, has_credential
 from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
 from .opaque import STATE, Checksum, is_buffer, may_be_cache
+from .overwrites import Overwrites
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
@@ -81,6 +83,7 @@ class Tracker:
         self._ranks: dict[_Address, tuple[Any, list[int]]] = {}
         # For each restored value, the calls whose edits it may already include.
         self._included_calls: dict[_Address, set[str]] = {}
+        self.overwrites = Overwrites()
 
     @property
     def inspector(self) -> Inspector:
@@ -403,6 +406,12 @@ class Tracker:
         is_expected = known or slot or outline(present) == change["before"]
         if not (is_expected or may_overwrite):
             return None if _has_already(present, value) else "the replay began with a different value"
+
+        # Appending loses nothing if the list has as many items as it had for the recorded call.
+        keeps_all_items = isinstance(present, list) and len(present) == change.get("start")
+        if not (is_expected or keeps_all_items):
+            self.overwrites.add(address, present, context_overwritten(call.subject, change["label"]))
+        self.overwrites.note_write(address, value)
 
         write_member(owner, key, value)
         self._inspector.note_change(owner)
