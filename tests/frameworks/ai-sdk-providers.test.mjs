@@ -82,6 +82,7 @@ for (const { name, api, replies, isNative, expected } of providerCases()) {
       cancelled,
       usage: expected.usage && (await outcome.task.usage()).own,
       shown: expected.shown && outcome?.parts.map(inShort).filter(Boolean),
+      warnings: outcome?.warnings?.map(({ code }) => code),
       told: expected.told?.filter((word) => JSON.stringify(requests.at(-1)).includes(word)),
     };
     assert.deepEqual(Object.fromEntries(Object.keys(expected).map((key) => [key, seen[key]])), expected);

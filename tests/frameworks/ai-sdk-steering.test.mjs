@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
+import { attemptOf } from "../../sdk/typescript/dist/worker/task.js";
 import { sized } from "../harness/size.mjs";
 import { call, isStepCount, say, scriptedModel, streamText, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
@@ -172,4 +173,72 @@ test("a tool's direct model call causes a warning, unless the tool reports usage
     const { warnings } = await comparison.server.run("delegating", text, { answers });
     assert.deepEqual(codesOf(warnings), expected, text);
   }
+});
+
+test("a direct model call in prepareStep causes a warning, and a nested run() does not", async () => {
+  const settings = { model: scriptedModel(() => say("Hi.")), prompt: "go" };
+  function handler(task) {
+    const summarise = () => (task.text === "direct" ? streamText(settings).text : run(task, settings));
+    return run(task, new ToolLoopAgent({ model: settings.model, prepareStep: async () => void (await summarise()) }));
+  }
+  comparison.server.serve(new Worker().task("compacting", handler));
+
+  assert.deepEqual(codesOf((await comparison.server.run("compacting", "direct")).warnings), ["usage_missing"]);
+  assert.deepEqual(codesOf((await comparison.server.run("compacting", "nested")).warnings), []);
+});
+
+test("an unknown cost causes a warning only under a budget", async () => {
+  const handler = (task) => run(task, { model: scriptedModel(() => say("Hi.")) }, { cost: () => undefined });
+  comparison.server.serve(new Worker().task("unpriced", handler));
+
+  const codesWith = async (options) => codesOf((await comparison.server.run("unpriced", "go", options)).warnings);
+  assert.deepEqual(await codesWith({ budget: { cost: 1 } }), ["usage_missing"]);
+  assert.deepEqual(await codesWith({}), []);
+});
+
+test("an agent that passes its timeout because of an approval causes a warning", async () => {
+  // The recorded times are changed, so that no real timeout can expire on a busy machine.
+  const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
+  const model = scriptedModel(({ results }) => (results.length === 0 ? call("pay") : say("Done.")));
+  function handler(task) {
+    function onStepEnd() {
+      const { records } = attemptOf(task).replay;
+      const requests = records.inside("").filter(({ name }) => name === "model");
+      for (const [index, request] of requests.entries()) {
+        Object.assign(request, { started_ms: 1 + index * 1e6, ended_ms: index * 1e6 + 400_000 });
+      }
+    }
+    return run(task, { model, tools: { pay }, timeout: Number(task.text), onStepEnd });
+  }
+  comparison.server.serve(new Worker().task("timed", handler));
+
+  for (const [timeout, expected] of [
+    ["600000", ["limit_restarted"]],
+    ["1000000", []],
+  ]) {
+    const { warnings } = await comparison.server.run("timed", timeout, { answers: [true] });
+    assert.deepEqual(codesOf(warnings), expected);
+  }
+});
+
+test("a message that the handler refused on purpose is hidden in later turns", async () => {
+  const options = { explained: { userMessage: "No." }, blamed: { clientFault: true }, broken: {} };
+  const turns = ["broken", "explained", "one", "blamed", "two"];
+  const world = await comparison.onMuster({
+    turns,
+    script: () => say("Hi."),
+    turn: (world, text) =>
+      options[text] ? Promise.reject(new Fatal("no", options[text])) : world.run({ model: world.model }),
+  });
+  assert.deepEqual(promptsOf(world).at(-1), [
+    "user: broken",
+    "assistant: [No answer]",
+    "user: one",
+    "assistant: Hi.",
+    "user: two",
+  ]);
+  assert.deepEqual(
+    world.outcomes.map(({ warnings }) => codesOf(warnings)),
+    [["history_shortened"], []],
+  );
 });

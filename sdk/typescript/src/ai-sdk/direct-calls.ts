@@ -1,4 +1,4 @@
-// Warns if a tool or a callback calls the AI SDK directly, so that no budget counts the tokens.
+// Warns if a tool, a callback or a hook calls the AI SDK directly, so that no budget counts the tokens.
 //
 // The tokens are not counted here, because the application may report them with `task.use`.
 
@@ -12,6 +12,8 @@ import { type AgentRun, currentRun } from "./run.js";
 interface CallWatch {
   /** The handler or step in which the run makes its own calls. Its tools and callbacks run in nested steps. */
   ownScope: Scope | undefined;
+  /** The calls in that scope. One is the run's own, and any other comes from a hook such as `prepareStep`. */
+  ownScopeCallCount: number;
   hasDirectCall: boolean;
 }
 
@@ -22,7 +24,11 @@ function noteCall({ operationId }: { operationId: string }): void {
   const run = currentRun.getStore();
   const watch = run && watches.get(run);
   const isModelCall = /^ai\.(generate|stream)(Text|Object)$/.test(operationId);
-  if (watch && isModelCall && currentContext.getStore()?.scope !== watch.ownScope) watch.hasDirectCall = true;
+  if (!watch || !isModelCall) return;
+
+  const isInOwnScope = currentContext.getStore()?.scope === watch.ownScope;
+  if (isInOwnScope) watch.ownScopeCallCount += 1;
+  if (!isInOwnScope || watch.ownScopeCallCount > 1) watch.hasDirectCall = true;
 }
 
 /** Runs `work`, which is one call of the AI SDK by `run`. */
@@ -33,7 +39,7 @@ export async function watchingDirectCalls<Result>(run: AgentRun, work: () => Pro
 
   const { attempt } = run;
   const reportCount = ownReportCount(attempt);
-  const watch: CallWatch = { ownScope: currentContext.getStore()?.scope, hasDirectCall: false };
+  const watch: CallWatch = { ownScope: currentContext.getStore()?.scope, ownScopeCallCount: 0, hasDirectCall: false };
   watches.set(run, watch);
 
   try {

@@ -21,7 +21,9 @@ import { type Approver, currentRun, AgentRun } from "./run.js";
 import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
 import { Steering } from "./steering.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
+import { warnIfPastTimeout } from "./timeout.js";
 import type { Cost } from "./usage.js";
+import { RESPONSE_FILTERED, TOKEN_LIMIT_REACHED } from "./warnings.js";
 
 export type { SummaryOptions };
 export type { BilledUsage, ModelUsage } from "./reported-usage.js";
@@ -165,6 +167,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     let call: Settings = first;
     for (;;) {
       const result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
+      warnIfPastTimeout(agentRun, settings.timeout);
+      await warnIfTruncated(agentRun, result);
       const added = await result.responseMessages;
       history.push(...(steering?.mergeInto(added) ?? added));
       await agentRun.writeMissingParts(added);
@@ -225,6 +229,12 @@ async function writeSummary(
   if (text && reason !== "length" && reason !== "content-filter") return text;
   agentRun.attempt.warn(SUMMARY_UNUSABLE);
   return undefined;
+}
+
+async function warnIfTruncated({ attempt }: AgentRun, result: Result): Promise<void> {
+  const reason = await result.finishReason;
+  if (reason === "length") attempt.warn(TOKEN_LIMIT_REACHED);
+  if (reason === "content-filter") attempt.warn(RESPONSE_FILTERED);
 }
 
 /** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */

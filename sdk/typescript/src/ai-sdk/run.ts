@@ -3,11 +3,12 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
-import type { ModelMessage, StepResult, ToolSet } from "ai";
+import type { ModelMessage, StepResult, TimeoutConfiguration, ToolSet } from "ai";
 import type { Part } from "../client/values.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { recordsNamed, step, type StepOptions } from "../worker/operations/steps.js";
+import type { StepRecord } from "../worker/replay/records.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, ToolCallTracker } from "./calls.js";
 import type { Roots } from "./context/changes.js";
@@ -35,6 +36,8 @@ export class AgentRun {
   tools: ToolSet = {};
   /** The `toolsContext` and `runtimeContext` that the AI SDK currently passes to tools and callbacks. */
   contexts: Roots = {};
+  /** The `timeout` setting of the AI SDK's current call. An agent's `prepareCall` may change it. */
+  timeout: TimeoutConfiguration<ToolSet> | undefined;
   /** The AI SDK's steps (model responses) before the newest question. Its current call does not know them. */
   readonly stepsBeforeQuestion: StepResult<ToolSet>[] = [];
   /** How many steps with each name and id have run the application's code. */
@@ -117,6 +120,12 @@ export class AgentRun {
    */
   async awaitSteps(): Promise<void> {
     await Promise.allSettled(this.#running);
+  }
+
+  /** Returns the records of this run's steps, from all attempts. Call it where `run()` was called. */
+  records(): StepRecord[] {
+    const siblings = this.attempt.replay.records.inside(this.attempt.scope().key);
+    return siblings.filter(({ key }) => key.includes(`@${this.#id}:`));
   }
 
   throwIfFailed(): void {

@@ -44,7 +44,7 @@ const UNSUPPORTED = {
  * Matches the names of the callbacks that run as steps. `onChunk` is left out because it is called too often, and
  * `onError` and `onAbort` because no step can run after them.
  */
-const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
+export const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
 
 /** Returns a function that calls the SDK with a prompt or with messages. */
 export function starterOf(
@@ -99,6 +99,7 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
   const repair = userRepair && recordedRepair(run, userRepair);
   const changesCalls = Boolean(repair ?? experimental_refineToolInput);
   run.tools = tools ?? {};
+  run.timeout = settings.timeout;
   run.contexts = { toolsContext: settings.toolsContext, runtimeContext: settings.runtimeContext };
 
   return {

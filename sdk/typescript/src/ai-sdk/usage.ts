@@ -6,8 +6,12 @@ import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
 import type { BilledUsage, ReportedUsage } from "./reported-usage.js";
+import { costUnknown } from "./warnings.js";
 
-/** A function that receives the model name and the token usage, and returns the cost of the request. */
+/**
+ * A function that receives the model name and the token usage, and returns the cost of the request. If it returns
+ * nothing in a task that has a budget, the task gets the warning `usage_missing`.
+ */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
 /** Call this inside the request's step, even if the response was stopped or interrupted. */
@@ -38,6 +42,7 @@ export async function reportUsage(run: AgentRun, model: string, reported: Report
     return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
 
+  if (run.cost && cost === undefined && run.attempt.checksBudget) run.attempt.warn(costUnknown(model));
   await use(run.attempt, cost === undefined ? tokens : { ...tokens, cost });
 }
 

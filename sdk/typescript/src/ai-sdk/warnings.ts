@@ -1,0 +1,35 @@
+// The warnings that only this adapter gives. A message must be the same in every replay.
+
+import type { Warning } from "../worker/attempt/warnings.js";
+
+export const costUnknown = (model: string): Warning => ({
+  code: "usage_missing",
+  message: `The \`cost\` function returned nothing for the model '${model}', so that cost does not count towards any budget.`,
+  remedy: "Return a cost for every model. If the model is free, or you report its cost with `use`, return 0.",
+});
+
+export const TOKEN_LIMIT_REACHED: Warning = {
+  code: "answer_truncated",
+  message: "A model reached its token limit, so its response is incomplete.",
+  remedy: "Raise the token limit, or shorten the history.",
+};
+
+export const RESPONSE_FILTERED: Warning = {
+  code: "answer_truncated",
+  message: "The provider's content filter stopped a model's response, so the response is incomplete.",
+  remedy: "Check the task's result before you use it.",
+};
+
+export const REFUSED_MESSAGE_HIDDEN: Warning = {
+  code: "history_shortened",
+  message: "The model does not see the message of an earlier turn, which the handler refused with a `userMessage`.",
+  remedy:
+    "If the model needs that message, send it again. If the message itself was at fault, pass `clientFault: true` " +
+    "to Fatal, which turns off this warning.",
+};
+
+export const TIMEOUT_RESTARTED: Warning = {
+  code: "limit_restarted",
+  message: "The agent has worked for longer than its `timeout`, which starts again after each question or replay.",
+  remedy: "To limit the whole task, give it a deadline or a budget.",
+};
