@@ -270,6 +270,16 @@ describe("the Rust library", { concurrency: 4 }, () => {
     );
   });
 
+  test("a timer that on_start duplicates, and an id without effect, are logged", async () => {
+    const clock = await world.ready("clock", "forgetful");
+    await world.logged('the `id` of a timer for "poll" had no effect');
+    await until("the instance has slept and started again", async () => {
+      await sleep(500);
+      return (await clock.call("list", [null])).length > 2;
+    });
+    await world.logged('on_start has scheduled "remind"');
+  });
+
   test("an instance sleeps unless it is kept alive, and wakes with its state and connections", async () => {
     const kept = await world.ready("sleepy", "kept");
     const { start } = await kept.call("about");
@@ -345,6 +355,16 @@ describe("the Rust library", { concurrency: 4 }, () => {
 });
 
 describe("a Rust host among failures", { concurrency: 3 }, () => {
+  test("a class without on_notice acknowledges no message", async (t) => {
+    const world = await World.ofTest(t);
+    await world.host(undefined, { command: [example("test_agents"), "mute"] });
+    const { key } = await world.server.agent({ owner: world.owner });
+    const body = { to_agent_id: world.agent.id, type: "note", payload: {}, delivery_guarantee: "at_least_once" };
+    const { id } = await world.server.ok("POST", "/api/v1/messages", { key, body });
+    await world.logged("does not implement `on_notice`");
+    assert.notEqual((await world.server.ok("GET", `/api/v1/messages/${id}`, { key })).status, "acknowledged");
+  });
+
   async function behindProxy(t) {
     const world = await World.ofTest(t, SMALL);
     const proxy = await Proxy.before(world.server);

@@ -25,6 +25,7 @@ use super::connection::{Admission, Closed, Connection, InboxSender, InstanceInpu
 use super::connection_ids::ConnectionIds;
 #[cfg(feature = "sql")]
 use super::database::Database;
+use super::duplicate_timers::TimerOfStart;
 use super::frame::{IncomingFrame, LazyJson, ListedConnection, OutgoingFrame};
 use super::http::{Request, Response};
 use super::message::Message;
@@ -192,13 +193,19 @@ pub trait Agent: Send + Sync + Sized + 'static {
     }
 
     /// Receives the events other than tasks for the host's agent account, such as `new_message`. If
-    /// this hook fails, the message is not acknowledged.
+    /// this hook fails, the message is not acknowledged. The default implementation fails for every
+    /// message, and ignores the other events.
     fn on_notice(
         &self,
         context: &Context<Self>,
         event: &str,
         payload: Value,
     ) -> impl Future<Output = Result> + Send {
+        if event == "new_message" {
+            return ready(Err(Error::new(
+                "This agent does not accept messages, because it does not implement `on_notice`",
+            )));
+        }
         ready(Ok(()))
     }
 
@@ -246,6 +253,8 @@ pub struct InstanceData<A: Agent> {
     /// All instances of a class share this flag, because one warning is enough. It is false from the
     /// start in a raw class, whose clients are not sent the state.
     pub may_warn_of_sent_state: Arc<AtomicBool>,
+    /// The timers that `on_start` has asked for. This is `None` once that hook has returned.
+    pub timers_of_start: Mutex<Option<Vec<TimerOfStart>>>,
     sender: Arc<InstanceSender>,
     inbox: InboxSender,
     class: String,
@@ -474,6 +483,7 @@ impl<A: Agent> Context<A> {
             writing: ReentrantMutex::new(writing),
             connections: Mutex::default(),
             connection_ids: ConnectionIds::default(),
+            timers_of_start: Mutex::new(Some(Vec::new())),
             may_warn_of_sent_state,
             sender,
             inbox,

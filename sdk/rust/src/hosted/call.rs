@@ -2,6 +2,7 @@
 //! agent sends its reply in chunks.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,9 +32,25 @@ impl Args {
 }
 
 /// Sends chunks to the caller of a method. The stream ends when the method returns.
-pub struct Stream(pub(crate) Arc<ReplyStream>);
+///
+/// Only clients receive chunks. Another agent receives only the method's return value.
+pub struct Stream {
+    reply: Arc<ReplyStream>,
+    has_chunks: AtomicBool,
+}
 
 impl Stream {
+    pub(crate) const fn new(reply: Arc<ReplyStream>) -> Self {
+        Self {
+            reply,
+            has_chunks: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn has_chunks(&self) -> bool {
+        self.has_chunks.load(Ordering::Relaxed)
+    }
+
     /// Sends a chunk without waiting. If you send megabytes of data, await
     /// [`Context::ready`](crate::Context::ready) between chunks.
     ///
@@ -42,8 +59,9 @@ impl Stream {
     /// Fails if the call was cancelled or the host's send buffer is full. Also fails if the chunk is too large or
     /// cannot be serialized.
     pub fn send(&self, chunk: impl Serialize) -> Result {
-        self.0
-            .send(OutgoingFrame::part(self.0.event).with("value", chunk))
+        self.has_chunks.store(true, Ordering::Relaxed);
+        self.reply
+            .send(OutgoingFrame::part(self.reply.event).with("value", chunk))
     }
 }
 

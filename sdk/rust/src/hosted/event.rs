@@ -7,6 +7,7 @@
 use std::future::poll_fn;
 use std::mem::take;
 use std::pin::pin;
+use std::sync::Once;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use serde_json::Value;
 use super::agent::{Agent, Context, EventCause};
 use super::call::{Args, Stream};
 use super::connection::{Admission, Closed, Connection, Upgrade};
+use super::duplicate_timers::warn_of_duplicate_timers;
 use super::frame::{IncomingFrame, ListedConnection, OutgoingFrame};
 use super::http::Request;
 use super::state::READONLY;
@@ -24,13 +26,24 @@ use super::task::TaskStream;
 use super::timer::Timer;
 use crate::error::{Error, GENERIC_FAILURE_MESSAGE, Result, catch_panic};
 
-/// How long a timer may run before the log reports that it holds up the other timers.
-const SLOW_TIMER: Duration = Duration::from_secs(15 * 60);
+/// How long a hook may run before the log reports that it holds up other work.
+const SLOW_HOOK: Duration = Duration::from_secs(15 * 60);
 
 pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
-    match catch_panic(async { agent.on_start(context).await }).await {
-        // Event 0 stands for the start of the instance.
-        Ok(()) => context.sender().notify(OutgoingFrame::done(0)),
+    let hook = catch_panic(async { agent.on_start(context).await });
+    match watch_hook(
+        context,
+        "on_start",
+        "The instance's clients and timers",
+        hook,
+    )
+    .await
+    {
+        Ok(()) => {
+            warn_of_duplicate_timers(context).await;
+            // Event 0 stands for the start of the instance.
+            context.sender().notify(OutgoingFrame::done(0));
+        }
         Err(error) => {
             report(agent, context, &error).await;
             context
@@ -166,8 +179,11 @@ async fn run_hook<A: Agent>(
         }
         ("call", _, Some(reply_stream)) => {
             let args = Args(take(&mut frame.args));
-            let out = Stream(reply_stream.clone());
+            let out = Stream::new(reply_stream.clone());
             let value = agent.call(context, &frame.method, args, &out).await?;
+            if frame.c.is_none() && value.is_null() && out.has_chunks() {
+                warn_of_lost_chunks(context, &frame.method);
+            }
             return Ok(done.maybe("value", unless_null(value)));
         }
         ("request", _, Some(reply_stream)) => {
@@ -201,13 +217,10 @@ async fn run_hook<A: Agent>(
                 attempt: frame.attempt,
                 ..frame.entry.read()?
             };
-            run_timer(agent, context, &timer).await?;
+            let hook = agent.on_timer(context, &timer);
+            watch_hook(context, "on_timer", "The instance's other timers", hook).await?;
         }
-        ("notice", ..) => {
-            agent
-                .on_notice(context, &frame.event, frame.payload.read()?)
-                .await?
-        }
+        ("notice", ..) => run_notice(agent, context, &frame.event, frame.payload.read()?).await?,
         _ => {
             return Ok(done.with(
                 "error",
@@ -252,7 +265,7 @@ async fn open_connection<A: Agent>(
         // A panic in the old connection's hook must not fail the new connection.
         let hook = catch_panic(async {
             let closed = Closed::replaced();
-            agent.on_close(&old_context, &old_connection, &closed).await;
+            run_on_close(agent, &old_context, &old_connection, &closed).await;
             Ok(())
         });
         if let Err(error) = hook.await {
@@ -283,17 +296,65 @@ async fn open_connection<A: Agent>(
     result
 }
 
-async fn run_timer<A: Agent>(agent: &A, context: &Context<A>, timer: &Timer) -> Result {
-    let mut hook = pin!(agent.on_timer(context, timer));
-    if let Ok(result) = tokio::time::timeout(SLOW_TIMER, hook.as_mut()).await {
+async fn run_notice<A: Agent>(
+    agent: &A,
+    context: &Context<A>,
+    event: &str,
+    payload: Value,
+) -> Result {
+    let hook = agent.on_notice(context, event, payload);
+    watch_hook(
+        context,
+        "on_notice",
+        "The agent's later messages and events",
+        hook,
+    )
+    .await
+}
+
+async fn run_on_close<A: Agent>(
+    agent: &A,
+    context: &Context<A>,
+    connection: &Connection,
+    closed: &Closed,
+) {
+    let hook = agent.on_close(context, connection, closed);
+    watch_hook(
+        context,
+        "on_close",
+        "New connections with the same id",
+        hook,
+    )
+    .await;
+}
+
+/// Runs a hook, and logs a line if it does not end. `waiting` names the work that it holds up.
+async fn watch_hook<A: Agent, T>(
+    context: &Context<A>,
+    name: &str,
+    waiting: &str,
+    hook: impl Future<Output = T>,
+) -> T {
+    let mut hook = pin!(hook);
+    if let Ok(result) = tokio::time::timeout(SLOW_HOOK, hook.as_mut()).await {
         return result;
     }
 
-    context.log(
-        "on_timer has been running for 15 minutes. The instance's other timers wait until it ends, so \
-         give its work a timeout.",
-    );
+    context.log(format_args!(
+        "{name} has been running for 15 minutes. {waiting} wait until it ends, so give its work a timeout."
+    ));
     hook.await
+}
+
+/// Warns, once in the process, that a method's only output went to a caller that receives no chunks.
+fn warn_of_lost_chunks<A: Agent>(context: &Context<A>, method: &str) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        context.log(format_args!(
+            "{method:?} has sent chunks and returned no value. Only clients receive chunks, so the \
+             calling agent got nothing. Return the result from the method."
+        ));
+    });
 }
 
 /// Warns that `on_connect` is too late to keep the state from a client.
@@ -323,7 +384,7 @@ async fn close_connection<A: Agent>(
 
     let mut announced = announced.lock().await;
     if announced.take_if(|held| *held == *connection).is_some() {
-        agent.on_close(context, connection, closed).await;
+        run_on_close(agent, context, connection, closed).await;
     }
     ids.release(connection);
 }

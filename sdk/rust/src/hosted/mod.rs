@@ -31,6 +31,7 @@ mod wrong_import;
 
 // The `Agent` trait, and the methods of its `Context`.
 pub mod agent;
+mod duplicate_timers;
 mod scheduling;
 #[cfg(feature = "sql")]
 mod sql;

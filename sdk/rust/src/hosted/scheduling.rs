@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::agent::{Agent, Context};
+use super::duplicate_timers::TimerOfStart;
 use super::frame::OutgoingFrame;
 use super::timer::{Schedule, Timer, When};
 use crate::error::Result;
@@ -36,11 +37,28 @@ impl<A: Agent> Context<A> {
             self.log(warning);
         }
 
+        let (id, idempotent) = (schedule.id.clone(), schedule.idempotent);
         let request = schedule
             .into_request()
             .with("call", call)
             .with("payload", payload);
-        self.sender().ask(request).await?.read()
+        let timer: Timer = self.sender().ask(request).await?.read()?;
+
+        if idempotent.is_none() && id.as_ref().is_some_and(|id| *id != timer.id) {
+            self.log(format_args!(
+                "the `id` of a timer for {call:?} had no effect, because an identical timer with \
+                 another id exists. Cancel that timer first, or set `idempotent(false)` to have both."
+            ));
+        }
+        if !timer.queue
+            && let Some(of_start) = self.shared.timers_of_start.lock().as_mut()
+        {
+            of_start.push(TimerOfStart {
+                timer: timer.clone(),
+                is_explicit: id.is_some() || idempotent.is_some(),
+            });
+        }
+        Ok(timer)
     }
 
     /// Adds an item to the queue. Items are passed to [`Agent::on_timer`] in order, one at a time.

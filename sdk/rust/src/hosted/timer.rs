@@ -28,8 +28,8 @@ pub enum When {
 #[must_use]
 pub struct Schedule {
     when: When,
-    id: Option<String>,
-    idempotent: Option<bool>,
+    pub(super) id: Option<String>,
+    pub(super) idempotent: Option<bool>,
     attempts: Option<u32>,
     backoff: Option<(Duration, Duration)>,
 }

@@ -9,6 +9,7 @@ import type { EventContext } from "./context.js";
 import { Deferred } from "../deferred.js";
 import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
+import { warnOnce } from "./warn-once.js";
 
 /**
  * Lets an agent method stream its result in chunks. The methods `send`, `end` and `error` return `false` if the stream
@@ -16,11 +17,14 @@ import type { Reply } from "./reply.js";
  */
 export class StreamingResponse<Chunk = unknown> {
   readonly #reply: Reply;
+  readonly #method: string;
   readonly #onEnd: () => void;
+  #hasChunks = false;
 
   /** @internal */
-  constructor(reply: Reply, onEnd: () => void) {
+  constructor(reply: Reply, method: string, onEnd: () => void) {
     this.#reply = reply;
+    this.#method = method;
     this.#onEnd = onEnd;
   }
 
@@ -28,8 +32,9 @@ export class StreamingResponse<Chunk = unknown> {
     return !this.#reply.isOpen;
   }
 
-  /** Sends a chunk to the caller. */
+  /** Sends a chunk to the client. A caller that uses a stub receives only the final value. */
   send(chunk: Chunk): boolean {
+    this.#hasChunks = true;
     this.#reply.partValue(chunk);
     return !this.isClosed;
   }
@@ -37,6 +42,13 @@ export class StreamingResponse<Chunk = unknown> {
   /** Ends the stream, optionally with a final value. */
   end(final?: unknown): boolean {
     if (this.isClosed) return false;
+    if (this.#hasChunks && final === undefined && this.#reply.client === undefined) {
+      warnOnce(
+        `${this.#method}() was called through a stub, which receives no chunks, so the caller got nothing. Pass the ` +
+          "result to stream.end()",
+      );
+    }
+
     this.#reply.doneValue(final);
     this.#onEnd();
     return true;
@@ -72,7 +84,7 @@ export async function handleCall(
     }
 
     const ended = new Deferred();
-    await method.call(agent, new StreamingResponse(reply, ended.resolve), ...args);
+    await method.call(agent, new StreamingResponse(reply, name, ended.resolve), ...args);
     if (!reply.isOpen) return;
 
     // The method has returned without ending the stream, so a callback may still be writing to it. Wait for the end.

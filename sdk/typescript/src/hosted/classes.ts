@@ -6,6 +6,7 @@
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
 import { hasFetchHook } from "./fetch-hook.js";
+import type { HostOptions } from "./host.js";
 import { toKebabCase } from "./names.js";
 
 /** A class that extends `Agent`. */
@@ -94,20 +95,31 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   return hosted;
 }
 
-/** Warns about the classes that anyone can access, unless their code shows that somebody has thought about access. */
-export function warnIfPublicByDefault(classes: HostedClass[], hasRouter: boolean): void {
+/**
+ * Warns about the classes that anyone can access, unless their code shows that somebody has thought about access.
+ * `onBeforeConnect` protects only WebSockets, and `onBeforeRequest` protects only HTTP requests.
+ */
+export function warnIfPublicByDefault(
+  classes: HostedClass[],
+  { onBeforeConnect, onBeforeRequest, router }: HostOptions,
+): void {
   const names: string[] = [];
   for (const { Class, className, options } of classes) {
     const prototype = Class.prototype as Agent;
     const checksRequests = prototype.fetch !== Agent.prototype.fetch && hasFetchHook(prototype);
-    if (options.access === undefined && !checksRequests) names.push(className);
+    const isOpenToHttp = !onBeforeRequest && prototype.onRequest !== Agent.prototype.onRequest;
+    if (options.access === undefined && !checksRequests && (!onBeforeConnect || isOpenToHttp)) names.push(className);
   }
   if (names.length === 0) return;
 
   // Many default exports only call `routeAgentRequest`, and check nothing.
-  const who = hasRouter ? "anyone whom the default export lets through" : "anyone who can reach Muster";
+  const who = router ? "anyone whom the default export lets through" : "anyone who can reach Muster";
+  const action = onBeforeConnect ? "send HTTP requests to" : "read and change";
+  let missingGuard = "";
+  if (onBeforeConnect) missingGuard = " `onBeforeConnect` checks only WebSockets, and `onBeforeRequest` is not set.";
+  if (onBeforeRequest) missingGuard = " `onBeforeRequest` does not check WebSockets, and `onBeforeConnect` is not set.";
   console.error(
-    `muster-agents: ${who} can read and change the instances of ${names.join(", ")}. Add ` +
+    `muster-agents: ${who} can ${action} the instances of ${names.join(", ")}.${missingGuard} Add ` +
       '`static options = { access: "owner" }` to the class, or `access: "anyone"` if it needs no Muster credential.',
   );
 }

@@ -13,6 +13,7 @@ import type { Frame, ListedConnection } from "./frames.js";
 import { rejectionCloseCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 import { serveClient } from "./routing.js";
+import { watchHook } from "./slow-timer.js";
 import { warnOnce } from "./warn-once.js";
 
 export class Clients {
@@ -212,10 +213,13 @@ export class Clients {
   }
 
   async #callOnClose(connection: Connection, code: number, reason: string, clean: boolean): Promise<void> {
+    const stopWatching = watchHook(this.#instance, "onClose", "New connections with the same id");
     try {
       await this.#instance.agent.onClose(connection, code, reason, clean);
     } catch (thrown) {
       this.#instance.log(thrown);
+    } finally {
+      stopWatching();
     }
   }
 }

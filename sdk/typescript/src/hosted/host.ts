@@ -113,8 +113,7 @@ export class Host<C extends Classes = Classes> {
 
     this.#classes = new Map(objects);
     const agentClasses = hostedClasses(classes);
-    const checksAccess = options.onBeforeConnect ?? options.onBeforeRequest;
-    if (!checksAccess) warnIfPublicByDefault([...agentClasses.values()], options.router !== undefined);
+    warnIfPublicByDefault([...agentClasses.values()], options);
     for (const [name, hosted] of agentClasses) {
       this.#classes.set(name, {
         announcement: announcementOf(hosted),

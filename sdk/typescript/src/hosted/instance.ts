@@ -17,6 +17,7 @@ import { handleNotice, handleTask } from "./marketplace.js";
 import type { Reply } from "./reply.js";
 import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "./run.js";
 import { SharedState } from "./shared-state.js";
+import { watchHook } from "./slow-timer.js";
 import { Timers } from "./timers.js";
 import { warnOnce } from "./warn-once.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
@@ -65,8 +66,8 @@ export class Instance extends InstanceRun {
     return hibernate === false && this.clients.hasAny ? Infinity : sleepAfterMs;
   }
 
-  /** Reports the changes that are about to be lost, because the agent's code has made them without `setState`. */
-  protected override beforeStopped(): void {
+  /** Reports the changes that end with this run, because the agent's code has made them without `setState`. */
+  #reportUnstoredChanges(): void {
     if (this.isDestroyed) return;
     const report = (what: string, method: string) =>
       warnOnce(`${this.hosted.className} has changed ${what} without calling ${method}, so the change is not stored`);
@@ -83,12 +84,16 @@ export class Instance extends InstanceRun {
 
   protected start({ timers, props = this.services.options.props }: Frame<"start">): Promise<void> {
     return eventContexts.run({ instance: this }, async () => {
+      const stopWatching = watchHook(this, "onStart", "The instance's clients and scheduled calls");
       try {
         if (timers) await this.timers.load();
         await new this.hosted.Class(new AgentContext(this), this.services.env as never).onStart(props);
+        void this.timers.finishStart();
       } catch (error) {
         await this.report(error);
         throw error;
+      } finally {
+        stopWatching();
       }
     });
   }
@@ -183,6 +188,7 @@ export class Instance extends InstanceRun {
   }
 
   protected onEnded(message: string): void {
+    this.#reportUnstoredChanges();
     eventContexts.run({ instance: this }, () => this.#controller.abort(new DOMException(message, "AbortError")));
   }
 }

@@ -13,6 +13,7 @@ import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
+import { watchHook } from "./slow-timer.js";
 import { awaitRecordSupport, TaskTransport } from "./task-transport.js";
 import { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
@@ -163,17 +164,23 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
   await running?.catch(() => {});
 }
 
-export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
+export async function handleNotice({ event, payload, again }: Frame<"notice">, instance: Instance): Promise<void> {
   for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
   // Throw if there is no hook, because returning normally would make Muster mark the message as acknowledged.
   if (!instance.agent.onNotice && event === "new_message") {
     throw new Error("This agent does not accept messages, because it does not implement onNotice");
   }
 
+  if (!instance.agent.onNotice) return;
+  if (again) instance.log(`onNotice() receives the event ${event} again, because an earlier call was interrupted.`);
+
+  const stopWatching = watchHook(instance, "onNotice", "The agent's later messages and events");
   try {
-    await instance.agent.onNotice?.(event, payload);
+    await instance.agent.onNotice(event, payload);
   } catch (error) {
     await instance.report(error);
     throw error;
+  } finally {
+    stopWatching();
   }
 }

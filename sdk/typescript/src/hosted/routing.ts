@@ -41,7 +41,15 @@ function warnAboutSkippedChecks(): void {
 async function runGuard(guard: Guard | undefined, request: Request, instance: Instance): Promise<Request | Response> {
   // Checks that were written for older versions of Cloudflare's SDK read the class from `party`.
   const target = { className: instance.hosted.className, name: instance.name };
-  const result = await guard?.(request, Object.defineProperty(target, "party", { value: instance.className }));
+  const result: unknown = await guard?.(request, Object.defineProperty(target, "party", { value: instance.className }));
+  // Rejecting the client would break a guard such as `!isValid && new Response(…)`.
+  if (result === false) {
+    warnOnce(
+      "onBeforeConnect or onBeforeRequest has returned false, which lets the client in. To reject a client, return a " +
+        "Response. To let it in, return nothing",
+    );
+  }
+
   return result instanceof Response || result instanceof Request ? result : request;
 }
 

@@ -6,6 +6,18 @@ import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 import { warnOnce } from "./warn-once.js";
 
+/** Describes the first `Set` or `Map` in a value, as in `Set at "users"`. JSON would drop its entries. */
+export function findLostCollection(value: unknown): string | undefined {
+  let found: string | undefined;
+  JSON.stringify(value, (key, item: unknown) => {
+    if (item instanceof Set || item instanceof Map) {
+      found ??= `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
+    }
+    return item;
+  });
+  return found;
+}
+
 /**
  * Encodes the instance's state, which must be JSON because clients receive it. If the state contains a `Set` or `Map`,
  * JSON would drop its entries. The returned `problem` then describes that loss.
@@ -14,19 +26,19 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
   const exact = opaqueJson("The state", state, bytesMax);
   // An unpaired surrogate would not survive the UTF-8 encoding of the connection.
   const text = exact.includes("\\ud") ? json(JSON.parse(exact) as object) : exact;
-  let problem = "";
-  if (text === exact && isJson(state)) return { text, value: state, problem };
+  if (text === exact && isJson(state)) return { text, value: state, problem: "" };
 
-  JSON.stringify(state, (key, item: unknown) => {
-    if (item instanceof Set || item instanceof Map) {
-      const what = `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
-      problem ||= `The state is stored as JSON, so the ${what} would become {}: use an array or a plain object`;
-    } else if (item instanceof Error && !Object.prototype.propertyIsEnumerable.call(item, "message")) {
+  JSON.stringify(state, (_key, item: unknown) => {
+    if (item instanceof Error && !Object.prototype.propertyIsEnumerable.call(item, "message")) {
       warnOnce("the state is stored as JSON, so an Error in it loses its message. Store `error.message` instead.");
     }
     return item;
   });
 
+  const lost = findLostCollection(state);
+  const problem = lost
+    ? `The state is stored as JSON, so the ${lost} would become {}: use an array or a plain object`
+    : "";
   return { text, value: JSON.parse(text), problem };
 }
 

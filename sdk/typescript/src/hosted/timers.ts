@@ -2,6 +2,7 @@
 // agent's code read them synchronously.
 
 import { requireMethod } from "./callable.js";
+import { type TimerOfStart, warnAboutDuplicateTimers } from "./duplicate-timers.js";
 import { stringify } from "./encoding.js";
 import type { Frame, TimerEntry } from "./frames.js";
 import type { Instance } from "./instance.js";
@@ -9,8 +10,17 @@ import type { ServerRequest } from "./server-requests.js";
 import { withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 import { watchTimer } from "./slow-timer.js";
+import { findLostCollection } from "./stored-state.js";
+import { warnOnce } from "./warn-once.js";
 
 const runKey = ({ id, at }: TimerEntry) => `${at} ${id}`;
+
+function warnAboutIgnoredId(method: string): void {
+  warnOnce(
+    `the \`id\` of a schedule for ${method}() had no effect, because an identical schedule with another id exists. ` +
+      "Cancel that schedule first, or pass `idempotent: false` to have both",
+  );
+}
 
 export class Timers {
   readonly #instance: Instance;
@@ -21,6 +31,8 @@ export class Timers {
    * finished timer in the local copy.
    */
   readonly #finishedRuns = new Set<string>();
+  /** The schedules that `onStart` has asked for. The field is undefined once that hook has returned. */
+  #ofStart: TimerOfStart[] | undefined = [];
   #isChanging = false;
   #lastChange: Promise<unknown> | undefined;
 
@@ -37,6 +49,15 @@ export class Timers {
       skip += page.list.length;
       more = page.more;
     }
+  }
+
+  /** Checks the schedules of `onStart` for duplicates. Call this method when that hook has returned. */
+  async finishStart(): Promise<void> {
+    const ofStart = this.#ofStart ?? [];
+    this.#ofStart = undefined;
+
+    await this.settled();
+    if (ofStart.length > 0) warnAboutDuplicateTimers(this.#instance.hosted.className, ofStart, this.list("schedule"));
   }
 
   /** Returns the timers in the order in which they will run. */
@@ -71,9 +92,19 @@ export class Timers {
       pause_max_ms: maxDelayMs,
     };
 
-    return this.#change<TimerEntry>(request, (entry) => {
+    const ofStart = timing.queue ? undefined : this.#ofStart;
+    const change = this.#change<TimerEntry>(request, (entry) => {
       if (!this.#finishedRuns.has(runKey(entry))) this.#entries.set(entry.id, entry);
+      ofStart?.push({ entry, isExplicit: id !== undefined || idempotent !== undefined });
+      if (id && idempotent === undefined && entry.id !== id) warnAboutIgnoredId(call);
     });
+
+    const lost = findLostCollection(payload);
+    if (lost)
+      warnOnce(
+        `the payload for ${call}() is stored as JSON, so the ${lost} becomes {}. Use an array or a plain object`,
+      );
+    return change;
   }
 
   cancel(id: string): Promise<boolean> {

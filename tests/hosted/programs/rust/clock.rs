@@ -11,6 +11,18 @@ pub struct Clock;
 impl Agent for Clock {
     type State = ();
 
+    async fn on_start(&self, context: &Context<Self>) -> Result {
+        if context.name() == "forgetful" {
+            let hour = Duration::from_secs(3_600);
+            context.schedule(When::After(hour), "remind", ()).await?;
+            for id in ["a", "b"] {
+                let hourly = Schedule::from(When::Every(hour)).id(id);
+                context.schedule(hourly, "poll", ()).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn call(
         &self,
         context: &Context<Self>,

@@ -24,6 +24,18 @@ async fn sleep(ms: u64) {
 
 #[tokio::main]
 async fn main() -> Result {
+    // A host has only one class for tasks and messages. This one does not implement `on_notice`.
+    if std::env::args().any(|argument| argument == "mute") {
+        let options = Options {
+            marketplace: Some("desk".into()),
+            ..Options::default()
+        };
+        return Host::from_env()?
+            .class_with("Mute", options, |_| basics::Counter)
+            .run()
+            .await;
+    }
+
     let sleepy = Options {
         sleep_after: Duration::from_millis(200),
         ..Options::default()
