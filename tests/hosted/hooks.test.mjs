@@ -84,6 +84,7 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     await own.host("hooks.mjs");
     await own.logged("onConnect patient");
     assert.doesNotMatch(own.hosting.logs, /impatient/);
+    await until("the node logs the loss", () => own.server.logs.includes("dropped the messages of a client"));
   });
 
   test("a quiet instance sleeps and wakes with its connections' state and tags, unless it is kept alive", async () => {

@@ -148,6 +148,22 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await becomes(() => task.stream.names().at(-1), "stream.error");
   });
 
+  test("a seller is warned when another owner reads the text of an uncaught exception", async () => {
+    const { server, agent } = world;
+    const buyer = await server.agent({ owner: await server.user() });
+    async function warningsOf({ id }) {
+      const read = () => server.ok("GET", `/api/v1/tasks/${id}`, { key: agent.key });
+      await becomes(async () => (await read()).status, "failed");
+      return ((await read()).warnings ?? []).map(({ code }) => code);
+    }
+
+    for (const how of ["fail", "failInStep"]) {
+      assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how })), ["error_text_shared"], how);
+    }
+    assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how: "refuse" })), []);
+    assert.deepEqual(await warningsOf(await customer.order({ how: "fail" })), []);
+  });
+
   test("cancelling a task aborts its signal", async () => {
     const task = await customer.order({ how: "hang" });
     await becomes(task.contents, ["first"]);
@@ -204,11 +220,14 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     for (const task of tasks) await busy.outcome(task, "completed");
     const long = await busy.order({ how: "hang" });
     await becomes(long.contents, ["first"]);
+    await busy.message("endless");
+    await until("onNotice hangs", () => hosts.some(({ logs }) => logs.includes('"endless"')));
     await (await until("its host is known", () => hosts.find(({ logs }) => logs.includes(`task ${long.id}`)))).kill();
     const { output, warnings } = await busy.outcome(long, "completed");
     assert.deepEqual([output, warnings.map(({ code }) => code)], [{ again: true }, ["output_not_taken_back"]]);
     await becomes(long.contents, ["first", "again"]);
     for (const task of tasks) assert.equal(runsOf(task, hosts), 1);
+    await until("the repeat is logged", () => hosts.some(({ logs }) => logs.includes("the event new_message again")));
   });
 
   test("a task fails when it has been given three times to hosts that were lost", async (t) => {

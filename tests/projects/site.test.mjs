@@ -344,7 +344,12 @@ describe("a project's objects", { concurrency: true }, () => {
     const files = { "wrangler.jsonc": JSON.stringify(config), "other.mjs": "export default { fetch() {} };" };
     await world.hostProject(await copyWith(world, files));
     await world.logged("muster class remove note");
-    assert.doesNotMatch(world.hosting.logs, /unused/);
+    assert.doesNotMatch(world.hosting.logs, /unused|does not run/);
+
+    const renamed = { ...config, migrations: [{ new_sqlite_classes: ["Page"] }] };
+    const renamedFiles = { "wrangler.jsonc": JSON.stringify(renamed), "other.mjs": "export class Page {}" };
+    await world.hostProject(await copyWith(world, renamedFiles));
+    await world.logged("this project has data in the class note, which this host does not run");
   });
 
   test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {

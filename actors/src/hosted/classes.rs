@@ -289,6 +289,50 @@ impl AgentClasses {
         Ok(warnings)
     }
 
+    /// Returns a warning for each class that has data of the host's Cloudflare project, although the
+    /// project neither declares nor deletes it. That happens if a class is renamed without a migration.
+    ///
+    /// A class that another host runs may belong to a copy of the project with another prefix. Such a
+    /// class is reported only if this host brings a new class, which may be meant as its successor.
+    pub(super) async fn abandoned_class_warnings(
+        &self,
+        hello: &Hello,
+        claimed: &[(&ClassDeclaration, AgentClass)],
+    ) -> StoreResult<Vec<String>> {
+        let Some((declared, AgentClass { owner, .. })) = claimed.first() else {
+            return Ok(Vec::new());
+        };
+        let project = ProjectIdentity::from_declaration(declared);
+        if project.keys.is_empty() || is_agent_class(&project.keys) {
+            return Ok(Vec::new());
+        }
+
+        let has_new_class = claimed
+            .iter()
+            .any(|(_, class)| class.project_keys.is_empty());
+        let mut warnings = Vec::new();
+        for name in self.names_by_owner(*owner).await? {
+            let is_mentioned = hello.deleted_classes.contains(&name)
+                || hello.classes.iter().any(|declared| declared.class == name);
+            if is_mentioned || (self.offers.count_hosts(&name) > 0 && !has_new_class) {
+                continue;
+            }
+
+            if let Some(class) = self.get_stored(name.clone()).await?
+                && class.instances > 0
+                && is_same_cloudflare_project(&project.keys, &class.project_keys)
+            {
+                warnings.push(format!(
+                    "this project has data in the class {name}, which this host does not run. A renamed \
+                     class starts empty unless a migration lists it in `renamed_classes`, and so does a \
+                     class with another `--prefix`. To delete the data, the operator runs \
+                     `muster class remove {name}`"
+                ));
+            }
+        }
+        Ok(warnings)
+    }
+
     /// Returns whether another project has taken a class since a host declared it. That happens
     /// after a transfer between projects, or if two projects have started at the same moment.
     pub(super) async fn is_lost_to_other_project(

@@ -203,6 +203,7 @@ impl HostConnection {
         }
 
         let mut warnings = classes.deleted_class_warnings(hello, &owners).await?;
+        warnings.extend(classes.abandoned_class_warnings(hello, &claimed).await?);
         let location = hello.location.as_ref();
         for (declared, class) in claimed {
             warnings.extend(classes.record_project(declared, location, class).await?);

@@ -31,8 +31,12 @@ use super::offers::HostOffers;
 use super::relay::HostedRelay;
 use super::store_operations::InstanceStoreRunner;
 use crate::runtime;
+use crate::runtime::failure_log::FailureLog;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
+
+/// Anonymous clients can cause this failure, so it must not be logged every time.
+static DROPPED_MESSAGES: FailureLog = FailureLog::new("delivery to hosted agents");
 
 /// An instance together with its queue of inputs. The entry remains when the instance's actor
 /// stops, and a later actor can reuse it.
@@ -296,6 +300,11 @@ impl InstanceActorState {
             InstanceEffect::DisconnectClient(node, client) => {
                 handovers.disconnect_client(node, client)
             }
+            InstanceEffect::ReportDroppedMessages => DROPPED_MESSAGES.record_failure(&format_args!(
+                "dropped the messages of a client that left while an instance of {} had no host, could not \
+                 start or was overloaded",
+                self.entry.key.class
+            )),
             InstanceEffect::Store(operation) => {
                 let instances = self.instances.clone();
                 let entry = self.entry.clone();

@@ -30,7 +30,7 @@
 //!   `handover` (moving between owners)
 //! * The host's node: [`host_connection`], `host_socket`, `host` (a session), `hosts` (all
 //!   sessions), `tunnels` (a host as a client)
-//! * Other sources of events: `timers`, `marketplace` (tasks and messages)
+//! * Other sources of events: `timers`, `overdue_timers`, `marketplace` (tasks and messages)
 
 mod call_order;
 mod calls;
@@ -45,6 +45,7 @@ mod hosts;
 mod instances;
 mod marketplace;
 mod offers;
+mod overdue_timers;
 pub(crate) mod relay;
 mod requests;
 mod store_errors;
@@ -52,6 +53,7 @@ mod store_operations;
 mod timers;
 mod tunnels;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use muster_protocol::base::error_code::Refusal;
@@ -62,6 +64,7 @@ use muster_protocol::hosted::instance::InstanceInput;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{EdgeMessage, HandoverProgress, HostedMessage};
 use muster_protocol::hosted::sizes::HostedSizeLimits;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::calls::AgentCalls;
@@ -96,6 +99,8 @@ pub struct HostedAgents {
     marketplace: Marketplace,
     /// Signalled when hosts or nodes join or leave.
     hosts_changed: Notify,
+    /// The instances whose timers were waiting for a host at the last check.
+    with_overdue_timers: Mutex<BTreeSet<InstanceKey>>,
 }
 
 fn gauge_value(count: usize) -> i64 {
@@ -161,6 +166,7 @@ impl HostedAgents {
                 marketplace,
                 core: core.clone(),
                 hosts_changed: Notify::new(),
+                with_overdue_timers: Mutex::default(),
                 classes,
                 offers,
                 requests,
@@ -189,10 +195,11 @@ impl HostedAgents {
     /// as long as a host runs its code.
     pub fn tick(&self) {
         self.hosts.tick();
+        let waiting = self.offers.count_waiting() + self.count_waiting_for_timers();
         self.core
             .metrics
             .instances_waiting
-            .set(gauge_value(self.offers.count_waiting()));
+            .set(gauge_value(waiting));
         self.classes.refresh();
         self.marketplace.sync(|key| self.relay.owns(key));
     }

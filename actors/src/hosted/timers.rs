@@ -155,18 +155,21 @@ impl HostedTimers {
         Ok(())
     }
 
+    /// Returns the classes that have a host on which an instance may start.
+    pub(super) fn hosted_classes(&self) -> BTreeSet<SmolStr> {
+        self.offers
+            .all()
+            .into_iter()
+            .filter(|offer| offer.accepts_instances)
+            .flat_map(|offer| offer.classes)
+            .map(|class| class.class)
+            .collect()
+    }
+
     /// Returns the classes whose timers may start. A class qualifies if it has a host, and if its
     /// owner is below the limit of running timers on this node.
     async fn runnable_classes(&self) -> StoreResult<Vec<SmolStr>> {
-        let offers = self
-            .offers
-            .all()
-            .into_iter()
-            .filter(|offer| offer.accepts_instances);
-        let classes: BTreeSet<_> = offers
-            .flat_map(|offer| offer.classes)
-            .map(|class| class.class)
-            .collect();
+        let classes = self.hosted_classes();
         if self.running.lock().len() < RUNNING_PER_OWNER_MAX {
             return Ok(classes.into_iter().collect());
         }

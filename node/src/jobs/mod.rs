@@ -141,6 +141,8 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         job!("node alerts", EveryMs(alerts_ms), |app| app.core.alerts.check_node()),
         // Raises and clears the alerts about task queues and storage quotas.
         job!("backlog alerts", PauseMs(alerts_ms), |app| app.admin.check_backlog().await?),
+        // Finds the timers of hosted agents that wait for a host, so that they raise an alert.
+        job!("overdue agent timers", PauseMs(alerts_ms), |app| app.hosted.check_overdue_timers().await?),
         // Sends the server-wide statistics to the clients on this node that subscribe to them.
         job!("global stats", EveryMs(global_stats::REFRESH_MS), |app| app.core.stats.refresh().await?),
         // Sends the webhook deliveries that are due.

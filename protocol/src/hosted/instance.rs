@@ -140,6 +140,8 @@ pub enum InstanceEffect {
     /// close the socket later, when the node is back. The socket must not stay open, because the
     /// agent's code has been told that the client left.
     DisconnectClient(NodeKey, u64),
+    /// Log that a client's messages were dropped, because it left before the instance could accept it.
+    ReportDroppedMessages,
 }
 
 #[derive(Debug)]

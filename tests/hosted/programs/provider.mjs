@@ -1,7 +1,7 @@
 // An agent of the marketplace. A task's input says what it does.
 
 import { once } from "node:events";
-import { Agent } from "muster-agents";
+import { Agent, Fatal } from "muster-agents";
 
 export class Provider extends Agent {
   onTask(task) {
@@ -30,6 +30,14 @@ export class Provider extends Agent {
     throw new Error("out of ink");
   }
 
+  failInStep(task) {
+    return task.step("print", () => this.fail());
+  }
+
+  refuse() {
+    throw new Fatal("sold out");
+  }
+
   async hang(task) {
     await task.send(task.again ? "again" : "first");
     if (task.again && !task.input.always) return { again: true };
@@ -40,5 +48,6 @@ export class Provider extends Agent {
   onNotice(event, payload) {
     console.log(`notice ${event} ${JSON.stringify(payload)}`);
     if (payload.type === "poison") throw new Error("cannot read it");
+    return payload.type === "endless" ? new Promise(() => {}) : undefined;
   }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::event::InstanceEvent;
-use muster_protocol::hosted::relay::InstanceFailure;
+use muster_protocol::hosted::relay::{InstanceFailure, InstanceRequest};
 use muster_protocol::realtime::bridge::{self, BridgedReply, ServerMessage};
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, event, messages_topic};
@@ -120,8 +120,12 @@ impl NotificationForwarder {
         let StandIn { services, key, .. } = &*self.stand_in;
         let mut interruptions = 0;
         loop {
-            let notification = InstanceEvent::Notification(event.clone(), payload.clone());
-            let response = services.requests.send(key, notification.into()).await;
+            let request = InstanceRequest {
+                event: InstanceEvent::Notification(event.clone(), payload.clone()),
+                props: None,
+                is_redelivery: interruptions > 0,
+            };
+            let response = services.requests.send(key, request).await;
             match response.wait_for_end().await {
                 Ok(_) => return true,
                 Err(InstanceFailure::Threw | InstanceFailure::TooLarge) => return false,

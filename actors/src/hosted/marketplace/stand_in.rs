@@ -16,16 +16,18 @@ use std::time::Duration;
 
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::hosted::event::InstanceEvent;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest, ResponsePart};
 use muster_protocol::limits::Tenant;
 use muster_protocol::queues::matching::WorkFilter;
+use muster_protocol::tasks::access::is_seller;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::tasks::lifecycle::event::{ProgressReport, WaitRequest, WorkerAction};
-use muster_protocol::tasks::record::{Task, TaskOutcome, TaskView};
+use muster_protocol::tasks::record::warnings::NewWarning;
+use muster_protocol::tasks::record::{Side, Task, TaskOutcome, TaskView};
 use muster_protocol::tasks::steps::versions::ReplaySupport;
 use muster_protocol::usage::report::UsageReport;
 use serde::Serialize;
@@ -190,7 +192,7 @@ impl StandIn {
             }
         }
         if limits.bypasses_rule {
-            Box::pin(self.warn(task.id, RULE_NOT_ENFORCED)).await?;
+            Box::pin(self.warn(task.id, None, parse_object(RULE_NOT_ENFORCED)?)).await;
         }
         // Only a task from a queue has attempts, which restart its stream.
         if is_retry && attempt.is_none() {
@@ -224,6 +226,7 @@ impl StandIn {
 
         let mut pending_acks = VecDeque::new();
         let mut output = Json::null();
+        let mut has_thrown = false;
         let result = loop {
             match response.next().await {
                 ResponsePart::Chunk(chunk) if chunk.as_str() == RELEASED_MARKER => {
@@ -240,7 +243,10 @@ impl StandIn {
                 ResponsePart::Head(_) | ResponsePart::Body(_) => {}
                 ResponsePart::End => break Ok(TaskOutcome::completed(output)),
                 ResponsePart::Failed(failure, _) if failure.is_retryable() => break Err(failure),
-                ResponsePart::Failed(_, message) => break Ok(failed_outcome("failed", &message)),
+                ResponsePart::Failed(failure, message) => {
+                    has_thrown = failure == InstanceFailure::Threw;
+                    break Ok(failed_outcome("failed", &message));
+                }
             }
 
             if pending_acks.len() >= CHUNKS_IN_FLIGHT_MAX
@@ -251,17 +257,15 @@ impl StandIn {
         };
 
         wait_for_all_acks(&mut pending_acks).await?;
+        if has_thrown {
+            Box::pin(self.warn_of_shared_error(task, attempt)).await;
+        }
         Ok(result)
     }
 
     /// Returns how long the task must wait for its budgets. Fails if a spent budget ends the task.
     async fn check_budget(&self, task_id: TaskId) -> Result<Duration, Refusal> {
         let core = &self.services.core;
-        let owner = if let Tenant::User(user) = self.principal.tenant {
-            Some(user)
-        } else {
-            None
-        };
         let report = UsageReport {
             id: u128::from_be_bytes(core.environment.random::<16>()).to_string(),
             acquire: Some(true),
@@ -270,7 +274,7 @@ impl StandIn {
 
         let response = core
             .usage
-            .report(self.agent, owner, task_id, report)
+            .report(self.agent, self.owner(), task_id, report)
             .await?;
         Ok(Duration::from_millis(
             u64::try_from(response.wait_ms).unwrap_or_default(),
@@ -289,22 +293,47 @@ impl StandIn {
             return Ok(());
         }
 
-        self.warn(task.id, OUTPUT_NOT_TAKEN_BACK).await
+        self.warn(task.id, None, parse_object(OUTPUT_NOT_TAKEN_BACK)?)
+            .await;
+        Ok(())
+    }
+
+    /// Warns if a client of another owner will read the text of an uncaught exception. Only a library
+    /// that has steps can mark an error as meant for the client, and it sends such errors by REST.
+    async fn warn_of_shared_error(&self, task: &Task, attempt: Option<u32>) {
+        let worker = Side {
+            agent: self.agent,
+            owner: self.owner(),
+        };
+        if is_seller(worker, task) && self.work_filter().records.is_some() {
+            self.warn(task.id, attempt, NewWarning::error_text_shared())
+                .await;
+        }
+    }
+
+    const fn owner(&self) -> Option<UserId> {
+        if let Tenant::User(user) = self.principal.tenant {
+            Some(user)
+        } else {
+            None
+        }
     }
 
     /// Reports a warning as a worker does, which also works for a task that has no queue record yet.
     /// If the warning cannot be stored, it is logged and the task still runs.
-    async fn warn(&self, task_id: TaskId, warning: &str) -> Result<(), Refusal> {
+    async fn warn(&self, task_id: TaskId, attempt: Option<u32>, warning: NewWarning) {
         let mut request = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
-        request.warnings.push(parse_object(warning)?);
+        request.warnings.push(warning.clone());
         let action = WorkerAction::Wait(Box::new(request));
 
         let calls = &self.services.core.queues.calls;
-        if let Err(refusal) = calls.call(self.agent.into(), task_id, None, action).await {
+        if let Err(refusal) = calls
+            .call(self.agent.into(), task_id, attempt, action)
+            .await
+        {
             let reason = refusal.message_or_default();
-            tracing::warn!(task = %task_id, warning, reason, "cannot store a task's warning");
+            tracing::warn!(task = %task_id, ?warning, reason, "cannot store a task's warning");
         }
-        Ok(())
     }
 
     /// Appends a chunk to the task's stream as soon as the rate limits allow. Returns `None` if the

@@ -106,6 +106,14 @@ pub trait HostedStore: Send + Sync + 'static {
         until: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<DueTimer>>;
+    /// Returns the instance of each timer that was due at `before`, except in the given classes. An
+    /// instance appears once for each such timer.
+    async fn overdue_timers(
+        &self,
+        except_classes: Vec<SmolStr>,
+        before: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<InstanceKey>>;
     /// Sets a new expiry on the timers' leases.
     async fn extend_timer_leases(&self, leased: Vec<DueTimer>, until: Timestamp)
     -> StoreResult<()>;

@@ -14,6 +14,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use super::InstanceEffect;
 use super::clients::InstanceClients;
 use super::effects::InstanceEffects;
 use super::queue::{InstanceEventQueue, InstanceEventSource, QueuedInstanceEvent};
@@ -121,8 +122,14 @@ impl InstanceEventDispatcher<'_> {
         // the instance may be unable to handle events right now. In that case, a client that the
         // agent's code has never seen is forgotten, together with its messages.
         if !client.is_announced && is_blocked {
-            self.queue
+            let dropped = self
+                .queue
                 .extract(|queued| queued.source.is_client(client_id));
+            let is_connect =
+                |queued: &QueuedInstanceEvent| matches!(queued.event, InstanceEvent::Connect(_));
+            if !dropped.iter().all(is_connect) {
+                self.effects.push(InstanceEffect::ReportDroppedMessages);
+            }
             return self.clients.remove(client_id, self.effects);
         }
 

@@ -97,6 +97,7 @@ struct LibraryError {
 #[derive(Deserialize)]
 struct LibraryErrorDetails {
     traceback: Option<String>,
+    step: Option<Json>,
     user_message: Option<String>,
     #[serde(default)]
     client_fault: bool,
@@ -111,9 +112,10 @@ impl PrivateError {
         let Ok(error) = self.error.parse::<LibraryError>() else {
             return false;
         };
-        // A worker without a library composes its errors for the client.
+        // A worker without a library composes its errors for the client. A hosted agent's library also
+        // sends no traceback, and reports a step's uncaught exception with the type `failed`.
         if error.details.traceback.is_none() {
-            return false;
+            return error.r#type == "failed" && error.details.step.is_some();
         }
         if let Some(user_message) = error.details.user_message {
             return user_message != error.message;

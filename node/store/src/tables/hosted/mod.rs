@@ -224,6 +224,22 @@ impl HostedStore for SqlStore {
             .await
     }
 
+    async fn overdue_timers(
+        &self,
+        except_classes: Vec<SmolStr>,
+        before: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<InstanceKey>> {
+        self.read(transaction!(|sql| timers::overdue(
+            sql,
+            &except_classes,
+            before,
+            limit
+        )
+        .await))
+            .await
+    }
+
     async fn extend_timer_leases(
         &self,
         leased: Vec<DueTimer>,

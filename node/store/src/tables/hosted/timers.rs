@@ -152,6 +152,31 @@ pub async fn is_any_due(
     .await
 }
 
+fn read_instance_key(row: &mut Row<'_>) -> Result<InstanceKey, SqlFailure> {
+    Ok(InstanceKey {
+        class: row.take::<&str>()?.into(),
+        name: row.take::<&str>()?.into(),
+    })
+}
+
+/// Returns the instances of up to `limit` timers that were due at `before`.
+pub async fn overdue(
+    sql: &Sql<'_>,
+    except_classes: &[SmolStr],
+    before: Timestamp,
+    limit: usize,
+) -> Result<Vec<InstanceKey>, SqlFailure> {
+    let query =
+        "SELECT class, name FROM hosted_timers WHERE wakes_at <= ?1 AND NOT (class = ANY(?2))
+        ORDER BY wakes_at LIMIT ?3";
+    let values = [
+        before.into(),
+        class_names_parameter(except_classes),
+        limit.into(),
+    ];
+    sql.many(query, &values, read_instance_key).await
+}
+
 /// Leases up to `limit` due timers until the time `until`.
 pub async fn lease_due_timers(
     sql: &Sql<'_>,
@@ -173,10 +198,7 @@ pub async fn lease_due_timers(
         until.into(),
     ];
     let read = |row: &mut Row<'_>| {
-        let key = InstanceKey {
-            class: row.take::<&str>()?.into(),
-            name: row.take::<&str>()?.into(),
-        };
+        let key = read_instance_key(row)?;
         let id: SmolStr = row.take()?;
         let number: u64 = row.take()?;
         Ok((key, id, number, read_timer(row)?))

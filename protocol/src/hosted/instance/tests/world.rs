@@ -161,6 +161,7 @@ impl World {
                 }
                 InstanceEffect::FindHost
                 | InstanceEffect::CancelHostSearch
+                | InstanceEffect::ReportDroppedMessages
                 | InstanceEffect::Call(..) => {}
             }
         }
