@@ -307,6 +307,14 @@ describe("an identity provider's tokens", () => {
     return { fleet, provider, app, status: (token) => statusOf(world, `${app.id}:${token}`) };
   }
 
+  test("an app that opens every capability to the provider's users has a warning", async () => {
+    const { app } = await federated();
+    const { end_users, warnings } = await app.owned("GET", "");
+    assert.equal(warnings, undefined);
+    const updated = await app.owned("PATCH", "", { end_users: { ...end_users, targets: ["*"] } });
+    assert.match(updated.warnings[0], /every user of the identity provider can call all your capabilities/);
+  });
+
   test("a user who has signed in converses, and the worker gets the payload and the tags from it", async () => {
     const { fleet, provider, app } = await federated({ tags: { client: "aud", org: "absent" } });
     const [worker, token] = [await fleet.worker(), await provider.signIn("auth0|ada@example.com")];

@@ -101,6 +101,13 @@ describe("direct messages to agents", () => {
     assert.equal((await tasksOf(agent)).length, 1);
   });
 
+  test("a request that is repeated with the header Idempotency-Key creates one task", async () => {
+    const agent = await boundAgent({ peers: true });
+    const headers = { "idempotency-key": "k" };
+    for (const _ of [1, 2]) await world.app.call("POST", `/peers/${agent.peerId}/send`, { data: 1 }, { headers });
+    assert.equal((await tasksOf(agent)).length, 1);
+  });
+
   test("one peer can fill only its own share of the queue", async () => {
     const agent = await boundAgent({ peers: true });
     const page = await world.peer("greedy");
@@ -144,6 +151,7 @@ describe("direct messages to agents", () => {
     await declare({ "on:direct": {} });
     assert.equal((await send(page, agent, 2)).code, "peer_not_found");
     assert.deepEqual(await statuses(), ["pending"]);
+    await until("the node logs it", () => world.server.logs.includes("registered without the option `peers`"));
 
     await declare({ "on:direct:peers": null });
     await until("the task is cancelled", async () => (await statuses())[0] === "cancelled");

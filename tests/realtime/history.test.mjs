@@ -4,6 +4,7 @@
 import assert from "node:assert/strict";
 import { before, describe, test } from "node:test";
 import { SignallingClient } from "@metered-ca/realtime";
+import { muster } from "../harness/cli.mjs";
 import { onApp } from "../harness/realtime.mjs";
 import "./lib/realtime-sdk.mjs";
 import { sleep, until } from "../harness/server.mjs";
@@ -104,6 +105,23 @@ describe("channels that keep their messages", () => {
     await publish("kept/3", 2);
     assert.deepEqual(await hear(to, 2), [1, 2]);
     assert.equal((await publish("kept/3", 1, { idempotencyKey: "" })).status, 400);
+  });
+
+  test("the header Idempotency-Key prevents a duplicate, but discards no different message", async () => {
+    const headers = { "idempotency-key": "k" };
+    const post = (channel, data) => world.app.call("POST", `/channels/${channel}/publish`, { data }, { headers });
+    const numbers = [];
+    for (const data of ["one", "one", "two"]) numbers.push((await post("kept/header", data)).body.seq);
+    assert.deepEqual(numbers, [1, 1, 2]);
+    assert.equal((await post("without-history", 1)).status, 200);
+  });
+
+  test("the command says when a namespace turns off a feature that its channels had", async () => {
+    const server = ["--url", world.server.url, "--token", world.app.owner.token];
+    const set = async (...args) => (await muster(["app", "namespace", world.app.id, ...args, ...server])).stderr;
+    assert.equal(await set("mail/", "--history-messages", "9"), "");
+    assert.match(await set("mail/urgent/", "--groups"), /mail\/urgent\/ no longer have history\./);
+    assert.match(await set("mail/urgent/", "--history-messages", "9"), /no longer have groups\./);
   });
 
   test("a backend reads the history page by page", async () => {

@@ -67,6 +67,13 @@ describe("questions to people", () => {
     assert.ok(!world.open.at(-1).frames.some((one) => one.type === "intervention"));
   });
 
+  test("a request that is repeated with the header Idempotency-Key asks once", async () => {
+    const question = { to: "dan", question: "Go on?", deadline_ms: 60_000 };
+    const post = () => world.app.call("POST", "/interventions", question, { headers: { "idempotency-key": "k" } });
+    const [first, second] = [await post(), await post()];
+    assert.deepEqual([second.status, second.body.id], [201, first.body.id]);
+  });
+
   test("a peer asks a question, and sees its outcome after a reconnect", async () => {
     const agent = await peer("agent");
     const question = {

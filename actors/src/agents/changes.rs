@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::AgentAudience;
+use muster_protocol::agents::handlers::ON_DIRECT_FROM_PEERS;
 use muster_protocol::agents::status;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -128,6 +129,7 @@ impl AgentUpdater {
                 Ok(()) => {
                     let agent = Arc::new(changed);
                     self.notices.agent_changed(&agent);
+                    log_if_peers_turned_off(&current, &agent);
                     if agent.has_just_removed_handler() {
                         self.handler_removed.notify_one();
                     }
@@ -211,5 +213,15 @@ impl AgentUpdater {
             self.announce(&agent);
         }
         Ok(())
+    }
+}
+
+/// Any of an agent's workers can turn the option `peers` off for all the others, such as a worker
+/// with older code. Only the senders would notice that.
+fn log_if_peers_turned_off(previous: &Agent, agent: &Agent) {
+    let keeps_handler = agent.handlers.has_trigger(ON_DIRECT_FROM_PEERS);
+    if previous.handlers.accepts_peers() && !agent.handlers.accepts_peers() && keeps_handler {
+        tracing::warn!(agent = %agent.id, "`on:direct` was registered without the option `peers`, so \
+            the direct messages of peers no longer reach that handler in any of the agent's workers");
     }
 }

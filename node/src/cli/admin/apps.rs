@@ -192,6 +192,60 @@ async fn app_path(server: &ServerArguments, id_or_name: &str) -> Result<String, 
     Ok(format!("{APPS_PATH}/{}", encode_path_segment(&id)))
 }
 
+/// Stores a namespace, and warns if its channels lose a feature that they had.
+async fn set_namespace(
+    server: &ServerArguments,
+    app: &str,
+    prefix: &str,
+    settings: &Value,
+) -> Result<(), RunError> {
+    let client = server.client()?;
+    let list_path = app_path(server, app).await? + "/namespaces";
+    // A token may be allowed to write but not to read, and the list is needed only for the warning.
+    let earlier = client
+        .send(Method::GET, &list_path, None)
+        .await
+        .unwrap_or_default();
+
+    let path = format!(
+        "{list_path}/{}",
+        utf8_percent_encode(prefix, NON_ALPHANUMERIC)
+    );
+    let namespace = client.send(Method::PUT, &path, Some(settings)).await?;
+    print(&serde_json::to_string_pretty(&namespace)?);
+
+    let lost = lost_features(&earlier, prefix, &namespace);
+    if !lost.is_empty() {
+        output::print_to_stderr(&format!(
+            "The channels that start with {prefix} no longer have {}. A namespace has only the features that \
+             this command sets, so pass all options each time.",
+            lost.join(" or ")
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the features that `namespace` lacks, and that applied to `prefix` in the `earlier` list.
+fn lost_features(earlier: &Value, prefix: &str, namespace: &Value) -> Vec<&'static str> {
+    let prefix_of = |entry: &Value| output::format_value(&entry["prefix"]);
+    let entries = earlier.as_array().into_iter().flatten();
+    let Some(former) = entries
+        .filter(|entry| prefix.starts_with(&prefix_of(entry)))
+        .max_by_key(|entry| prefix_of(entry).len())
+    else {
+        return Vec::new();
+    };
+
+    let mut lost = Vec::new();
+    if former["history_messages"] != 0 && namespace["history_messages"] == 0 {
+        lost.push("history");
+    }
+    if former["groups"] == true && namespace["groups"] == false {
+        lost.push("groups");
+    }
+    lost
+}
+
 pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
     match command {
         AppCommand::Create { name, server } => {
@@ -261,13 +315,8 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
                 output::print_to_stderr(&warning);
             }
 
-            let path = format!(
-                "{}/namespaces/{}",
-                app_path(&server, &app).await?,
-                utf8_percent_encode(&prefix, NON_ALPHANUMERIC)
-            );
             let body = json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
-            request_and_print(&server, Method::PUT, &path, Some(body)).await
+            set_namespace(&server, &app, &prefix, &body).await
         }
         AppCommand::Namespaces { app, server } => {
             let path = app_path(&server, &app).await? + "/namespaces";

@@ -91,6 +91,20 @@ pub struct AppView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_users: Option<EndUserSettings>,
     pub created_at: Timestamp,
+    /// Sentences about settings that may be mistakes. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+/// A token that Muster issues can narrow the app's `targets`, but an identity provider's token cannot.
+fn open_targets_warning(settings: &EndUserSettings) -> Option<String> {
+    let is_open = settings.jwks.is_some() && settings.targets.iter().any(|target| target == "*");
+    is_open.then(|| {
+        "`end_users.targets` contains `*`, so every user of the identity provider can call all your \
+         capabilities, including internal ones. List only the capabilities that end users may call."
+            .to_owned()
+    })
 }
 
 impl AppView {
@@ -117,6 +131,7 @@ impl AppView {
             owner_user_id: owner,
             limits,
             agents,
+            warnings: end_users.iter().filter_map(open_targets_warning).collect(),
             end_users,
             created_at,
         })

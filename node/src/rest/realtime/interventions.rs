@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use bytes::Bytes;
-use http::Uri;
+use http::{HeaderMap, Uri};
 use muster_protocol::base::ids::InterventionId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::fields;
@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::caller::{AppBackend, PathName, SERVER_PEER_ID, parse_body};
+use super::header_key::key_from_header;
 use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::rest::common::extract::State;
 
@@ -43,14 +44,23 @@ fn parse_intervention_id(PathName(id): PathName) -> Result<InterventionId, Probl
 /// opens.
 #[utoipa::path(post, path = "/v1/interventions", request_body = InterventionRequest, security(("realtime" = [])),
     responses((status = 201, body = Intervention), RealtimeErrorResponses))]
-pub async fn create_intervention(app: State, backend: AppBackend, body: Bytes) -> RealtimeResult {
+pub async fn create_intervention(
+    app: State,
+    backend: AppBackend,
+    headers: HeaderMap,
+    body: Bytes,
+) -> RealtimeResult {
     backend.require_action(AppPermission::Send)?;
-    let question: InterventionRequest = parse_body(&app, &body)?;
+    let mut question: InterventionRequest = parse_body(&app, &body)?;
     let from = question
         .from
         .clone()
         .unwrap_or_else(|| SERVER_PEER_ID.into());
     backend.check_peer_id(&from)?;
+    if question.key.is_none() {
+        question.key = key_from_header(&headers, &from, &body);
+    }
+
     // Update this node's usage counter (meter) for the app with the app's current limits.
     app.realtime.meters.configure(&backend.app_key.app);
 

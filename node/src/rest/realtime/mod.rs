@@ -17,6 +17,7 @@
 pub mod agents;
 pub mod apps;
 pub mod caller;
+mod header_key;
 pub mod history;
 pub mod interventions;
 pub mod namespaces;

@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use axum::extract::Query;
 use bytes::Bytes;
-use http::Uri;
+use http::{HeaderMap, Uri};
 use muster_actors::realtime::{ChannelPublishRequest, PeerMessage};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::{Json, given};
@@ -21,6 +21,7 @@ use smol_str::SmolStr;
 use utoipa::{IntoParams, ToSchema};
 
 use super::caller::{AppBackend, PathName, RealtimeCaller, parse_body};
+use super::header_key::key_from_header;
 use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::http::list_filters::ListFilters;
 use crate::rest::common::extract::State;
@@ -68,6 +69,7 @@ pub async fn publish(
     app: State,
     PathName(channel): PathName,
     realtime_caller: RealtimeCaller,
+    headers: HeaderMap,
     body: Bytes,
 ) -> RealtimeResult {
     let request: PublishRequest = parse_body(&app, &body)?;
@@ -88,14 +90,21 @@ pub async fn publish(
         data: &data,
     };
 
+    // A channel without history rejects a key. Generic clients send the header with every request,
+    // so the header is ignored there.
+    let meter = app.realtime.meters.configure(realtime_caller.app());
+    let header_key = key_from_header(&headers, &grant.peer, &body).filter(|_| {
+        let parsed = meter.parse_channel_name(&channel);
+        parsed.is_ok_and(|(name, _)| meter.features(name).history.is_some())
+    });
+    let key = request.idempotency_key.or(header_key);
     let publish = ChannelPublishRequest {
         grant: &grant,
         name: &channel,
         message,
-        idempotency_key: request.idempotency_key.as_deref(),
+        idempotency_key: key.as_deref(),
     };
 
-    let meter = app.realtime.meters.configure(realtime_caller.app());
     let (stored, delivered) = app
         .realtime
         .publisher

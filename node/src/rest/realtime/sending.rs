@@ -1,6 +1,7 @@
 //! The endpoint that sends a direct message to a peer (a client of the realtime API) over HTTP.
 
 use bytes::Bytes;
+use http::HeaderMap;
 use muster_actors::realtime::{DirectRequest, PeerMessage};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, given};
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::caller::{PathName, RealtimeCaller, parse_body};
+use super::header_key::key_from_header;
 use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::rest::common::extract::State;
 
@@ -50,6 +52,7 @@ pub async fn send_to_peer(
     app: State,
     PathName(peer_id): PathName,
     realtime_caller: RealtimeCaller,
+    headers: HeaderMap,
     body: Bytes,
 ) -> RealtimeResult {
     let request: DirectMessageRequest = parse_body(&app, &body)?;
@@ -62,6 +65,8 @@ pub async fn send_to_peer(
 
     let grant = realtime_caller.sender_grant(request.from.as_deref())?;
     let key = request.idempotency_key.as_deref().map(Json::from_value);
+    let header_key =
+        key_from_header(&headers, &grant.peer, &body).map(|key| Json::from_value(&key));
     let agent = match &realtime_caller {
         RealtimeCaller::App(_) => None,
         RealtimeCaller::Agent(bound_agent) => Some(&bound_agent.0.principal),
@@ -78,7 +83,7 @@ pub async fn send_to_peer(
             data: &data,
         },
         request_id: key.as_ref().map(Json::as_str),
-        idempotency_key: key.as_ref().map(Json::as_str),
+        idempotency_key: key.as_ref().or(header_key.as_ref()).map(Json::as_str),
         sending_task: request.sending_task_id,
     };
 
