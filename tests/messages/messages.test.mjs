@@ -528,6 +528,14 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     const least = { delivery_guarantee: "at_least_once", dedup_key: "n" };
     const named = [await world.send(from, to, least), await world.send(from, to, least)];
     assert.notEqual(named[0].id, named[1].id);
+
+    const ignoredIn = async (fields) => (await world.post(from, to, fields)).body.meta.ignored;
+    assert.deepEqual(await ignoredIn(least), ["dedup_key"]);
+    assert.deepEqual(await ignoredIn(once), ["delivery_guarantee"]);
+    assert.equal(await ignoredIn({ dedup_key: "effective" }), undefined);
+    const messages = [{}, least].map((fields) => ({ to_agent_id: to.id, type: "note", payload: {}, ...fields }));
+    const batch = await world.server.request("POST", "/api/v1/messages/batch", { key: from.key, body: { messages } });
+    assert.deepEqual(batch.body.meta.ignored, ["messages[1].dedup_key"]);
   });
 
   test("a dedup_key alone means exactly_once, one by one, in a batch and on a socket", async () => {

@@ -13,6 +13,7 @@
 //! * A `Principal` is the authenticated caller, which is an agent or a user who owns agents.
 
 pub mod mailbox;
+mod unhandled;
 mod writer;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use muster_protocol::messages::message::{
     AgentMessage, DeliveryGuarantee, MessageReceipt, MessageRequest, MessageStatus, MessageVerdict,
     SettledMessage, check_dedup_key, kinds,
 };
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::signing::statement::{self, Digest};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, messages_topic};
@@ -76,13 +78,17 @@ pub(crate) struct StatusNotifier {
 }
 
 impl StatusNotifier {
+    /// Returns whether the agent is subscribed to its messages on some node.
+    fn is_subscribed(&self, agent: AgentId) -> bool {
+        let pubsub = &self.context.pubsub;
+        self.mailboxes.is_joined(agent)
+            || !pubsub.interested_nodes(&messages_topic(agent)).is_empty()
+    }
+
     /// Publishes a message's status to its sender.
     pub fn notify_sender(&self, outcome: &DeliveryOutcome) {
-        let topic = messages_topic(outcome.from);
-        // Publish only if the sender is subscribed to its messages on some node.
-        if self.mailboxes.is_joined(outcome.from)
-            || !self.context.pubsub.interested_nodes(&topic).is_empty()
-        {
+        if self.is_subscribed(outcome.from) {
+            let topic = messages_topic(outcome.from);
             self.context
                 .pubsub
                 .publish(&topic, event::MESSAGE_STATUS, status_payload(outcome));
@@ -379,10 +385,13 @@ impl MessageService {
             }
         }
 
-        let chain_depth = match request.sending_task_id {
-            Some(task) => Box::pin(self.continue_chain(from, task)).await?,
-            None => 0,
-        };
+        let mut chain_depth = 0;
+        if let Some(task_id) = request.sending_task_id
+            && let Some(task) = Box::pin(self.sending_task(from, task_id)).await?
+        {
+            Box::pin(self.warn_if_unhandled(&task, &sender, &recipient, &request)).await;
+            chain_depth = Box::pin(self.continue_chain(&task)).await?;
+        }
 
         let retention_ms =
             i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
@@ -428,21 +437,26 @@ impl MessageService {
         hold(&self.context, vec![*message.id.as_bytes()], &files).await
     }
 
+    /// Returns the task that a request names as its origin, unless another agent runs that task.
+    async fn sending_task(&self, sender: AgentId, id: TaskId) -> StoreResult<Option<Box<Task>>> {
+        let task = if_found(self.context.store.task_without_input(id).await)?;
+        Ok(task.filter(|task| task.provider == sender).map(Box::new))
+    }
+
     /// Returns how many messages have led to a message that this task's handler sends, and reports
     /// that depth to the alerts. A child task continues the chain of its root task.
-    async fn continue_chain(&self, sender: AgentId, task_id: TaskId) -> StoreResult<u32> {
-        let store = &self.context.store;
-        let mut task = if_found(store.task_without_input(task_id).await)?
-            .filter(|task| task.provider == sender);
-        if let Some(root) = task.as_ref().and_then(Task::root) {
-            task = if_found(store.task_without_input(root).await)?;
-        }
-        let Some(trigger) = task.and_then(|task| task.trigger()) else {
+    async fn continue_chain(&self, task: &Task) -> StoreResult<u32> {
+        let trigger = match task.root() {
+            Some(root) => if_found(self.context.store.task_without_input(root).await)?
+                .and_then(|root| root.trigger()),
+            None => task.trigger(),
+        };
+        let Some(trigger) = trigger else {
             return Ok(0);
         };
 
         let depth = trigger.chain_depth.saturating_add(1);
-        self.analytics.message_chains.record(sender, depth);
+        self.analytics.message_chains.record(task.provider, depth);
         Ok(depth)
     }
 
@@ -664,7 +678,8 @@ impl MessageService {
     }
 
     /// Expires and purges old messages. Returns the number of messages that were examined for
-    /// expiry, and the number that were purged.
+    /// expiry, and the number that were purged. A message that expires unread raises the same alert
+    /// as a dead letter.
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {
         let now = self.context.environment.now();
         let retention_ms =
@@ -679,6 +694,10 @@ impl MessageService {
                 .expire_messages(now, EXPIRY_BATCH_SIZE)
                 .await?;
             self.notifier.on_settled(expired.iter());
+            let unread = expired.iter().filter(|outcome| outcome.has_expired_unread);
+            self.analytics
+                .record_all(unread.map(|outcome| AnalyticsEvent::MessageDead(outcome.to)));
+
             examined_total += examined;
             if examined < EXPIRY_BATCH_SIZE {
                 break;

@@ -158,6 +158,14 @@ pub struct AgentMessage {
 }
 
 impl AgentMessage {
+    /// Returns whether this message's expiry is a loss that no alert has covered yet. A dead letter
+    /// has raised its alert, and the server itself acts on status updates and handoffs.
+    #[must_use]
+    pub fn is_lost_by_expiry(&self) -> bool {
+        let is_built_in = [kinds::STATUS_UPDATE, kinds::TASK_HANDOFF].contains(&self.kind.as_str());
+        !is_built_in && self.status != MessageStatus::Failed
+    }
+
     /// Returns the message as it is at `now`. An expired message loses its payload, even if the
     /// store has not recorded the expiry yet.
     #[must_use]
@@ -370,16 +378,28 @@ pub struct MessageRequest {
     pub delivery_guarantee: Option<DeliveryGuarantee>,
     /// A deduplication key. If a message is sent again with the same key, the server returns the
     /// first message and creates no new one. Setting a key implies the `exactly_once` guarantee.
+    /// If you ask for another guarantee, the key discards nothing, and `meta.ignored` lists it.
     pub dedup_key: Option<String>,
     /// The sender's Ed25519 signature of the message's statement, which is the standard text that
     /// describes the message. Required in protocol version 2.0.0.
     pub signature: Option<String>,
     /// The task whose handler sends this message. The server uses it to notice handlers that reply
-    /// to each other for ever. It is ignored unless the sender is the task's provider.
+    /// to each other for ever, and to warn the task if the recipient has no handler for the
+    /// message. It is ignored unless the sender is the task's provider.
     pub sending_task_id: Option<TaskId>,
 }
 
 impl MessageRequest {
+    /// Returns the field with which the sender asks for duplicates to be discarded, if any.
+    #[must_use]
+    pub fn deduplication_field(&self) -> Option<&'static str> {
+        if self.dedup_key.is_some() {
+            return Some("dedup_key");
+        }
+        (self.delivery_guarantee == Some(DeliveryGuarantee::ExactlyOnce))
+            .then_some("delivery_guarantee")
+    }
+
     /// Runs the checks that do not need to look up the sender or the recipient.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         let invalid =

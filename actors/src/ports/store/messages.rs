@@ -173,6 +173,9 @@ pub struct DeliveryOutcome {
     pub retries: u32,
     /// Whether this operation changed the status.
     pub has_changed: bool,
+    /// Whether the message has just reached the end of its retention while it was still waiting for
+    /// its recipient. See [`AgentMessage::is_lost_by_expiry`].
+    pub has_expired_unread: bool,
 }
 
 impl DeliveryOutcome {
@@ -186,6 +189,7 @@ impl DeliveryOutcome {
             reason: message.reason.clone(),
             retries: message.retries,
             has_changed: is_new,
+            has_expired_unread: false,
         }
     }
 }

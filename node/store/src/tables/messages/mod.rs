@@ -653,6 +653,7 @@ pub async fn expire(
         if status != mail.message.status {
             expired.push(DeliveryOutcome {
                 status,
+                has_expired_unread: mail.message.is_lost_by_expiry(),
                 ..DeliveryOutcome::from_message(&mail.message, true)
             });
 
