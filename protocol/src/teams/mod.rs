@@ -14,6 +14,7 @@ mod entry_bodies;
 mod escalations;
 pub mod search_terms;
 mod tally;
+pub mod vote_warnings;
 mod votes;
 
 pub use self::command::{

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::Vote;
 use crate::base::ids::{AgentId, VoteId};
+use crate::base::json::is_default;
 use crate::base::time::Timestamp;
 
 #[derive(Serialize)]
@@ -28,9 +29,20 @@ pub(super) struct VoteResult<'a> {
     /// ended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     withdrawn: bool,
+    /// How many members had neither voted nor abstained when the vote closed. Only the task that
+    /// waits for the result gets this field.
+    #[serde(skip_serializing_if = "is_default")]
+    missing_ballots: usize,
 }
 
 impl VoteResult<'_> {
+    pub(super) fn with_missing_ballots(self, missing_ballots: usize) -> Self {
+        Self {
+            missing_ballots,
+            ..self
+        }
+    }
+
     pub(super) fn withdrawn(self) -> Self {
         Self {
             winner: None,
@@ -90,6 +102,7 @@ impl Vote {
             tally,
             winner,
             withdrawn: false,
+            missing_ballots: 0,
         }
     }
 }

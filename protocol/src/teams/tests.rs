@@ -436,3 +436,36 @@ fn an_awaited_vote_closes_once_every_member_has_voted_or_is_excused() {
     assert!(world.team.votes.is_empty());
     assert_eq!(world.told.last().unwrap().1["winner"], Value::Null);
 }
+
+#[test]
+fn a_timeout_is_reported_only_if_the_missing_ballots_could_change_the_winner() {
+    // The team has three members.
+    let is_reported = |ballots: &[(u8, &str)]| {
+        let mut world = World::new();
+        let request = VoteRequest {
+            question: "Ship it?".into(),
+            options: vec!["yes".into(), "no".into()],
+            period_s: Some(1),
+            waiting_task_id: Some(TaskId::new(at(0), [1; 10])),
+            ..VoteRequest::default()
+        };
+        world
+            .act(1, TeamAction::OpenVote(vote_id(1), request), at(0))
+            .unwrap();
+        for (member, option) in ballots {
+            world.cast(*member, 1, option, 2).unwrap();
+        }
+
+        let (change, _) =
+            world
+                .team
+                .decide(&TeamCommand::CloseExpiredVotes, at(1_000), &world.limits);
+        let (_, result) = &change.unwrap().awaited_results[0];
+        vote_warnings::for_timeout(result, at(1_000)).is_some()
+    };
+
+    assert!(is_reported(&[]));
+    assert!(is_reported(&[(1, "yes")]));
+    assert!(is_reported(&[(1, "yes"), (2, "no")]));
+    assert!(!is_reported(&[(1, "yes"), (2, "yes")]));
+}

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::tally::VoteResult;
 use super::{
     DEFAULT_VOTE_PERIOD_S, IDEMPOTENCY_KEYS_MAX, OPTIONS_MAX, TeamChange, TeamEntryKind, TeamEvent,
     TeamLogEntry, VOTE_PERIOD_S_MAX, Vote, VoteChoice, VoteRequest, check_text, key_hash,
@@ -245,14 +246,14 @@ impl TeamChange {
         };
         let finished_votes: Vec<Vote> = self.team.votes.extract_if(.., is_over).collect();
         for vote in finished_votes {
-            self.close_vote(&vote, Json::from_value(&vote.result()), now);
+            self.close_vote(&vote, vote.result(), now);
         }
     }
 
     pub(super) fn withdraw_vote(&mut self, id: VoteId, now: Timestamp) {
         if let Some(index) = self.team.votes.iter().position(|vote| vote.id == id) {
             let vote = self.team.votes.remove(index);
-            self.close_vote(&vote, Json::from_value(&vote.result().withdrawn()), now);
+            self.close_vote(&vote, vote.result().withdrawn(), now);
         }
     }
 
@@ -268,7 +269,7 @@ impl TeamChange {
         }
     }
 
-    fn close_vote(&mut self, vote: &Vote, body: Json, now: Timestamp) {
+    fn close_vote(&mut self, vote: &Vote, result: VoteResult<'_>, now: Timestamp) {
         for key in self
             .team
             .vote_keys
@@ -278,9 +279,12 @@ impl TeamChange {
             key.closes_at = key.closes_at.min(now);
         }
 
+        let body = Json::from_value(&result);
         self.events.push((TeamEvent::VoteClosed, body.clone()));
         if vote.waiting_task.is_some() {
-            self.awaited_results.push((vote.id, body.clone()));
+            let result = result.with_missing_ballots(vote.missing_ballots(&self.team.members));
+            self.awaited_results
+                .push((vote.id, Json::from_value(&result)));
         }
 
         let id = self.next_entry_id(EntryId::from_bytes(*vote.id.as_bytes()));
@@ -297,15 +301,24 @@ impl TeamChange {
 }
 
 impl Vote {
-    fn has_all_ballots(&self, members: &[AgentId]) -> bool {
-        let mut expected_voters = members
-            .iter()
-            .filter(|member| !(self.opener_abstains && **member == self.opened_by))
-            .filter(|member| !self.excused.contains(member));
+    /// Returns whether the vote still waits for this member's ballot.
+    #[must_use]
+    pub fn waits_for(&self, member: AgentId) -> bool {
+        let abstains = self.opener_abstains && member == self.opened_by;
+        let has_voted = self.ballots.iter().any(|(voter, _)| *voter == member);
+        !abstains && !has_voted && !self.excused.contains(&member)
+    }
 
+    fn missing_ballots(&self, members: &[AgentId]) -> usize {
+        members
+            .iter()
+            .filter(|member| self.waits_for(**member))
+            .count()
+    }
+
+    fn has_all_ballots(&self, members: &[AgentId]) -> bool {
         // A vote that never expected a ballot stays open, so that its opener can still cast one.
         let has_expected_ballots = !self.ballots.is_empty() || !self.excused.is_empty();
-        has_expected_ballots
-            && expected_voters.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
+        has_expected_ballots && self.missing_ballots(members) == 0
     }
 }

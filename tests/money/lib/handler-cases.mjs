@@ -23,7 +23,52 @@ async function eventOf(market, { task }) {
   return JSON.parse(event.text);
 }
 
+const warningsOf = async (market, { task }) =>
+  (await market.ok(market.backend, `GET /tasks/${task.id}`)).warnings ?? [];
+
 export const HANDLER_CASES = {
+  async "a task is warned if it sends a type for which an agent with message handlers has none"(market) {
+    const plan = await market.plan();
+    const sendFromTask = (type) =>
+      market.ok(market.planner, "POST /messages", { ...mail(market, type), sending_task_id: plan.task.id });
+
+    await sendFromTask("early");
+    await declare(market, { "on:note": {} });
+    await sendFromTask("note");
+    // Another node may need a moment to learn of the handler.
+    const [warning, ...others] = await until("a warning", async () => {
+      await sendFromTask("ntoe");
+      const warnings = await warningsOf(market, plan);
+      return warnings.length > 0 && warnings;
+    });
+    assert.deepEqual([warning.code, warning.message.includes("'ntoe'"), others], ["message_unhandled", true, []]);
+  },
+
+  async "a task is warned if its vote is decided without a member whose handler has failed"(market) {
+    const { planner, seller } = market;
+    await declare(market, { "on:vote": {} });
+    const team = await market.ok(planner, "POST /teams", { name: "desk", members: [seller.id] });
+    const [plan, voter] = [await market.plan(), await serve(market, "on:vote")];
+    const request = { question: "Go?", options: ["yes", "no"], waiting_task_id: plan.task.id };
+    await market.ok(planner, `POST /teams/${team.id}/votes`, request);
+
+    await voter.say("fail", await voter.next(), { error: { type: "Oops", message: "no" }, retry: false });
+    assert.equal((await eventOf(market, plan)).winner, null);
+    const [{ code, message }] = await warningsOf(market, plan);
+    assert.deepEqual([code, message.includes(seller.id)], ["vote_incomplete", true]);
+  },
+
+  async "a task is warned if its vote times out without a ballot that could change the winner"(market) {
+    const { planner, seller } = market;
+    const team = await market.ok(planner, "POST /teams", { name: "desk", members: [seller.id] });
+    const plan = await market.plan();
+    const request = { question: "Go?", options: ["yes", "no"], period_s: 1, waiting_task_id: plan.task.id };
+    await market.ok(planner, `POST /teams/${team.id}/votes`, request);
+
+    assert.equal((await eventOf(market, plan)).missing_ballots, 1);
+    assert.equal((await warningsOf(market, plan))[0].code, "vote_incomplete");
+  },
+
   async "a handler gets the backlog and later messages once and in order, and sockets get the other types"(market) {
     const { planner, seller, sellers } = market;
     await market.ok(planner, "POST /messages/batch", {
