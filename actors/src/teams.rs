@@ -9,7 +9,7 @@
 //! until the deadline, and the ballots of former members still count.
 //!
 //! An escalation is a problem that a member reports. It is sent to the team, to the agent that owns
-//! the team, and to that agent's user.
+//! the team, and to that agent's user. The webhooks of that agent and user get `team.escalated`.
 //!
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log

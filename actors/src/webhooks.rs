@@ -198,6 +198,7 @@ impl Webhooks {
             // the webhook's queue, so it must be evenly distributed.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: WebhookEventKind::Test.as_str().to_owned(),
+            subject: None,
             data: Json::from_value(&json!({ "webhook_id": webhook.id })),
             created_at: now,
             attempts: 0,
@@ -387,7 +388,8 @@ impl Webhooks {
         self.context.store.webhooks(scope, page).await
     }
 
-    pub async fn delete(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()> {
+    /// Deletes a webhook, and returns the number of events that it had not received yet.
+    pub async fn delete(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64> {
         self.context.store.delete_webhook(scope, id).await
     }
 }

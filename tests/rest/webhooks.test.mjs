@@ -10,7 +10,7 @@ import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
-import { collect, join } from "../harness/phoenix.mjs";
+import { collect, join, push } from "../harness/phoenix.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Schedules } from "../harness/schedules.mjs";
 import { until } from "../harness/server.mjs";
@@ -108,6 +108,55 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     const lostEvents = async () => (await world.ok("GET", "/webhooks", fleet.client))[0].lost_events;
     assert.equal((await until("the loss is counted", lostEvents)).count, 2);
     worker.close();
+  });
+
+  test("a question for the provider reaches the webhook of the provider's owner, and not the client's", async () => {
+    const [buyers, sellers] = [await Fleet.make(world.server, []), await Fleet.make(world.server, [])];
+    const events = ["task.input_needed"];
+    const { ofBuyer, ofSeller } = await world.hooks({
+      ofBuyer: [buyers.owner, events],
+      ofSeller: [sellers.owner, events],
+    });
+    const worker = await sellers.worker();
+    const task = await buyers.give({ capability: sellers.capability, provider_agent_id: worker.agent.id });
+    await act(worker, "release", await worker.next(), { questions: [{ ...approval("ship"), to: "provider" }] });
+
+    assert.equal((await ofSeller.next("task.input_needed")).body.data.task.id, task.id);
+    await deliveriesSent(world.server);
+    assert.deepEqual(ofBuyer.requests, []);
+    worker.close();
+  });
+
+  test("an escalation reaches the webhooks of the team's owner, which get the same event_id for it", async () => {
+    const owner = await world.server.user();
+    const [leader, member] = [await world.server.agent({ owner }), await world.server.agent()];
+    const events = ["team.escalated"];
+    const { old, next } = await world.hooks({ old: [owner, events], next: [owner, events] });
+    const team = await world.ok("POST", "/teams", leader, { name: "Crew", member_agent_ids: [member.id] });
+    const socket = await world.connections.socket(world.server, "/socket", member.key);
+    const channel = socket.channel(`team:${team.id}`, {});
+    await join(channel);
+
+    const eventIds = new Set();
+    for (const reason of ["stuck", "still stuck"]) {
+      const { id } = (await push(channel, "escalate", { reason })).response;
+      const isThisOne = ({ body }) => body.data.escalation.id === id;
+      const [first, second] = [await old.next(events[0], isThisOne), await next.next(events[0], isThisOne)];
+      assert.deepEqual(first.body.data, { team: { id: team.id }, escalation: { id } });
+      assert.notEqual(first.body.id, second.body.id);
+      assert.equal(first.body.event_id, second.body.event_id);
+      eventIds.add(first.body.event_id);
+    }
+    assert.equal(eventIds.size, 2);
+  });
+
+  test("deleting a webhook says how many events it has not received", async () => {
+    const agent = await world.server.agent();
+    const { hook } = await world.hooks({ hook: [agent, []] });
+    hook.answer = () => 503;
+    const [{ id }] = await world.ok("GET", "/webhooks", agent);
+    await world.ok("POST", `/webhooks/${id}/test`, agent, {});
+    assert.deepEqual(await world.ok("DELETE", `/webhooks/${id}`, agent), { removed: true, undelivered_events: 1 });
   });
 
   test("a receiver can delete an event's task before it responds", async () => {
@@ -287,7 +336,7 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     const done = await hooks.client.receiver.next("task.completed");
     verify(done, hooks.client.secret);
     assert.equal(done.path, "/hook?of=client");
-    assert.deepEqual(Object.keys(done.body).sort(), ["created_at", "data", "event", "id"]);
+    assert.deepEqual(Object.keys(done.body).sort(), ["created_at", "data", "event", "event_id", "id"]);
     assert.deepEqual(
       [done.body.data.task.id, done.body.data.task.status, done.body.data.task.output],
       [task.id, "completed", { answer: 42 }],
@@ -788,7 +837,8 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
 
   test("a message that expires unread is reported to its sender and its recipient, without its payload", async () => {
     const { server } = world;
-    const [from, to] = [await server.agent(), await server.agent()];
+    const owner = await server.user();
+    const [from, to] = [await server.agent(), await server.agent({ owner })];
     const [ofSender, ofRecipient] = [await world.receiver(), await world.receiver()];
     await world.ok("POST", "/webhooks", from, { url: ofSender.url, events: ["message.expired"] });
     await world.ok("POST", "/webhooks", to, { url: ofRecipient.url, events: ["message.expired"] });
@@ -805,6 +855,7 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
       assert.ok(!raw.includes("words"));
       assert.equal(receiver.requests.length, 1);
     }
+    await world.alertOf(owner, "dead_letters");
   });
 
   test("a schedule that goes with its conversation is reported, also if the only turn is deleted", async () => {

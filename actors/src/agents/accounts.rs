@@ -102,14 +102,16 @@ impl AccountService {
 
     /// Returns the webhooks that revoking one of the owner's credentials can concern, each with the
     /// credential that created it. A failure is only logged, because it must not prevent a revocation.
+    /// The result then has the webhooks that were read before the failure.
     pub async fn webhook_makers_or_none(
         &self,
         owner: CredentialOwner,
     ) -> Vec<(WebhookId, Option<CredentialId>)> {
-        self.webhook_makers(owner).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot list the webhooks that a revocation removes");
-            Vec::new()
-        })
+        let mut makers = Vec::new();
+        if let Err(error) = self.read_webhook_makers(owner, &mut makers).await {
+            tracing::warn!(%error, "cannot list all webhooks that a revocation removes");
+        }
+        makers
     }
 
     /// Returns the webhooks that the owner's credentials can have created, each with its creator.
@@ -117,12 +119,21 @@ impl AccountService {
         &self,
         owner: CredentialOwner,
     ) -> StoreResult<Vec<(WebhookId, Option<CredentialId>)>> {
+        let mut makers = Vec::new();
+        self.read_webhook_makers(owner, &mut makers).await?;
+        Ok(makers)
+    }
+
+    async fn read_webhook_makers(
+        &self,
+        owner: CredentialOwner,
+        makers: &mut Vec<(WebhookId, Option<CredentialId>)>,
+    ) -> StoreResult<()> {
         let scope = match owner {
             CredentialOwner::User(user) => WebhookScope::UserAndAgents(user),
             CredentialOwner::Agent(_) => WebhookScope::OwnedBy(owner),
         };
 
-        let mut makers = Vec::new();
         let mut request = PageRequest {
             limit: 1_000,
             after: None,
@@ -133,7 +144,7 @@ impl AccountService {
                 makers.push((webhook.id, webhook.creator_credential));
             }
             if page.next.is_none() {
-                return Ok(makers);
+                return Ok(());
             }
             request.after = page.next;
         }

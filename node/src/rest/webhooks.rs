@@ -11,13 +11,14 @@ use muster_actors::webhooks::NewWebhook;
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, DeliveryId, UserId, WebhookId};
+use muster_protocol::base::json::is_default;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{LostEvents, Webhook};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::common::extract::{Body, Id, PageParams, Params, State, required_scope};
-use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use super::common::views::{Envelope, ErrorResponses};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
@@ -238,17 +239,32 @@ pub async fn show(
     ApiResponse::ok(&WebhookView::from(&app.core.webhooks.get(scope, id).await?))
 }
 
+/// Confirms the removal of a webhook.
+#[derive(Serialize, ToSchema)]
+pub struct RemovedWebhook {
+    /// Always true.
+    removed: bool,
+    /// How many events were still waiting for the webhook, and will never be sent to it. Absent if
+    /// there were none.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schema(required = false)]
+    undelivered_events: u64,
+}
+
 /// Removes a webhook and its pending deliveries.
 #[utoipa::path(delete, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+    responses((status = 200, body = Envelope<RemovedWebhook>), ErrorResponses))]
 pub async fn remove(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
 ) -> ApiResult {
-    app.core.webhooks.delete(scope, id).await?;
-    ApiResponse::ok(&RemovedResponse { removed: true })
+    let undelivered_events = app.core.webhooks.delete(scope, id).await?;
+    ApiResponse::ok(&RemovedWebhook {
+        removed: true,
+        undelivered_events,
+    })
 }
 
 /// An attempt to deliver.

@@ -1,5 +1,5 @@
 //! Builds the webhook events for changes of tasks and agents, movements of money, disputes,
-//! undeliverable messages and deleted schedules.
+//! undeliverable messages, deleted schedules and escalations.
 //!
 //! Two events have a second name. `task.claimed` is sent with every `task.in_progress`.
 //! `task.disputed` is sent with every `payment.disputed`, for receivers that know only the name
@@ -28,6 +28,7 @@ use crate::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 use crate::tasks::lifecycle::event::{JobEffect, ProgressReport};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::{Task, TaskStatus, TaskView};
+use crate::teams::{Team, TeamLogEntry};
 
 /// An event to deliver to webhooks.
 #[derive(Clone, Debug)]
@@ -466,6 +467,22 @@ impl WebhookEvent {
             users: Vec::new(),
             data: Json::from_value(&serde_json::json!({ "schedule": { "id": schedule } })),
             at,
+        }
+    }
+
+    /// Builds the event that tells a team's owner of an escalation. The event has only ids, because
+    /// it can outlast the erasure of the team or of the escalation's author.
+    #[must_use]
+    pub fn for_escalation(team: &Team, entry: &TeamLogEntry) -> Self {
+        let data =
+            serde_json::json!({ "team": { "id": team.id }, "escalation": { "id": entry.id } });
+        Self {
+            event: WebhookEventKind::TeamEscalated,
+            subject: *entry.id.as_bytes(),
+            agents: vec![team.owner],
+            users: Vec::new(),
+            data: Json::from_value(&data),
+            at: entry.inserted_at,
         }
     }
 

@@ -14,6 +14,7 @@ use utoipa::ToSchema;
 use crate::agents::account::CredentialOwner;
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{CredentialId, DeliveryId, WebhookId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
@@ -78,6 +79,8 @@ text_forms! {
         MessageExpired = "message.expired",
         /// A schedule was deleted together with its conversation.
         ScheduleDeletedWithConversation = "schedule.deleted_with_conversation",
+        /// A member of a team has escalated a problem to the team's owner.
+        TeamEscalated = "team.escalated",
     }
 }
 
@@ -249,6 +252,9 @@ pub struct WebhookDelivery {
     /// The id is the same in every attempt.
     pub id: DeliveryId,
     pub event: String,
+    /// See [`WebhookEvent::subject`]. `None` for a test, and for a delivery that a release without
+    /// subjects has queued.
+    pub subject: Option<[u8; 16]>,
     pub data: Json,
     pub created_at: Timestamp,
     /// Attempts made so far.
@@ -256,6 +262,17 @@ pub struct WebhookDelivery {
 }
 
 impl WebhookDelivery {
+    /// Returns an id that is the same for every webhook that receives this event. With it, a receiver
+    /// can recognize duplicates while it has two webhooks, for example to replace a secret.
+    #[must_use]
+    pub fn event_id(&self) -> DeliveryId {
+        let Some(subject) = &self.subject else {
+            return self.id;
+        };
+        let time = self.created_at.unix_ms().to_be_bytes();
+        DeliveryId::from_bytes(derive_id(&[self.event.as_bytes(), subject, &time]))
+    }
+
     /// Builds the body of the HTTP request. This is the text that is signed with the webhook's
     /// secret. `lost_events` tells the receiver what its webhook has lost so far.
     #[must_use]
@@ -263,6 +280,7 @@ impl WebhookDelivery {
         #[derive(Serialize)]
         struct Body<'a> {
             id: DeliveryId,
+            event_id: DeliveryId,
             event: &'a str,
             created_at: Timestamp,
             data: &'a Json,
@@ -272,6 +290,7 @@ impl WebhookDelivery {
 
         Json::from_value(&Body {
             id: self.id,
+            event_id: self.event_id(),
             event: &self.event,
             created_at: self.created_at,
             data: &self.data,

@@ -30,6 +30,7 @@ fn delivery(attempts: u32) -> WebhookDelivery {
     WebhookDelivery {
         id: DeliveryId::from_bytes([7; 16]),
         event: "task.created".into(),
+        subject: None,
         data: Json::from_value(&serde_json::json!({ "n": 1 })),
         created_at: at(0),
         attempts,
@@ -158,7 +159,8 @@ fn events_keep_their_bits() {
             ("task.dispute_opened", 20),
             ("task.dispute_closed", 21),
             ("message.expired", 22),
-            ("schedule.deleted_with_conversation", 23)
+            ("schedule.deleted_with_conversation", 23),
+            ("team.escalated", 24)
         ]
     );
 }

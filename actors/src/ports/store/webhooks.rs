@@ -71,8 +71,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<ResultPage<Webhook>>;
     async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
-    /// Deletes a webhook and its pending deliveries.
-    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()>;
+    /// Deletes a webhook and its pending deliveries. Returns the number of those deliveries.
+    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64>;
     /// Deletes what is left of removed and disabled webhooks. Gives up on the events of suspended
     /// accounts that have waited since `ended_before`. Returns the number of changed rows, which is
     /// 0 once nothing is left to do.

@@ -49,6 +49,7 @@ fn delivery() -> WebhookDelivery {
     WebhookDelivery {
         id: DeliveryId::from_bytes([3; 16]),
         event: "task.created".into(),
+        subject: None,
         data: Json::from_value(&serde_json::json!({ "n": 1 })),
         created_at: Timestamp::from_unix_ms(0),
         attempts: 0,

@@ -311,11 +311,15 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     assert_eq!(
         store
             .delete_webhook(WebhookScope::UserAndAgents(user(1).id), old.id)
-            .await,
+            .await
+            .map(drop),
         Ok(())
     );
     assert_eq!(
-        store.delete_webhook(WebhookScope::Everybody, kept.id).await,
+        store
+            .delete_webhook(WebhookScope::Everybody, kept.id)
+            .await
+            .map(drop),
         Ok(())
     );
 }

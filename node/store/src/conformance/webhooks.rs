@@ -47,6 +47,7 @@ pub fn delivery(n: u8, created: i64) -> WebhookDelivery {
     WebhookDelivery {
         id: DeliveryId::from_bytes([n; 16]),
         event: "webhook.test".into(),
+        subject: None,
         data: Json::from_value(&serde_json::json!({ "n": n })),
         created_at: at(created),
         attempts: 0,
@@ -147,10 +148,10 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
     store.queue_delivery(a.id, delivery(1, 1)).await.unwrap();
-    store
+    let undelivered = store
         .delete_webhook(WebhookScope::OwnedBy(of_agent), a.id)
-        .await
-        .unwrap();
+        .await;
+    assert_eq!(undelivered, Ok(1));
 
     assert_eq!(
         store

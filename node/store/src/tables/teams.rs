@@ -13,13 +13,14 @@ use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{Team, TeamEntryKind, TeamLogEntry, search_terms};
+use muster_protocol::webhooks::WebhookEvent;
 
 use super::agents;
 use super::deals::waits;
 use crate::SqlStore;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows, saturating_i64};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::json_markers;
+use crate::tables::{json_markers, webhooks};
 
 /// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
@@ -151,6 +152,20 @@ pub async fn save(
     } else {
         evict_excess_entries(sql, team.id, entries, count_max, bytes_max).await
     }
+}
+
+/// Queues a webhook event for each escalation among a team's new entries.
+async fn queue_escalation_events(
+    sql: &Sql<'_>,
+    team: &Team,
+    entries: &[TeamLogEntry],
+) -> Result<(), SqlFailure> {
+    for entry in entries {
+        if entry.kind == TeamEntryKind::Escalation {
+            webhooks::queue(sql, &WebhookEvent::for_escalation(team, entry)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns knowledge entries that are not in the search index yet.
@@ -421,6 +436,7 @@ impl TeamStore for SqlStore {
             waits::lock_task(sql, &writes).await?;
             let evicted = save(sql, &new, &entries, count_max, bytes_max).await?;
             waits::apply_deal_writes(sql, &writes).await?;
+            queue_escalation_events(sql, &new, &entries).await?;
             Ok(evicted)
         }))
         .await

@@ -47,7 +47,7 @@ use muster_protocol::webhooks::{
     first_attempt_due_ms, partition_range,
 };
 
-use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_webhooks};
+use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_and_count, remove_webhooks};
 use super::losses;
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
@@ -203,14 +203,15 @@ pub async fn webhook(
     sql.one(&query, &[owner_id, id.into()], read_webhook).await
 }
 
-pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<(), SqlFailure> {
+/// Removes a webhook, and returns the number of events that it had not received yet.
+pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<u64, SqlFailure> {
     let (condition, owner_id) = scope_condition(scope);
     let condition = format!("{condition} AND id = ?2");
-    let removed = remove_webhooks(sql, &condition, &[owner_id, id.into()]).await?;
-    if removed == 0 {
+    let removed = remove_and_count(sql, &condition, &[owner_id, id.into()]).await?;
+    if removed.webhooks == 0 {
         Err(StoreError::NotFound.into())
     } else {
-        Ok(())
+        Ok(removed.undelivered_events)
     }
 }
 
@@ -313,13 +314,14 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
             let delivery = WebhookDelivery {
                 id: event.delivery_id(webhook),
                 event: event.event.as_str().to_owned(),
+                subject: Some(event.subject),
                 data: event.data.clone(),
                 created_at: event.at,
                 attempts: 0,
             };
             let is_dropped = drops_paused && subscriber.is_paused;
             if !is_dropped {
-                let params = delivery_parameters(webhook, &delivery, event.subject);
+                let params = delivery_parameters(webhook, &delivery);
                 sql.defer(INSERT_DELIVERY, &params).await?;
             }
             sql.defer(
@@ -366,12 +368,10 @@ pub const INSERT_DELIVERY: &str = "INSERT INTO deliveries (id, webhook, event, d
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// Returns the parameters of [`INSERT_DELIVERY`].
-fn delivery_parameters(
-    webhook: WebhookId,
-    delivery: &WebhookDelivery,
-    subject: [u8; 16],
-) -> [Value<'_>; 10] {
+/// Returns the parameters of [`INSERT_DELIVERY`]. A delivery without a subject is stored with its
+/// webhook's id as the subject.
+fn delivery_parameters(webhook: WebhookId, delivery: &WebhookDelivery) -> [Value<'_>; 10] {
+    let subject = delivery.subject.unwrap_or(*webhook.as_bytes());
     let (partition_start, partition_end) = partition_range(delivery.id);
     values![
         delivery.id,
@@ -393,7 +393,7 @@ pub async fn queue_delivery(
     webhook: WebhookId,
     delivery: &WebhookDelivery,
 ) -> Result<(), SqlFailure> {
-    let params = delivery_parameters(webhook, delivery, *webhook.as_bytes());
+    let params = delivery_parameters(webhook, delivery);
     if sql.execute(INSERT_DELIVERY, &params).await? == 0 {
         return Err(StoreError::LimitReached.into());
     }
@@ -426,6 +426,7 @@ fn read_delivery(row: &mut Row<'_>) -> Result<WebhookDelivery, SqlFailure> {
     Ok(WebhookDelivery {
         id: row.take()?,
         event: row.take()?,
+        subject: row.take()?,
         data: row.take()?,
         created_at: row.take()?,
         attempts: row.take()?,
@@ -470,7 +471,7 @@ pub async fn claim(
     let mut claims = Vec::new();
     for webhook in leased_webhooks {
         let select_next_delivery = concat!(
-            "SELECT id, event, data, created_at, attempts FROM deliveries WHERE id = (SELECT ",
+            "SELECT id, event, nullif(subject, webhook), data, created_at, attempts FROM deliveries WHERE id = (SELECT ",
             next_delivery_id!(),
             " FROM webhooks w WHERE w.id = ?2)"
         );
@@ -664,7 +665,7 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()> {
+    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64> {
         self.write(transaction!(|sql| delete(sql, scope, id).await))
             .await
     }

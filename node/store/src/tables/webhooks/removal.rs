@@ -19,6 +19,35 @@ pub async fn remove_webhooks(
     condition: &str,
     params: &[Value<'_>],
 ) -> Result<usize, SqlFailure> {
+    Ok(remove_and_count(sql, condition, params).await?.webhooks)
+}
+
+/// What a removal has deleted.
+pub struct Removal {
+    pub webhooks: usize,
+    pub undelivered_events: u64,
+}
+
+/// Like [`remove_webhooks`], but also returns the number of events that will now never be sent. That
+/// number is logged too, because no webhook remains that could count the events as lost.
+pub async fn remove_and_count(
+    sql: &Sql<'_>,
+    condition: &str,
+    params: &[Value<'_>],
+) -> Result<Removal, SqlFailure> {
+    // The deliveries of a disabled webhook have already been counted as lost.
+    let count_waiting = format!(
+        "SELECT count(*) FROM deliveries
+        WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE {condition} AND disabled_at IS NULL))"
+    );
+    let undelivered_events = sql.count(&count_waiting, params).await?;
+    if undelivered_events > 0 {
+        tracing::warn!(
+            count = undelivered_events,
+            "removing a webhook discards the events that it has not received yet"
+        );
+    }
+
     let mark = format!(
         "UPDATE webhooks SET ends_at = 0, disabled_at = 0, lease = NULL, made_by = NULL, url = '', secret = ''
         WHERE {condition} AND {IS_PRESENT}
@@ -27,5 +56,9 @@ pub async fn remove_webhooks(
     let marked = sql.execute(&mark, params).await?;
 
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND {IS_PRESENT}");
-    Ok(marked + sql.execute(&delete, params).await?)
+    let webhooks = marked + sql.execute(&delete, params).await?;
+    Ok(Removal {
+        webhooks,
+        undelivered_events,
+    })
 }
