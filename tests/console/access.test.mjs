@@ -170,6 +170,14 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
     assert.equal((await get("agents", headers.cookie)).status, 401);
   });
 
+  test("revoking a token names the keys that it created and that still work", async () => {
+    const { token, credential } = await newToken({});
+    const key = await server.ok("POST", `/api/v1/agents/${fleet.client.id}/credentials`, { token, body: {} });
+    const headers = { origin: server.url, cookie: cookies.operator };
+    const page = await submit(server, `users/${fleet.user.id}/tokens/${credential.id}/revoke`, {}, headers);
+    assert.match(await page.text(), new RegExp(`still work: ${key.credential.id}`));
+  });
+
   test("a session outlasts a restart, and ends after twelve hours", async () => {
     await server.kill();
     await server.startAgain();

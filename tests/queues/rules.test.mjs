@@ -253,6 +253,28 @@ describe("rules", () => {
     assert.equal((await rules.use("one", turn.conversation_id)).open, 2);
   });
 
+  test("warn if a new per tag grants a budget again", async () => {
+    const budget = { use: { cost: 5 }, every: "month", then: "fail" };
+    const { rules } = await ruled({ budget });
+    assert.match((await rules.set("budget", { ...budget, per: "org" })).warnings[0], /no longer counts/);
+    assert.equal((await rules.set("budget", { ...budget, per: "org" })).warnings, undefined);
+  });
+
+  test("warn a seller that they do not pause the orders of other owners", async () => {
+    const [{ fleet, rules }, buyers] = [await ruled({}), await world.fleet()];
+    const order = { capability: fleet.capability, provider_agent_id: (await fleet.agent()).id };
+    const pause = async (capability) => (await rules.set("pause", { match: { capability }, running: 0 })).warnings;
+    await fleet.give(order);
+    assert.equal(await pause(fleet.capability), undefined);
+
+    await buyers.give(order);
+    assert.match((await pause(fleet.capability))[0], /other owners/);
+    assert.equal(await pause("another"), undefined);
+    const headers = { cookie: await cookieOf(world.server, fleet.owner.token), origin: world.server.url };
+    const page = await submit(world.server, "rules/pause", { capability: fleet.capability }, headers);
+    assert.match(await page.text(), /other owners/);
+  });
+
   test("are refused if they would not do what they say", async () => {
     const { rules } = await ruled({});
     assertRefused(await rules.ask("PUT", "a", { use: { tasks: 1 } }), 422, "VALIDATION_ERROR", { field: "every_ms" });

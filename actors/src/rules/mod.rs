@@ -22,6 +22,8 @@ pub struct RuleService {
 }
 
 impl RuleService {
+    /// Creates or replaces a rule. The view also warns if the change resets the rule's usage, or if
+    /// other owners' tasks bypass the rule.
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
         let rule = rule.validated()?;
@@ -37,6 +39,16 @@ impl RuleService {
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
 
+        let mut warnings = Vec::from_iter(
+            stored
+                .as_ref()
+                .and_then(|stored| rule.reset_warning(stored)),
+        );
+        if rule.seems_to_limit_orders() {
+            let ordered = self.context.store.capabilities_ordered_from(owner).await?;
+            warnings.extend(rule.orders_warning(&ordered));
+        }
+
         // Skip the write if the rule is unchanged. That is common, because programs declare their
         // rules at every start. A write is expensive, because every node must then repeat its next
         // queue transaction with the new rules.
@@ -45,7 +57,9 @@ impl RuleService {
                 .await?;
         }
 
-        self.view_rule(owner, (name, rule), None).await
+        let mut view = self.view_rule(owner, (name, rule), None).await?;
+        view.warnings.append(&mut warnings);
+        Ok(view)
     }
 
     pub async fn delete(&self, owner: UserId, name: String) -> Result<(), Refusal> {

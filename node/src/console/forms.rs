@@ -21,7 +21,7 @@ use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde_json::{Value, json};
 
 use super::session::{self, ConsoleSession};
-use super::{bulk, chat, error_page, oidc, refunds, render_page, rules, task};
+use super::{bulk, chat, error_page, oidc, refunds, render_page, revocation, rules, task};
 use crate::app::App;
 use crate::audit::{AuditChange, created_id};
 use crate::http::api_response::{ApiRejection, ApiResponse};
@@ -139,7 +139,17 @@ async fn apply_change(
             .await?;
         }
         ["bulk"] => return Box::pin(bulk::run_action(&app, &administrator, form)).await,
-        ["rules", verb] => Box::pin(rules::change(&app, &administrator, verb, form)).await?,
+        ["rules", verb] => {
+            let warnings = Box::pin(rules::change(&app, &administrator, verb, form)).await?;
+            let title = "What the pause does not cover";
+            return Ok(page_with_remainders(
+                &app,
+                &administrator,
+                title,
+                &warnings,
+                form,
+            ));
+        }
         ["schedules", id, verb] => Box::pin(change_schedule(app, administrator, id, verb)).await?,
         ["tasks", id, "retry"] => {
             let from = form
@@ -355,13 +365,47 @@ fn page_after_erasure(
     form: &FormFields,
 ) -> Response {
     let remainders = erasure::describe_remainders(&erased.data());
+    page_with_remainders(
+        app,
+        administrator,
+        "What the deletion has left",
+        &remainders,
+        form,
+    )
+}
+
+/// Shows the keys and webhooks that a revocation has left or removed, if there are any.
+fn page_after_revocation(
+    app: &App,
+    administrator: &Administrator,
+    revoked: &ApiResponse,
+    form: &FormFields,
+) -> Response {
+    let remainders = revocation::describe_consequences(&revoked.data());
+    page_with_remainders(
+        app,
+        administrator,
+        "The credential is revoked",
+        &remainders,
+        form,
+    )
+}
+
+/// Shows what remains to be done after a change, or returns to the previous page if nothing does.
+fn page_with_remainders(
+    app: &App,
+    administrator: &Administrator,
+    title: &str,
+    remainders: &[String],
+    form: &FormFields,
+) -> Response {
     if remainders.is_empty() {
         return Redirect::to(form.return_path()).into_response();
     }
 
     let page = json!({
-        "view": "erasure-remainders",
-        "title": "What the deletion has left",
+        "view": "remainders",
+        "title": title,
         "remainders": remainders,
         "back": form.return_path(),
     });
@@ -396,13 +440,14 @@ async fn change_account(
             return Ok(show_secret(&issued.data()["api_key"]));
         }
         ["agents", id, "keys", key, "revoke"] => {
-            keys::revoke_key(
-                app,
+            let revoked = keys::revoke_key(
+                app.clone(),
                 administrator.caller_on_behalf_of(path_id(id)?),
                 IdPair(path_id(id)?, path_id(key)?),
             )
             .await?;
             administrator.audit("revoke agent key", &key);
+            return Ok(page_after_revocation(&app, &administrator, &revoked, form));
         }
         ["agents", id, "end-users", "delete"] => {
             let mut caller = administrator.caller_on_behalf_of(path_id(id)?);
@@ -474,8 +519,8 @@ async fn change_account(
         ] => {
             let ids = IdPair(path_id(id)?, path_id(token)?);
             let options = parse_body(&json!({ "derived": verb == "revoke-derived" }))?;
-            admin::revoke_token(
-                app,
+            let revoked = admin::revoke_token(
+                app.clone(),
                 as_operator()?,
                 ids,
                 extract::Params(Default::default()),
@@ -483,6 +528,7 @@ async fn change_account(
             )
             .await?;
             administrator.audit("revoke token", &token);
+            return Ok(page_after_revocation(&app, &administrator, &revoked, form));
         }
         ["users", id, status @ ("active" | "suspended")] => {
             let status = parse_body(&json!({ "status": status }))?;

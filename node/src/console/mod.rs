@@ -22,6 +22,7 @@ mod negotiations;
 mod oidc;
 mod pages;
 mod refunds;
+mod revocation;
 mod rules;
 pub mod session;
 mod step_labels;

@@ -59,12 +59,13 @@ pub async fn pauses(app: &App, administrator: &Administrator) -> Result<Value, A
     Ok(pauses.collect::<Map<_, _>>().into())
 }
 
+/// Pauses a queue or deletes a rule. Returns the warnings about a new rule.
 pub async fn change(
     app: &App,
     administrator: &Administrator,
     verb: &str,
     form: &FormFields,
-) -> Result<(), ApiRejection> {
+) -> Result<Vec<String>, ApiRejection> {
     // Only the operator may change the rules of another user.
     let is_operator = administrator.user().is_none();
     let owner = match form.field("owner") {
@@ -80,16 +81,16 @@ pub async fn change(
             let capability = normalized(capability);
             let name = format!("{PAUSE_PREFIX}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));
-            app.core.rules.set(owner, name.clone(), rule).await?;
+            let view = app.core.rules.set(owner, name.clone(), rule).await?;
             administrator.audit("set rule", &name);
+            Ok(view.warnings)
         }
         "delete" => {
             let name = form.0.text("name").unwrap_or_default();
             app.core.rules.delete(owner, name.into()).await?;
             administrator.audit("delete rule", &name);
+            Ok(Vec::new())
         }
-        _ => return Err(ErrorCode::RouteNotFound.into()),
+        _ => Err(ErrorCode::RouteNotFound.into()),
     }
-
-    Ok(())
 }

@@ -31,4 +31,5 @@ pub mod open_tasks;
 pub mod rule;
 pub mod rulebook;
 pub mod wait_lane;
+pub mod warnings;
 pub mod window;

@@ -185,18 +185,6 @@ impl Rule {
             .try_for_each(|name| time_zone::parse(name).map(drop))
     }
 
-    /// Returns warnings about settings of a stored rule that may not do what the owner intended.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let Err(problem) = self.check_zone(None) else {
-            return Vec::new();
-        };
-        vec![format!(
-            "The existing rule keeps its time zone, which does not follow daylight saving time. {}",
-            problem.message_or_default()
-        )]
-    }
-
     #[must_use]
     pub fn is_fair(&self) -> bool {
         self.fair == Some(true)
@@ -401,7 +389,7 @@ pub struct RuleView {
     #[schema(value_type = BTreeMap<String, Json>)]
     pub rule: Rule,
     pub in_use: RuleUse,
-    /// Warnings about a rule from an earlier release that may not behave as intended.
+    /// Warnings about a rule that may not behave as intended. Some appear only when you set the rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

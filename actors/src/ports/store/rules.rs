@@ -26,6 +26,10 @@ pub trait RuleStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<()>;
 
+    /// Returns the capabilities of open tasks that other owners have submitted to the owner's agents.
+    /// Only a sample of those agents' open tasks is examined.
+    async fn capabilities_ordered_from(&self, owner: UserId) -> StoreResult<Vec<String>>;
+
     /// Returns a rule with its current usage. A rule with a `per` tag has a separate limit for each
     /// value of that tag, such as each customer. Pass `value` to get the usage for one value
     /// instead of the total.

@@ -56,6 +56,8 @@ const SET_BYTES_MAX: usize = 1024 * 1024;
 /// The name of the rule that replaces an owner's unreadable rules. It pauses all tasks.
 const DAMAGED_RULE_NAME: &str = "damaged rules";
 
+/// How many open tasks of an owner's agents are searched for the orders of other owners.
+const ORDER_SAMPLE_SIZE: usize = 1_000;
 const BLOCKING_COUNTERS_MAX: usize = 16_384;
 
 /// This node's cached copy of the rules, and of whether any webhook exists.
@@ -369,6 +371,19 @@ pub async fn view(
     })
 }
 
+async fn capabilities_ordered_from(
+    sql: &Sql<'_>,
+    owner: UserId,
+) -> Result<Vec<String>, SqlFailure> {
+    let query = "SELECT DISTINCT capability FROM (
+            SELECT capability, client_owner FROM tasks INDEXED BY tasks_by_provider_status
+            WHERE provider = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?1)) AND status IN ('pending', 'in_progress')
+            LIMIT ?2
+        ) sampled WHERE client_owner IS NULL OR client_owner <> ?1";
+    sql.many(query, &values![owner, ORDER_SAMPLE_SIZE], |row| row.take())
+        .await
+}
+
 impl SqlStore {
     /// Like `write`, but for a transaction that creates `task` outside a batch. It enforces the
     /// rules' limits on open tasks.
@@ -449,6 +464,13 @@ impl RuleStore for SqlStore {
             now,
             &statements,
         )))
+        .await
+    }
+
+    async fn capabilities_ordered_from(&self, owner: UserId) -> StoreResult<Vec<String>> {
+        self.read(transaction!(
+            |sql| capabilities_ordered_from(sql, owner).await
+        ))
         .await
     }
 
