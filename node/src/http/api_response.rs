@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use muster_actors::ports::store::erasure::IdentifyingRecord;
-use muster_actors::ports::store::{ResultPage, StoreError};
+use muster_actors::ports::store::{COUNTED_MAX, ResultPage, StoreError};
 use muster_protocol::agents::protocol_version::Deprecation;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
@@ -74,6 +74,10 @@ pub struct Pagination {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub total_is_upper_bound: bool,
+    /// Present if the server stopped counting at `total_count`, so that the list may be longer.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub total_is_lower_bound: bool,
     /// Present if a node of the cluster did not respond, so that the list lacks that node's live data.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -122,12 +126,21 @@ impl ApiResponse {
 
     /// 200 with one page of a list.
     pub fn page<T, V: Serialize>(page: &ResultPage<T>, view: impl Fn(&T) -> V) -> ApiResult {
+        Self::counted_page(page, view, page.total == COUNTED_MAX)
+    }
+
+    fn counted_page<T, V: Serialize>(
+        page: &ResultPage<T>,
+        view: impl Fn(&T) -> V,
+        total_is_lower_bound: bool,
+    ) -> ApiResult {
         let items: Vec<V> = page.items.iter().map(view).collect();
         let pagination = Pagination {
             total_count: page.total,
             cursor: page.next.map(crate::http::api_response::encode_cursor),
             has_more: page.next.is_some(),
             total_is_upper_bound: false,
+            total_is_lower_bound,
             omits_nodes: false,
         };
 
@@ -152,13 +165,14 @@ impl ApiResponse {
         let end = skipped.saturating_add(limit);
         let next = (total > end).then(|| (end as u128).to_be_bytes());
         all.truncate(end);
-        Self::page(
+        Self::counted_page(
             &ResultPage {
                 items: all.split_off(skipped.min(total)),
                 total: total as u64,
                 next,
             },
             Json::from_value,
+            next.is_some(),
         )
     }
 
@@ -447,4 +461,31 @@ impl IntoResponse for ApiRejection {
 #[must_use]
 pub fn encode_cursor(after: [u8; 16]) -> String {
     URL_SAFE_NO_PAD.encode(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_lower_bound(response: ApiResult) -> bool {
+        let pagination = response.unwrap().content.unwrap().pagination;
+        pagination.unwrap().total_is_lower_bound
+    }
+
+    #[test]
+    fn a_total_that_was_not_counted_to_the_end_is_marked() {
+        let page_of = |total| {
+            let page = ResultPage {
+                items: vec![1],
+                total,
+                next: None,
+            };
+            ApiResponse::page(&page, |item| *item)
+        };
+        assert!(is_lower_bound(page_of(COUNTED_MAX)));
+        assert!(!is_lower_bound(page_of(COUNTED_MAX - 1)));
+
+        assert!(is_lower_bound(ApiResponse::ranked_page(vec![1, 2], 0, 1)));
+        assert!(!is_lower_bound(ApiResponse::ranked_page(vec![1, 2], 1, 1)));
+    }
 }
