@@ -344,6 +344,15 @@ describe("schedules", () => {
     assert.deepEqual(await warningsOf(fleet, third), ["budget_not_inherited"]);
   });
 
+  test("a backend is warned if it replaces the schedule of another conversation", async () => {
+    const { schedules } = await chatting();
+    const remind = async (conversation, text) =>
+      (await schedules.set("reminder", { conversation, after_ms: DAY_MS, task: { input: { text } } })).warnings;
+
+    assert.deepEqual([await remind("first", "a"), await remind("first", "b")], [undefined, undefined]);
+    assert.match((await remind("second", "b"))[0], /another conversation/);
+  });
+
   test("a worker is warned if it replaces a pending reminder with another one, except in a debounce", async () => {
     const { fleet, schedules } = await chatting();
     const worker = await fleet.worker();

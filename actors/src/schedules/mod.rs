@@ -76,6 +76,18 @@ pub struct Declarer<'a> {
     pub declaring_task: Option<(TaskId, Tags)>,
 }
 
+/// Returns a warning if a declaration removes the remaining runs of another conversation. An end
+/// user's conversations share the names of schedules, which the caller may not expect.
+fn other_conversation_warning(replaced: &Schedule, declared: &Schedule) -> Option<String> {
+    replaced.next_time?;
+    let earlier = replaced.definition.conversation.as_ref()?;
+    (declared.definition.conversation.as_ref() != Some(earlier)).then(|| {
+        "This schedule has replaced a schedule of another conversation, whose remaining runs will not \
+         happen. To keep both, give each schedule its own name."
+            .to_owned()
+    })
+}
+
 impl Schedules {
     fn store(&self) -> &dyn Store {
         self.context.store.as_ref()
@@ -100,7 +112,7 @@ impl Schedules {
             found => Some(found?),
         };
 
-        let warnings = request
+        let mut warnings = request
             .correct_legacy_timing(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
         let (definition, task) =
             request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
@@ -123,6 +135,12 @@ impl Schedules {
         }
 
         let schedule = Schedule::new(owner, name, definition, now)?;
+        // A worker's task gets the warning `schedule_replaced` instead.
+        if declaring_task.is_none()
+            && let Some(stored) = &stored
+        {
+            warnings.extend(other_conversation_warning(stored, &schedule));
+        }
 
         // A node of an older release would neither fire the schedule nor erase it.
         let feature = if task.has_price_limit() {

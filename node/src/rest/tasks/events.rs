@@ -5,6 +5,8 @@
 //! A task's *client* is the agent that submitted it, and its *descendants* are the tasks that it
 //! started, directly or indirectly. A tag is a label on a task, such as `order=42`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use axum::Extension;
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
@@ -172,7 +174,7 @@ pub async fn callback_url(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    PublicAddress(base): PublicAddress,
+    address: PublicAddress,
     Body(request): Body<CallbackUrlRequest>,
 ) -> ApiResult {
     let secret = Box::pin(app.core.tasks.events.callback_secret(
@@ -181,8 +183,25 @@ pub async fn callback_url(
         request.name,
     ))
     .await?;
-    let url = format!("{base}/api/v1/callbacks/{secret}");
+
+    if app.config.http.public_url.is_none() {
+        warn_once_if_private(&address);
+    }
+    let url = format!("{}/api/v1/callbacks/{secret}", address.0);
     ApiResponse::ok(&CallbackUrl { url: url.into() })
+}
+
+/// Logs the first callback URL of this process that a service on the internet could not call. The task
+/// gets no warning, because its service may be on the same network.
+fn warn_once_if_private(address: &PublicAddress) {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    if address.is_private() && !HAS_WARNED.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            address = address.0,
+            "a task has received a callback URL that only its own network can reach. If a service outside \
+             that network must call back, set http.public_url"
+        );
+    }
 }
 
 /// The response to a callback.
