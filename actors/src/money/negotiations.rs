@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::handlers::ON_OFFER_FIXED;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
@@ -32,7 +33,9 @@ use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
 use muster_protocol::money::negotiation::agreement_status::{AgreementStatusView, AgreementUse};
 use muster_protocol::money::negotiation::request::{AcceptRequest, OpenNegotiationRequest};
-use muster_protocol::money::negotiation::routing::{default_agreement_ms, reason_for_no_answer};
+use muster_protocol::money::negotiation::routing::{
+    default_agreement_ms, reason_for_no_answer, route_offer,
+};
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
     NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
@@ -55,6 +58,10 @@ use crate::ports::store::{
 use crate::presence::online::OnlineTracker;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
+
+const ANSWERED_BY_LIBRARY: &str = "the negotiation has already ended. Your agent's worker has the handler \
+    `on:offer:*`, which may have answered first. To answer offers with your own code, set the agent's \
+    `pricing_model` to `hybrid` or `auction`";
 
 /// How soon to try again if an agent has too many open negotiations. One can end at any time.
 const OPEN_NEGOTIATIONS_RETRY_MS: u64 = 5_000;
@@ -354,7 +361,39 @@ impl Negotiations {
         id: NegotiationId,
         command: NegotiationCommand,
     ) -> Result<NegotiationOutcome, Refusal> {
-        self.sessions.execute(id, command).await
+        let actor = match &command {
+            NegotiationCommand::Offer { by, .. }
+            | NegotiationCommand::Accept { by, .. }
+            | NegotiationCommand::Reject { by, .. } => Some(*by),
+            NegotiationCommand::Expire => None,
+        };
+
+        let mut result = self.sessions.execute(id, command).await;
+        if let (Err(refusal), Some(actor)) = (&mut result, actor)
+            && refusal.code == ErrorCode::SessionNotOpen
+            && Box::pin(self.has_fixed_price_handler(id, actor)).await == Ok(true)
+        {
+            refusal.message = Some(ANSWERED_BY_LIBRARY.into());
+        }
+        result
+    }
+
+    /// Returns whether the agent is the negotiation's seller, and its offers go to the handler that a
+    /// library adds for fixed prices. That handler competes with any code of the seller's own.
+    async fn has_fixed_price_handler(
+        &self,
+        id: NegotiationId,
+        agent: AgentId,
+    ) -> StoreResult<bool> {
+        let negotiation = self.stored(id).await?;
+        if negotiation.provider.agent != agent {
+            return Ok(false);
+        }
+
+        let seller = self.context.store.agent(agent).await?;
+        let capability = agreed_capability(&negotiation.terms);
+        let route = route_offer(&seller, capability.as_deref());
+        Ok(route.is_some_and(|route| route.handler == ON_OFFER_FIXED))
     }
 
     /// Accepts the other side's offer. Returns the negotiation and its agreement.

@@ -1,7 +1,9 @@
 // Prices in discovery, and the terms of accepted orders and of agreements. Each case gets a new `Market`.
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import { offer, sha256 } from "../../harness/negotiations.mjs";
 import { assertRefused } from "../../harness/rest.mjs";
 import { until } from "../../harness/server.mjs";
 import { record } from "../../harness/step-records.mjs";
@@ -25,7 +27,49 @@ async function finds(market, filters, show, expected) {
   }
 }
 
+async function openNegotiation(market, more) {
+  const id = randomUUID();
+  const request = { to_agent_id: market.seller.id, session_id: id, ...offer(id, market.planner, 1, "1", sha256("{}")) };
+  await market.ok(market.planner, "POST /negotiations", { ...request, ...more });
+  return id;
+}
+
 export const PRICE_CASES = {
+  async "an agent that is read and sent back keeps its default price, unless base_price was edited"(market) {
+    const update = (changes) => market.ok(market.seller, "PUT /agents/me", changes);
+    const pricesOf = ({ base_price, default_price }) => [base_price, default_price];
+    const agent = await setPrice(market, "9");
+    const { base_price, default_price } = agent;
+    assert.deepEqual(pricesOf(agent), ["9", "4"]);
+    assert.deepEqual(pricesOf(await update({ base_price, default_price })), ["9", "4"]);
+    assert.deepEqual(pricesOf(await update({ base_price: "5", default_price })), ["9", "5"]);
+  },
+
+  async "a seller that answers too late is told if a library's offer handler competes with it"(market) {
+    const id = await openNegotiation(market);
+    const reject = (who) => market.ask(who, `POST /negotiations/${id}/reject`);
+    await reject(market.seller);
+    assert.doesNotMatch((await reject(market.seller)).text, /pricing_model/);
+
+    await setPrice(market, "9");
+    await market.ok(market.seller, "PUT /agents/me", { handlers: { "on:offer:*": {} } });
+    assert.match((await reject(market.seller)).text, /pricing_model/);
+    assert.doesNotMatch((await reject(market.planner)).text, /pricing_model/);
+  },
+
+  async "a worker can declare that it ignores offers before it names its capabilities"(market) {
+    const { seller, sellers, planner } = market;
+    const line = await sellers.line(seller, { params: { ignores_offers: true } });
+    await line.push("work.ready", { slots: 1, capabilities: [sellers.capability] });
+
+    // Another node may need a moment to learn of the worker.
+    const { task } = await market.plan();
+    await until("an offer is rejected at once", async () => {
+      const id = await openNegotiation(market, { waiting_task_id: task.id });
+      return (await market.ok(planner, `GET /negotiations/${id}`)).status === "rejected";
+    });
+  },
+
   async "a search filters, sorts and reports by the price of its capability, online and offline"(market) {
     const { seller, sellers, planner, buyers } = market;
     const { capability } = sellers;

@@ -38,7 +38,8 @@ pub struct AgentChannel {
     worker_state: Option<Box<work::WorkerJoinState>>,
     _presence_watch: WatchGuard,
     online_guard: OnlineGuard,
-    /// Whether the client has joined as a worker that never responds to `negotiation_started`.
+    /// Whether the client has declared that it never responds to `negotiation_started`. This takes
+    /// effect once the client has named its capabilities, when it joins or in `work.ready`.
     ignores_offers: bool,
 }
 
@@ -49,15 +50,18 @@ struct JoinPayload {
     ignores_offers: bool,
 }
 
+impl JoinPayload {
+    /// Phoenix accepts any join payload, so a payload of another shape is ignored.
+    fn parse(payload: &OwnedPayload) -> Self {
+        let json = payload.json().ok();
+        json.and_then(|json| parse_object(json.as_str()).ok())
+            .unwrap_or_default()
+    }
+}
+
 /// Returns the role of a joining connection. A worker can name its capabilities when it joins, so
 /// that its agent does not appear online for the others until `work.ready` arrives.
-fn role_at_join(payload: &OwnedPayload, limits: &Limits) -> Result<ConnectionRole, Refusal> {
-    // Phoenix accepts any join payload, so a payload of another shape is ignored.
-    let parsed = payload
-        .json()
-        .ok()
-        .and_then(|json| parse_object::<JoinPayload>(json.as_str()).ok())
-        .unwrap_or_default();
+fn role_at_join(parsed: JoinPayload, limits: &Limits) -> Result<ConnectionRole, Refusal> {
     let Some(capabilities) = parsed.worker_capabilities else {
         return Ok(ConnectionRole::Provider);
     };
@@ -98,9 +102,10 @@ impl AgentChannel {
             reference,
         } = push;
         let core = &socket.core;
-        let role = role_at_join(payload, &core.limits)?;
+        let parsed = JoinPayload::parse(payload);
+        let ignores_offers = parsed.ignores_offers;
+        let role = role_at_join(parsed, &core.limits)?;
         let events_since = events_since(payload)?;
-        let ignores_offers = role.ignores_offers();
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
         // The agent may have missed notifications while it was offline. All notifications since

@@ -428,8 +428,11 @@ pub struct AgentChanges {
     handlers: Option<HandlerChanges>,
     /// How it prices its work.
     pricing_model: Option<PricingModel>,
-    /// Base price.
+    /// Sets the default price, which applies to the capabilities that have no price of their own.
     base_price: Option<Amount>,
+    /// Also sets the default price. If you send both fields, this one counts only if `base_price` is
+    /// unchanged. You can therefore send back an agent that you have read.
+    default_price: Option<Amount>,
     /// Merged into the existing metadata; `null` removes a key.
     metadata: Option<Json>,
     /// `active`, `inactive` or `draft`. Only the operator sets other statuses.
@@ -458,11 +461,21 @@ impl AgentChanges {
             handlers: self.handlers.or(inner.handlers),
             pricing_model: self.pricing_model.or(inner.pricing_model),
             base_price: self.base_price.or(inner.base_price),
+            default_price: self.default_price.or(inner.default_price),
             metadata: self.metadata.or(inner.metadata),
             status: self.status.or(inner.status),
             visible_to: self.visible_to.or(inner.visible_to),
             takes_work_from: self.takes_work_from.or(inner.takes_work_from),
             agent: None,
+        }
+    }
+
+    /// Returns the default price that the changes set, if any. An agent's `base_price` shows its
+    /// highest price, which must not become the default price just because it was sent back.
+    fn new_default_price(&self, agent: &Agent) -> Option<Amount> {
+        match self.base_price {
+            Some(price) if price != agent.base_price => Some(price),
+            unchanged => self.default_price.or(unchanged),
         }
     }
 
@@ -632,6 +645,7 @@ pub async fn update(
                 None => agent.metadata.clone(),
             };
             let handlers = agent.handlers.with_changes(&handler_changes, limits)?;
+            let default_price = changes.new_default_price(&agent);
             Ok(Agent {
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
                 capabilities: changes.resulting_capabilities(&agent, limits)?,
@@ -644,7 +658,7 @@ pub async fn update(
                     .clone()
                     .unwrap_or_else(|| agent.takes_work_from.clone()),
                 metadata,
-                ..agent.with_prices(changes.base_price, handlers)
+                ..agent.with_prices(default_price, handlers)
             })
         })
         .await?;

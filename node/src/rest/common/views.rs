@@ -27,7 +27,11 @@ pub struct AgentView {
     pub owner_user_id: Option<UserId>,
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
+    /// The highest of the agent's prices.
     pub base_price: Amount,
+    /// The price of the capabilities that have no price of their own. Absent if it equals `base_price`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_price: Option<Amount>,
     /// The price of each capability.
     pub prices: Vec<CapabilityPrice>,
     /// The handlers that the agent's workers declared, with options such as the price.
@@ -65,6 +69,7 @@ impl AgentView {
             capabilities: agent.capabilities.clone(),
             pricing_model: agent.pricing_model,
             base_price: agent.base_price,
+            default_price: agent.own_base_price,
             prices: agent.prices(),
             handlers: Some(agent.handlers.clone())
                 .filter(|handlers| *handlers != Handlers::default()),
