@@ -47,6 +47,20 @@ describe("threads in a Rust worker", { concurrency: 3 }, () => {
     assert.deepEqual(await warningsAfter("error sending request: operation timed out"), ["cleanup_started_early"]);
   });
 
+  test("a thread that runs on after the timeout of its step or handler is reported", async (t) => {
+    const project = await withWorker(t, { timeoutMs: 3_000 });
+    const stuck = onThread(["blockUntil", "never"]);
+    const timed = (...script) => ["stepWith", { name: "print", timeoutMs: 300 }, script];
+    async function warningsFor(script) {
+      const task = await project.submit(script, { tries_max: 1 });
+      await failureOf(task);
+      return warningsOf(task);
+    }
+
+    const scripts = [[timed(stuck)], [step("print", stuck)], [timed(["gate", "never"])]];
+    assert.deepEqual(await Promise.all(scripts.map(warningsFor)), [["step_still_running"], ["step_still_running"], []]);
+  });
+
   test("a thread that outlives its step cannot write into the answer", async (t) => {
     const project = await withWorker(t);
     const late = onThread(BEGAN, ["blockUntil", "thread"], ["try", [["write", "late"]]], ["note", "tried"]);

@@ -173,6 +173,9 @@ impl Error {
 
     /// Runs the step or handler again after a delay, without counting toward the retry limit. For
     /// example, use this error when a model provider reports a rate limit.
+    ///
+    /// The delay extends the task's default deadline. Only a deadline that the client has set limits
+    /// the repetitions.
     #[must_use]
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {

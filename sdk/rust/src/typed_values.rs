@@ -161,9 +161,12 @@ pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<(T, FieldMisma
     let is_message = is_message(input);
     if is_message {
         let chat: ChatInput = view(input);
-        let mut parts = chat.message.parts.into_iter();
-        if let Some(part) = parts.find(|part| PartView::new(part).kind == "data") {
-            return decode(&into_record::<DataPart>(part).data);
+        let parts = chat.message.parts.into_iter();
+        let mut data_parts = parts.filter(|part| PartView::new(part).kind == "data");
+        if let Some(part) = data_parts.next() {
+            let (decoded, mut mismatch) = decode(&into_record::<DataPart>(part).data)?;
+            mismatch.has_more_data_parts = data_parts.next().is_some();
+            return Ok((decoded, mismatch));
         }
     } else if !is_text(input) {
         return decode(input);

@@ -26,6 +26,8 @@ pub struct FieldMismatch {
     /// Maps the path of each misspelt nested field, such as `items[].euro`, to the path that was
     /// meant.
     pub misspelt: BTreeMap<String, String>,
+    /// Whether the message has further `data` parts after the one that contains the input.
+    pub has_more_data_parts: bool,
 }
 
 impl FieldMismatch {

@@ -92,3 +92,15 @@ fn a_nested_field_is_misspelt_only_if_it_resembles_an_absent_one() {
     let paths: Vec<String> = mismatch.misspelt.into_keys().collect();
     assert_eq!(paths, ["lines[].eruos", "lines[].euro"]);
 }
+
+#[test]
+fn a_second_data_part_is_noticed() {
+    let part = json!({ "type": "data", "data": { "text": "a" } });
+    let has_more = |parts: Value| {
+        let (_, mismatch) =
+            decode_input::<Note>(&json!({ "message": { "parts": parts } })).unwrap();
+        mismatch.has_more_data_parts
+    };
+    assert!(has_more(json!([part, part])));
+    assert!(!has_more(json!([{ "type": "text", "text": "b" }, part])));
+}

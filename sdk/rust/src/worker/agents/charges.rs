@@ -68,7 +68,7 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     // An agent that charges itself pays nothing. The charge is still recorded, because a different
     // agent may take over the task and replay the handler. Without the record, that agent would
     // charge the client for real.
-    let is_free = task.client() == attempt.agent.id;
+    let is_free = attempt.task.client_agent_id == attempt.agent.id;
     let up_to = if is_free {
         None
     } else {

@@ -5,6 +5,8 @@
 //! (a replay), it gets the saved result and does not repeat the request. The result is looked up by
 //! a hash of the request's arguments.
 
+use std::sync::atomic::Ordering;
+
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -39,6 +41,7 @@ impl Task {
     /// The id of the agent that submitted the task and pays for it.
     #[must_use]
     pub fn client(&self) -> &str {
+        self.0.has_read_client.store(true, Ordering::Relaxed);
         &self.0.task.client_agent_id
     }
 

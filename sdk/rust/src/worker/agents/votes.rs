@@ -8,11 +8,13 @@ use serde_json::{Value, json};
 
 use super::methods::deal_event;
 use crate::client::tasks::targets::is_id;
-use crate::client::transport::api::Api;
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
 use crate::time::milliseconds;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::strangers::is_stranger;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::{Handler, Task};
@@ -39,6 +41,8 @@ struct TeamName {
     id: String,
     #[serde(default, deserialize_with = "or_default")]
     name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    owner_agent_id: String,
 }
 
 /// The input of the task that asks a member to vote.
@@ -124,7 +128,10 @@ impl Vote {
 
     async fn open(&self) -> Result<String> {
         let api = &self.task.0.api;
-        let path = format!("/api/v1/teams/{}/votes", team_id(api, &self.team).await?);
+        let path = format!(
+            "/api/v1/teams/{}/votes",
+            team_id(&self.task.0, &self.team).await?
+        );
         let request = json!({
             "question": self.question,
             "options": self.options,
@@ -148,16 +155,21 @@ impl IntoFuture for Vote {
     }
 }
 
-async fn team_id(api: &Api, name: &str) -> Result<String> {
+async fn team_id(attempt: &Attempt, name: &str) -> Result<String> {
     if is_id(name) {
         return Ok(name.to_owned());
     }
 
-    let listed = api.list("/api/v1/teams?limit=100").await?;
+    let listed = attempt.api.list("/api/v1/teams?limit=100").await?;
     let mut teams: Vec<TeamName> = parse_response("the list of teams", listed.into())?;
     teams.retain(|team| team.name == name);
     match &teams[..] {
-        [team] => Ok(team.id.clone()),
+        [team] => {
+            if is_stranger(attempt, &team.owner_agent_id).await {
+                attempt.warn(&Warning::team_of_other_owner(name))?;
+            }
+            Ok(team.id.clone())
+        }
         [] => Err(Error::coded(
             "not_found",
             format!(
@@ -187,7 +199,16 @@ pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
     let casting = async {
         match task.0.api.post(&path, &json!({ "option": option })).await {
             // The vote has already closed. An earlier attempt may have cast this same ballot.
-            Err(error) if error.code() == Some("not_found") => Ok(()),
+            Err(error) if error.code() == Some("not_found") => {
+                if !abstains {
+                    (task.0.log)(&format!(
+                        "task {}: The vote has closed, so this ballot does not count, unless an earlier \
+                         try has cast it.",
+                        task.id()
+                    ));
+                }
+                Ok(())
+            }
             // An older server knows no abstentions, and waits until the vote's timeout.
             Err(error) if abstains && error.code() == Some("invalid_payload") => Ok(()),
             cast => cast.map(drop),

@@ -92,6 +92,10 @@ pub struct AssignedTask {
     #[serde(default, deserialize_with = "or_default")]
     pub is_instruction: bool,
     #[serde(default, deserialize_with = "or_default")]
+    pub parent_task_id: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub created_at: String,
+    #[serde(default, deserialize_with = "or_default")]
     pub updated_at: String,
     /// The id of the task that this task retries.
     #[serde(default, deserialize_with = "or_default")]

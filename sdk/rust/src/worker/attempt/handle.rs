@@ -11,6 +11,7 @@
 //! the handler itself (`ROOT`) or one of its running operations, such as a step or a sleep.
 
 use std::future::{pending, poll_fn};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -103,6 +104,10 @@ pub struct Attempt {
     /// Whether another worker ran the previous attempt, or the conversation's previous task.
     pub has_moved: bool,
     pub has_earlier_output: bool,
+    /// Whether the handler has read the task's end user or claims.
+    pub has_read_user: AtomicBool,
+    /// Whether the handler has read which agent submitted the task.
+    pub has_read_client: AtomicBool,
     /// Whether each step must check the budget with the server before it begins.
     pub has_budget: bool,
     /// Until this time, the budget check can be skipped. See [`BUDGET_CHECK_VALID_FOR`].
@@ -162,6 +167,8 @@ impl Attempt {
             number,
             has_moved: options.moved,
             has_earlier_output: options.last_seq != Some(0),
+            has_read_user: AtomicBool::new(false),
+            has_read_client: AtomicBool::new(false),
             has_budget: options.check_budget,
             within_budget_until: options
                 .is_within_budget
@@ -358,13 +365,19 @@ impl Attempt {
         Ok(())
     }
 
-    /// Warns if an unknown field of the input may be a misspelt optional field.
+    /// Warns if an unknown field of the input may be a misspelt optional field, or if a part of the
+    /// message is left out of the input.
     pub fn warn_of_ignored_fields(&self, mismatch: &FieldMismatch) -> Result {
         let FieldMismatch {
             unknown,
             absent,
             misspelt,
+            has_more_data_parts,
         } = mismatch;
+        if *has_more_data_parts {
+            self.warn(&Warning::data_parts_ignored())?;
+        }
+
         if !unknown.is_empty() && !absent.is_empty() {
             self.warn(&Warning::input_field_ignored(unknown, absent))?;
         }

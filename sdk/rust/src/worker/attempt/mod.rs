@@ -1,8 +1,10 @@
 //! One attempt at a task: the server's assignment, and the state that the handler shares with the
 //! rest of the worker. Start with `handle`.
 
+pub mod abandoned_calls;
 pub mod assignment;
 pub mod children;
+pub mod endless_retries;
 pub mod event_queues;
 pub mod handle;
 pub mod interruptions;
@@ -13,4 +15,6 @@ pub mod stalls;
 pub mod state;
 pub mod step_restarts;
 pub mod stop_reason;
+pub mod strangers;
+pub mod unstopped_steps;
 pub mod warnings;

@@ -46,6 +46,9 @@ pub struct Interruptions {
     pub protected: HashSet<String>,
     /// For each blocking thread that is being awaited, the key of the scope that started it.
     pub awaited_threads: Vec<String>,
+    /// For each blocking thread of a step that has not returned, the step's key and name. This
+    /// includes the threads that nobody awaits any more.
+    pub running_threads: Vec<(String, String)>,
     /// When a step was last cut short.
     pub last_cut: Option<Instant>,
 }

@@ -16,6 +16,11 @@ const NAMES_MAX: usize = 10;
 /// The server stores no more warnings with one code.
 const PER_CODE_MAX: usize = 3;
 
+pub const STATE_NOT_KEPT: &str =
+    "keep() has no effect, because this task is not a turn of a conversation.";
+const UNSTOPPED_THREAD_REMEDY: &str = "Check `task.is_cancelled()` regularly in the step's thread, and \
+     pass its requests the step's idempotency key.";
+
 #[derive(Serialize)]
 pub struct Warning {
     code: &'static str,
@@ -137,6 +142,75 @@ impl Warning {
         );
         let remedy = "To limit a wait, race it against a sleep.";
         Self::new("option_ignored", message, remedy)
+    }
+
+    pub fn step_still_running(name: &str) -> Self {
+        let message = format!(
+            "The step '{name}' timed out but could not be stopped, so it may take effect during or after its \
+             next try."
+        );
+        Self::new("step_still_running", message, UNSTOPPED_THREAD_REMEDY)
+    }
+
+    pub fn step_outlives_attempt(name: &str) -> Self {
+        let message = format!(
+            "The handler timed out or its worker shut down, but the step '{name}' could not be stopped. It \
+             may take effect during or after its next try."
+        );
+        Self::new("step_still_running", message, UNSTOPPED_THREAD_REMEDY)
+    }
+
+    pub fn retrying_for_days() -> Self {
+        let message = "The task keeps asking to run again later, and has finished no step for a week. Each \
+             delay extends the default deadline, so the task may never end.";
+        let remedy = "Check that the cause is temporary. To limit the wait, submit the task with a deadline.";
+        Self::new("limit_restarted", message.into(), remedy)
+    }
+
+    pub fn child_left_running(name: &str) -> Self {
+        let message = format!(
+            "The handler returned without the result of its call '{name}'. That child was not cancelled."
+        );
+        let remedy = "Use `task.race`, which cancels the losing children. Use `task.start` for a child \
+             that should keep running.";
+        Self::new("child_left_running", message, remedy)
+    }
+
+    pub fn state_not_kept() -> Self {
+        let remedy =
+            "Return the value to a turn and keep it there, or save it in your own database.";
+        Self::new("option_ignored", STATE_NOT_KEPT.into(), remedy)
+    }
+
+    pub fn data_parts_ignored() -> Self {
+        let message =
+            "The message has several `data` parts, and the typed input contains only the first.";
+        let remedy = "Send one `data` part in each message.";
+        Self::new("input_field_ignored", message.into(), remedy)
+    }
+
+    pub fn message_never_read() -> Self {
+        let message =
+            "The task received a steering message, but the handler returned without reading it.";
+        let remedy = "Use a conversation, where such a message becomes the next turn, or read \
+             `task.messages` before returning.";
+        Self::new("message_unread", message.into(), remedy)
+    }
+
+    pub fn user_of_other_owner() -> Self {
+        let message = "The handler read `user` or `claims`, but not `client`. Another owner's agent \
+             submitted the task, and can choose those values freely.";
+        let remedy =
+            "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.";
+        Self::new("user_of_other_owner", message.into(), remedy)
+    }
+
+    pub fn team_of_other_owner(name: &str) -> Self {
+        let message = format!(
+            "The vote goes to the team '{name}', which another owner's agent seems to have created."
+        );
+        let remedy = "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.";
+        Self::new("question_for_other_owner", message, remedy)
     }
 
     pub fn race_uncertain(branch: &str) -> Self {

@@ -15,6 +15,7 @@ use crate::json::{or_default, text};
 use crate::time::parse_timestamp_ms;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::outcomes::MessageListener;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::records::RecordKind;
 
 #[derive(Deserialize)]
@@ -24,6 +25,29 @@ struct SteeringMessage {
     content: String,
     #[serde(default, deserialize_with = "or_default")]
     inserted_at: String,
+}
+
+async fn fetch_messages(attempt: &Attempt) -> Result<Vec<SteeringMessage>> {
+    let path = task_path(attempt.id(), "/messages?steering=true");
+    parse_response("the steering messages", attempt.api.get(&path).await?)
+}
+
+/// Warns if a steering message has stayed unread. In a conversation, it becomes the next turn
+/// instead. Call this when the handler has returned.
+pub async fn warn_of_unread_messages(attempt: &Attempt) -> Result {
+    let may_have_message = attempt.state.lock().outcomes.message_notifications > 0;
+    if !may_have_message || attempt.task.conversation_id.is_some() {
+        return Ok(());
+    }
+
+    // The handler has finished, so a failed check must not fail the task.
+    let messages = fetch_messages(attempt).await.unwrap_or_default();
+    let is_read =
+        |message: &SteeringMessage| attempt.state.lock().message_ids.contains(&message.id);
+    if messages.iter().all(is_read) {
+        return Ok(());
+    }
+    attempt.warn(&Warning::message_never_read())
 }
 
 /// The messages that users send to a task while it is running. A replay first receives the messages
@@ -109,9 +133,7 @@ impl Messages {
 
     async fn record_next(&self, key: &str) -> Result {
         let attempt = &self.attempt;
-        let path = task_path(attempt.id(), "/messages?steering=true");
-        let response = attempt.unless_ended(attempt.api.get(&path)).await??;
-        let messages: Vec<SteeringMessage> = parse_response("the steering messages", response)?;
+        let messages = attempt.unless_ended(fetch_messages(attempt)).await??;
         for message in &messages {
             let id = &message.id;
             if attempt.state.lock().message_ids.contains(id) {

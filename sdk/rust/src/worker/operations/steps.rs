@@ -8,6 +8,7 @@ use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -31,9 +32,11 @@ use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
 use crate::json::replace_text;
 use crate::time::milliseconds;
+use crate::worker::attempt::endless_retries::warn_if_retrying_for_days;
 use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
 use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
 use crate::worker::attempt::step_restarts::watch_for_other_work;
+use crate::worker::attempt::unstopped_steps::warn_after_timeout;
 use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::race_clocks::StepBackoff;
@@ -389,8 +392,11 @@ impl Step {
     ) -> Result<Value> {
         let Operation { attempt, key, .. } = operation;
         let limit = self.timeout.unwrap_or(Duration::MAX);
-        let timed_out =
-            |_| Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name));
+        let has_timed_out = AtomicBool::new(false);
+        let timed_out = |_| {
+            has_timed_out.store(true, Ordering::Relaxed);
+            Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name))
+        };
         let as_json = |outcome: Result<Result<T>, Elapsed>| {
             to_json(operation, &self.name, outcome.map_err(timed_out)??)
         };
@@ -415,14 +421,21 @@ impl Step {
             () = until_interrupted(attempt, key) => return Err(ended()),
             outcome = AssertUnwindSafe(work).catch_unwind() => outcome,
         };
-        outcome.unwrap_or_else(|panic| {
+        let outcome = outcome.unwrap_or_else(|panic| {
             attempt
                 .state
                 .lock()
                 .replay
                 .record_failure(key, &Error::from_panic(&*panic), false);
             resume_unwind(panic)
-        })
+        });
+
+        // An undo waits for the step's threads, so only another try could overlap with them.
+        let may_overlap = self.undo.is_none() || self.retries != Some(0);
+        if may_overlap && has_timed_out.load(Ordering::Relaxed) {
+            Box::pin(warn_after_timeout(attempt, key)).await?;
+        }
+        outcome
     }
 
     /// Records a failed try, and returns when to try again. Returns the error if the step has no
@@ -443,6 +456,9 @@ impl Step {
 
         let blame = attempt.state.lock().replay.prepare_retry(&error, key);
         before_next_try(attempt, &blame, &error)?;
+        if error.is_retry_later() {
+            warn_if_retrying_for_days(attempt)?;
+        }
 
         let until = attempt.now_ms().saturating_add(delay_ms);
         // Output that the failed try has already streamed must be discarded before the next try.

@@ -3,6 +3,8 @@
 //!
 //! A *turn* is a task that answers one message of a conversation.
 
+use std::sync::Once;
+
 use http::Method;
 use serde_json::{Value, json};
 
@@ -10,6 +12,7 @@ use crate::client::transport::api::{percent_encoded, task_path};
 use crate::error::{Error, Result};
 use crate::json::take_field;
 use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::warnings::{STATE_NOT_KEPT, Warning};
 use crate::worker::replay::records::{ROOT, checked_depth};
 
 fn is_turn(attempt: &Attempt) -> bool {
@@ -39,6 +42,10 @@ pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
         ));
     }
     let state = checked_depth("a state", state)?;
+    if !is_turn(attempt) {
+        return report_lost_state(attempt);
+    }
+
     attempt
         .state
         .lock()
@@ -47,14 +54,28 @@ pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
     Ok(())
 }
 
+/// A chat handler is often also run alone, for example in a test. Such a task gets no warning.
+fn report_lost_state(attempt: &Attempt) -> Result {
+    static LOGGED: Once = Once::new();
+
+    let task = &attempt.task;
+    if task.parent_task_id.is_some() || task.schedule.name.is_some() {
+        return attempt.warn(&Warning::state_not_kept());
+    }
+
+    LOGGED.call_once(|| {
+        let id = attempt.id();
+        (attempt.log)(&format!(
+            "task {id}: {STATE_NOT_KEPT} This is logged only once."
+        ));
+    });
+    Ok(())
+}
+
 /// Sends the saved states. Call this before completing the task, because the server applies them on
 /// completion.
 pub async fn send(attempt: &Attempt) -> Result {
     let states = std::mem::take(&mut attempt.state.lock().turn_states);
-    if !is_turn(attempt) {
-        return Ok(());
-    }
-
     for (name, state) in states {
         let mut body = json!({ "attempt": attempt.number, "name": name });
         body["state"] = state;

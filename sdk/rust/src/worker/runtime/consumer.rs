@@ -37,6 +37,7 @@ use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::stop_reason::StopReason;
 use crate::worker::operations::usage::check_budget;
 use crate::worker::replay::records::ROOT;
+use crate::worker::task::cleanup::log_if_cleanup_has_moved;
 use crate::worker::task::handle::{Handler, Task};
 
 const UPGRADE_POLL: Duration = Duration::from_secs(2);
@@ -488,6 +489,9 @@ impl Consumer {
         };
         let attempt = Arc::new(Attempt::new(services, task, task_json, options));
 
+        if self.options.sticky.is_some() {
+            log_if_cleanup_has_moved(&attempt);
+        }
         if !self.process.takes_tasks() {
             attempt.stop(StopReason::Shutdown);
         }

@@ -19,15 +19,20 @@ use tokio::time::{Instant, sleep, timeout};
 use super::process::WorkerProcess;
 use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
+use crate::worker::attempt::abandoned_calls::warn_of_abandoned_calls;
+use crate::worker::attempt::endless_retries::warn_if_retrying_for_days;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::stalls::StallWatch;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::step_restarts::restart_warnings;
 use crate::worker::attempt::stop_reason::StopReason;
+use crate::worker::attempt::strangers::warn_of_unchecked_user;
+use crate::worker::attempt::unstopped_steps::warn_before_next_attempt;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
 };
 use crate::worker::operations::going_on::{before_failing, before_next_try};
+use crate::worker::operations::messages::warn_of_unread_messages;
 use crate::worker::operations::race_order::UNPOLLED_MS_MAX;
 use crate::worker::operations::timers::extend_deadline;
 use crate::worker::operations::{handover, turn_states};
@@ -130,6 +135,14 @@ impl Supervisor<'_> {
         attempt.ended.cancel();
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
         let end = outcome.and_then(|outcome| self.conclude(outcome));
+        match end.as_ref().map(|end| &end.outcome) {
+            Ok(HandlerOutcome::Returned(Ok(_))) => {
+                warn_of_unread_messages(attempt).await?;
+                warn_of_unchecked_user(attempt).await?;
+            }
+            Ok(_) => warn_before_next_attempt(attempt).await?,
+            Err(_) => {}
+        }
         attempt.flush().await;
         end
     }
@@ -151,6 +164,7 @@ impl Supervisor<'_> {
                     // A replay that has lost output fails with that error, and not with a warning.
                     attempt.state.lock().replay.check_output(ROOT)?;
                     attempt.report_left_behind(ROOT)?;
+                    warn_of_abandoned_calls(attempt)?;
                 }
             }
             HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error)?,
@@ -177,6 +191,9 @@ impl Supervisor<'_> {
 
         if error.is_retry_later() || !(error.is_fatal() || is_exhausted) {
             before_next_try(attempt, &blame, error)?;
+        }
+        if error.is_retry_later() {
+            warn_if_retrying_for_days(attempt)?;
         }
         Ok(blame.failed.into_iter().next())
     }

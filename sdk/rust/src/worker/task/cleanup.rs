@@ -247,3 +247,14 @@ async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value
     attempt.check_running()?;
     Ok(response)
 }
+
+/// Call this for a sticky handler. Its workers may share a disk, so the task gets no warning.
+pub(crate) fn log_if_cleanup_has_moved(attempt: &Attempt) {
+    if attempt.has_moved && attempt.task.outcome.task_id.is_some() {
+        (attempt.log)(&format!(
+            "task {}: This sticky cleanup has moved to another worker, so it cannot remove files from the \
+             previous worker's disk.",
+            attempt.id()
+        ));
+    }
+}

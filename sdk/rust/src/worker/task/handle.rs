@@ -5,6 +5,7 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -99,14 +100,19 @@ impl Task {
     /// The id of the end user that the task belongs to.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
-        self.0.task.external_client.as_deref()
+        let user = self.0.task.external_client.as_deref();
+        self.0.has_read_user.fetch_or(user.is_some(), Relaxed);
+        user
     }
 
     /// The claims in the end user's token. The end user cannot forge these values, so you can use
-    /// them for authorization.
+    /// them for authorization. If other owners' agents can submit tasks to your worker, also check
+    /// [`Self::client`].
     #[must_use]
     pub fn claims(&self) -> &Value {
-        &self.0.task_json["claims"]
+        let claims = &self.0.task_json["claims"];
+        self.0.has_read_user.fetch_or(!claims.is_null(), Relaxed);
+        claims
     }
 
     /// The custom metadata that the client attached to the task.
@@ -222,7 +228,8 @@ impl Task {
     }
 
     /// Saves a JSON value that later turns of the conversation can read with `state`. A turn is a
-    /// task that answers one message. The value is stored only if this turn completes.
+    /// task that answers one message. The value is stored only if this turn completes. In a
+    /// task that is not a turn, such as the child of a turn, nothing is stored.
     pub fn keep(&self, state: impl Serialize) -> Result {
         self.keep_named("", state)
     }
