@@ -1,10 +1,14 @@
 //! Decodes text files whose encoding is uncertain. The encoding is taken from the byte order mark
 //! if there is one. Otherwise, the declared charset, UTF-8 and Windows-1252 are tried in that
-//! order.
+//! order. UTF-8 may have a few damaged characters.
 
 use std::borrow::Cow;
 
 use encoding_rs::{DecoderResult, Encoding, UTF_8, WINDOWS_1252};
+
+/// A damaged text counts as UTF-8 if it has more than this many valid non-ASCII characters for each
+/// invalid sequence.
+const VALID_PER_DAMAGED: usize = 2;
 
 fn charset_label(media_type: Option<&str>) -> Option<&str> {
     media_type?.split(';').skip(1).find_map(|parameter| {
@@ -40,6 +44,21 @@ fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_complete: bool) ->
     }
 }
 
+/// Returns whether the bytes are UTF-8 with a few damaged characters. Text in another encoding
+/// rarely has valid sequences of several bytes, so it has mostly invalid ones.
+fn is_damaged_utf8(bytes: &[u8]) -> bool {
+    let mut valid = 0_usize;
+    let mut invalid = 0_usize;
+    for character in String::from_utf8_lossy(bytes).chars() {
+        if character == char::REPLACEMENT_CHARACTER {
+            invalid += 1;
+        } else if !character.is_ascii() {
+            valid += 1;
+        }
+    }
+    valid > invalid * VALID_PER_DAMAGED
+}
+
 /// Detects the encoding of a text. If `is_complete` is false, `bytes` is only the start of the text
 /// and may end in the middle of a character.
 ///
@@ -61,6 +80,7 @@ pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'st
     let mut candidates = preferred.into_iter().chain([UTF_8]);
     candidates
         .find(|&encoding| is_valid(encoding, bytes, is_complete))
+        .or_else(|| is_damaged_utf8(bytes).then_some(UTF_8))
         .unwrap_or(WINDOWS_1252)
 }
 
@@ -91,5 +111,12 @@ mod tests {
         let media_type = Some("text/csv; charset=shift_jis");
         assert_eq!(detect(&long, media_type, false).name(), "Shift_JIS");
         assert_eq!(detect(&long, media_type, true), WINDOWS_1252);
+    }
+
+    #[test]
+    fn a_damaged_character_does_not_change_the_encoding_of_the_others() {
+        let damaged = ["Größe in €".as_bytes(), b"\xC3"].concat();
+        assert_eq!(decode(&damaged, None), "Größe in €\u{fffd}");
+        assert_eq!(decode(b"Gr\xF6\xDFe \xC3\xA9", None), "Größe Ã©");
     }
 }

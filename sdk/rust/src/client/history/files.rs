@@ -309,7 +309,7 @@ pub fn is_meant_for_model(part: &Value) -> bool {
 }
 
 /// Replaces base64 files in a tool's output with text. A model cannot read base64, and each
-/// character costs tokens.
+/// character costs tokens. The current task gets a warning if the model misses a file.
 pub(super) fn without_files(output: &Value) -> Value {
     match output {
         Value::Array(items) => Value::Array(items.iter().map(without_files).collect()),
@@ -347,9 +347,10 @@ fn encoded_as_text(encoded: &str, media_type: &str) -> Option<Value> {
         return None;
     }
     let part = json!({ "url": format!("data:;base64,{encoded}"), "media_type": media_type });
-    Some(Value::String(
-        HistoryFile::from_part(&part, false).to_text(usize::MAX),
-    ))
+    let file = HistoryFile::from_part(&part, false);
+    let shown = file.to_text(usize::MAX);
+    file.report_if_left_out(&shown);
+    Some(Value::String(shown))
 }
 
 /// Returns a media type without its parameters.

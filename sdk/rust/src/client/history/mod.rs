@@ -6,6 +6,7 @@ mod exchanges;
 mod files;
 pub(crate) mod message;
 mod reasoning;
+mod system_prompts;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -76,6 +77,7 @@ impl History {
     /// history has none.
     #[must_use]
     pub fn system(&self) -> String {
+        system_prompts::note_read();
         let mut texts = Vec::new();
         for message in &self.0 {
             let is_system = matches!(message.role.as_str(), "system" | "developer");
@@ -101,6 +103,10 @@ impl History {
     #[must_use]
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = to_exchanges(&self.0, HistoryFile::is_supported_by_anthropic);
+        if exchanges.iter().any(Exchange::is_system) {
+            system_prompts::note_omitted();
+        }
+
         // Anthropic treats a final assistant message as the start of the answer, and rejects it if
         // it ends with whitespace.
         if let Some(last) = exchanges

@@ -13,6 +13,7 @@ use crate::client::history::attachments::{HistoryFiles, load_turns};
 use crate::client::transport::api::{Api, percent_encoded};
 use crate::error::Result;
 use crate::json::into_record;
+use crate::logging::log_warning;
 use crate::parts::{Turn, TurnMessage};
 
 /// A named chat that belongs to the client's agent or to an end user. Each message starts a task,
@@ -116,12 +117,25 @@ impl Conversation {
             .map(drop)
     }
 
-    /// Stops the conversation, and erases its content.
+    /// Stops the conversation, and erases its content. Logs a warning if other owners' agents keep
+    /// child tasks of its turns.
     pub async fn delete(&self) -> Result {
-        self.api
-            .request(Method::DELETE, &self.path(""), &Value::Null)
-            .await
-            .map(drop)
+        let path = self.path("");
+        let removed = self
+            .api
+            .request(Method::DELETE, &path, &Value::Null)
+            .await?;
+
+        let listed = removed["remaining_with_sellers"].as_array().into_iter();
+        let sellers: Vec<&str> = listed.flatten().filter_map(Value::as_str).collect();
+        if !sellers.is_empty() {
+            log_warning(&format!(
+                "A conversation was deleted, but other owners' agents keep child tasks that may \
+                 contain its content. Ask their owners to delete those tasks. The agents are: {}",
+                sellers.join(", ")
+            ));
+        }
+        Ok(())
     }
 
     fn path(&self, rest: &str) -> String {

@@ -18,6 +18,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use super::ignored_fields::log_ignored_fields;
 use crate::connector::is_connect_failure;
 use crate::error::{Error, Result};
 use crate::http_client::{ApiProblem, ErrorEnvelope, HttpClient};
@@ -389,7 +390,10 @@ impl Api {
                 let request = client.request(method.clone(), path, &[], body.clone())?;
                 match self.exchange_once(request).await {
                     Err(error) => self.recover(error, &mut tries).await?,
-                    envelope => return envelope,
+                    Ok((envelope, body)) => {
+                        log_ignored_fields(path, &envelope);
+                        return Ok((envelope, body));
+                    }
                 }
             }
         })

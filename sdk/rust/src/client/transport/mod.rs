@@ -3,4 +3,5 @@
 
 pub mod api;
 pub mod channel;
+mod ignored_fields;
 pub mod responses;
