@@ -9,6 +9,8 @@ import { muster } from "../harness/cli.mjs";
 import { act, Chat } from "../harness/conversations.mjs";
 import { Terminal } from "../harness/manual.mjs";
 import { Fleet } from "../harness/queues.mjs";
+import { App } from "../harness/realtime.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 import { freshDatabase, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { openGate, step } from "../libraries/lib/long-running.mjs";
@@ -24,9 +26,9 @@ const PAGE = "docs/backup.md";
 const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
 
 /** Starts a node, and returns the manual's procedures for its store. */
-async function operate(t) {
+async function operate(t, set) {
   const terminal = await Terminal.open();
-  const server = await Server.start({ dataDir: terminal.home.file("muster-data") });
+  const server = await Server.start({ dataDir: terminal.home.file("muster-data"), set });
   const open = [];
   t.after(async () => {
     for (const close of open) close();
@@ -268,11 +270,58 @@ test("a copied folder and a worker that is ahead of it are reported", { skip: ON
   await until("the worker's warning", () => /WARN.*a worker has seen writes.*mark-restored/.test(server.logs));
 });
 
-test("a restored node reminds the operator of what to repeat", async (t) => {
-  const { server, backUp, restore } = await operate(t);
+test("a restored node reports what may be repeated or missing", async (t) => {
+  const OPEN_MAX = 4;
+  const { server, fleet, backUp, restore } = await operate(t, [`queue.open_per_owner_max=${OPEN_MAX}`]);
+  const codesOf = ({ warnings = [] }) => warnings.map(({ code }) => code).filter((code) => code !== "no_worker");
+
+  // A schedule stays due while its owner's queues are full.
+  const schedules = new Schedules(fleet);
+  const blockers = await Promise.all(Array.from({ length: OPEN_MAX }, () => fleet.give()));
+  await schedules.set("billing", { after_ms: 1 });
+
+  const recipient = await fleet.agent();
+  const note = { to_agent_id: recipient.id, type: "note", payload: {} };
+  const send = () => server.ok("POST", "/api/v1/messages", { key: fleet.client.key, body: note });
+  const oldMessage = await send();
+
+  const app = await App.make(server);
+  await app.namespace("runs/", { history_messages: 100 });
+  const publish = (data) => app.call("POST", "/channels/runs/1/publish", { data });
   await backUp();
+  await publish("lost");
   await restore();
   await until("the warning", () => /WARN.*Repeat the revocations/.test(server.logs));
+
+  await t.test("a scheduled run", async () => {
+    for (const { id } of blockers) await fleet.ok(fleet.client, `POST /${id}/cancel`);
+    const overdue = await until("the run", async () => (await schedules.show("billing")).runs[0]);
+    await schedules.set("later", { cron: "@yearly" });
+    const manual = await schedules.ok("POST", "/later/run");
+    assert.deepEqual(codesOf(await fleet.show({ id: overdue.task_id })), ["store_restored"]);
+    assert.deepEqual(codesOf(await fleet.show({ id: manual.task_id })), []);
+  });
+
+  await t.test("a message for a handler", async () => {
+    const newMessage = await send();
+    await server.ok("PUT", "/api/v1/agents/me", { key: recipient.key, body: { handlers: { "on:note": {} } } });
+    assert.deepEqual(codesOf(await fleet.ok(recipient, `GET /${oldMessage.id}`)), ["store_restored"]);
+    assert.deepEqual(codesOf(await fleet.ok(recipient, `GET /${newMessage.id}`)), []);
+  });
+
+  await t.test("a realtime subscriber, also after another restart", async () => {
+    await server.kill();
+    await server.startAgain();
+    await publish("new");
+    for (const [since, recovered] of [
+      [1, false],
+      [0, true],
+    ]) {
+      const peer = await app.peer(`reader-${since}`);
+      t.after(() => peer.close());
+      assert.equal((await peer.ask({ type: "subscribe", channel: "runs/1", since })).recovered, recovered);
+    }
+  });
 });
 
 test("the restore of a plain database file says that it has no analytics", { skip: ON_POSTGRES }, async (t) => {

@@ -7,8 +7,8 @@
 //! The era changes before any store call runs on the new server. If commits of this node were lost,
 //! the store calls that were already running fail.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::time::Timestamp;
@@ -26,6 +26,8 @@ pub struct History {
     unreported_witness: Mutex<Option<&'static str>>,
     /// The newest era with a loss that this node knows to be repaired.
     repaired_era: AtomicU64,
+    /// Read once at startup, because all nodes are stopped for a restore.
+    last_recovery: OnceLock<Timestamp>,
 }
 
 impl History {
@@ -35,6 +37,7 @@ impl History {
             store,
             unreported_witness: Mutex::new(None),
             repaired_era: AtomicU64::new(0),
+            last_recovery: OnceLock::new(),
         }
     }
 
@@ -46,6 +49,20 @@ impl History {
     #[must_use]
     pub fn era(&self) -> u64 {
         self.current().era
+    }
+
+    /// Returns when a node last finished recovering from a restore. Whatever happened before that
+    /// time may be missing from the store.
+    #[must_use]
+    pub fn last_recovery(&self) -> Option<Timestamp> {
+        self.last_recovery.get().copied()
+    }
+
+    pub(crate) async fn load_last_recovery(&self) -> StoreResult<()> {
+        if let Some(time) = self.store.last_recovery().await? {
+            self.last_recovery.get_or_init(|| time);
+        }
+        Ok(())
     }
 
     /// Returns a receiver that is notified of every later change.

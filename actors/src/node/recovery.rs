@@ -32,14 +32,25 @@ const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
-    let Some(restored_at) = store.pending_restore(core.environment.now()).await? else {
-        return Ok(());
-    };
+    if let Some(restored_at) = store.pending_restore(core.environment.now()).await? {
+        recover_from_restore(core, store, restored_at).await?;
+    }
+    core.history.load_last_recovery().await
+}
 
+async fn recover_from_restore(
+    core: &Core,
+    store: &dyn Store,
+    restored_at: Timestamp,
+) -> StoreResult<()> {
     tracing::info!("the store was restored from a backup; resetting its open tasks");
     tracing::warn!(
         "the restore has undone all changes that were made after the backup. Repeat the revocations, \
          suspensions, erasures, cancellations and ledger changes that the audit log shows for that time"
+    );
+    tracing::warn!(
+        "schedules, hosted agents' timers, messages and webhook events are back in the state of the backup, \
+         so those that ran or were delivered after the backup may be repeated"
     );
     if core.files.uses_bucket() {
         tracing::warn!(
@@ -68,7 +79,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
         reset_tasks(core, &page, restored_at).await?;
     }
 
-    store.finish_restore().await?;
+    store.finish_restore(core.environment.now()).await?;
     tracing::info!(tasks, "the restored store is ready");
     Ok(())
 }

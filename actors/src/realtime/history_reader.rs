@@ -44,15 +44,18 @@ impl<'a> ChannelHistory<'a> {
             .await
     }
 
-    /// Returns the seqs that a failover cannot have reused, or `None` if that is true of all seqs.
+    /// Returns the seqs that a failover or a restore cannot have reused, or `None` if that is true
+    /// of all seqs.
     pub(super) async fn certain_seqs(
         &self,
         retention: HistoryRetention,
         stored_range: ChannelSpan,
     ) -> StoreResult<Option<CertainSeqs>> {
         let now = self.context.environment.now();
-        let database_history = self.context.history.current();
-        let Some(failover) = LossyFailover::affecting(database_history, retention, now) else {
+        let history = &self.context.history;
+        let Some(failover) =
+            LossyFailover::affecting(history.current(), history.last_recovery(), retention, now)
+        else {
             return Ok(None);
         };
 

@@ -1,9 +1,10 @@
-//! Decides which positions in a channel are still valid after a database failover.
+//! Decides which positions in a channel are still valid after a database failover or a restore.
 //!
 //! A failover can lose a channel's newest messages. The store then gives their sequence numbers
 //! (seqs) to new messages. A subscriber that had received a lost message would skip the new message
 //! with the same seq, and the seq alone does not show which of the two the subscriber has. So only
-//! the seqs of messages from before the failover are *certain*.
+//! the seqs of messages from before the failover are *certain*. A restore from a backup has the
+//! same effect.
 //!
 //! An *era* is a stretch of the database's history without a failover. Its number is the Unix time
 //! in milliseconds at which it began.
@@ -19,17 +20,19 @@ const TIMESTAMP_MARGIN_MS: i64 = 60_000;
 /// failover. After that, all such positions have expired.
 const SAVED_POSITIONS_AFFECTED_MS: i64 = 15 * 60_000;
 
-/// A failover that may have lost messages.
+/// A failover or a restore that may have lost messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LossyFailover {
     at: Timestamp,
+    is_restore: bool,
 }
 
 impl LossyFailover {
-    /// Returns the latest failover that may have lost messages. Returns `None` if there was none,
-    /// or if all messages from before it have expired.
+    /// Returns the latest failover or restore that may have lost messages. Returns `None` if there
+    /// was none, or if all messages from before it have expired.
     pub fn affecting(
         history: DatabaseHistory,
+        last_recovery: Option<Timestamp>,
         retention: HistoryRetention,
         now: Timestamp,
     ) -> Option<Self> {
@@ -39,8 +42,12 @@ impl LossyFailover {
             history.last_lossy_era
         };
 
-        let at = Timestamp::from_unix_ms(i64::try_from(era).ok()?);
-        (era != 0 && at > retention.expiry_cutoff(now)).then_some(Self { at })
+        let failed_over_at = Timestamp::from_unix_ms(i64::try_from(era).ok()?);
+        let last_failover = (era != 0).then_some(failed_over_at);
+
+        let at = last_failover.max(last_recovery)?;
+        let is_restore = last_recovery > last_failover;
+        (at > retention.expiry_cutoff(now)).then_some(Self { at, is_restore })
     }
 
     /// Returns the earliest timestamp that a message with a reused seq can have.
@@ -48,8 +55,9 @@ impl LossyFailover {
         self.at.plus_ms(-TIMESTAMP_MARGIN_MS)
     }
 
+    /// A restore affects no saved position, because the positions are restored with the messages.
     pub fn affects_saved_positions(self, now: Timestamp) -> bool {
-        now.ms_since(self.at) < SAVED_POSITIONS_AFFECTED_MS
+        !self.is_restore && now.ms_since(self.at) < SAVED_POSITIONS_AFFECTED_MS
     }
 }
 
@@ -85,7 +93,7 @@ mod tests {
                 ..DatabaseHistory::default()
             };
             let now = Timestamp::from_unix_ms(now_ms);
-            let failover = LossyFailover::affecting(history, retention, now);
+            let failover = LossyFailover::affecting(history, None, retention, now);
             assert_eq!(
                 failover.map(|failover| failover.at.unix_ms()),
                 want,

@@ -24,6 +24,7 @@ use muster_protocol::schedules::schedule::{RunOutcome, Schedule, ScheduleRun};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::restore_warnings::STORE_RESTORED;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Schedules;
@@ -267,7 +268,8 @@ impl Schedules {
                 format!("the previous task {task} was still open"),
             ),
             _ => match Box::pin(self.build_task(&schedule, key, clients)).await {
-                Ok(task) => {
+                Ok(mut task) => {
+                    self.warn_if_due_before_restore(&mut task, due_at);
                     return Ok(ScheduleFiring {
                         start: Some(RunStart::new(&schedule, due_at, task, open_task)),
                         schedule,
@@ -283,6 +285,17 @@ impl Schedules {
             schedule,
             start: None,
         })
+    }
+
+    /// A restore makes the runs since the backup due again. A manual run is due at the present time,
+    /// so it gets no warning.
+    fn warn_if_due_before_restore(&self, task: &mut Task, due_at: Timestamp) {
+        let last_recovery = self.context.history.last_recovery();
+        if last_recovery.is_some_and(|recovered_at| due_at < recovered_at) {
+            task.warn_of_restored_run();
+            let counters = &self.context.metrics.task_warnings;
+            counters.get_or_create(&[("code", STORE_RESTORED)]).inc();
+        }
     }
 
     async fn build_task(

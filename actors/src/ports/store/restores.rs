@@ -50,7 +50,11 @@ pub trait RestoreStore: Send + Sync {
     /// from the restored ones. The page is therefore always empty once any node has finished the
     /// recovery.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
-    async fn finish_restore(&self) -> StoreResult<()>;
+    /// Ends the recovery. The first node that calls this sets [`Self::last_recovery`] to `now`.
+    async fn finish_restore(&self, now: Timestamp) -> StoreResult<()>;
+    /// Returns when a node last finished recovering from a restore. Everything that the restore has
+    /// undone happened before that time.
+    async fn last_recovery(&self) -> StoreResult<Option<Timestamp>>;
 
     /// Returns what the node knows about failovers. The value changes before any call runs on a
     /// server that has taken over.

@@ -25,7 +25,9 @@ const AFTER_RESTORE_CHECKLIST: &str = "All changes made after the backup are und
   - suspend the users and agents that were suspended after the backup;
   - erase again the users, agents, end users, conversations and tasks that were erased after the backup;
   - cancel the open tasks that ended after the backup, or workers will run them again;
-  - repeat credits, debits and transfers that were made after the backup.";
+  - delete or pause the schedules that were deleted or paused after the backup;
+  - repeat credits, debits and transfers that were made after the backup.
+Scheduled runs, hosted agents' timers, messages and webhook events from after the backup may be repeated.";
 
 /// Copies the configured store into a file. Returns the message to print.
 ///

@@ -1,7 +1,8 @@
 //! Queries for recovering after the database has been restored from a backup. The row `restored_at`
 //! in the table `meta` exists from the restore until a node has finished the recovery.
 //! Likewise, the row `unrepaired_era` exists from a loss of commits until a node has raised the
-//! versions of the conversations.
+//! versions of the conversations. The row `recovered_at` is permanent, and has the time of the last
+//! recovery.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -90,8 +91,12 @@ async fn finish_repair(sql: &Sql<'_>, era: u64) -> Result<(), SqlFailure> {
 }
 
 async fn restored_at(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
+    read_time(sql, SELECT_RESTORED_AT).await
+}
+
+async fn read_time(sql: &Sql<'_>, query: &str) -> Result<Option<Timestamp>, SqlFailure> {
     let stored = sql
-        .optional(SELECT_RESTORED_AT, &[], |row| row.take::<[u8; 8]>())
+        .optional(query, &[], |row| row.take::<[u8; 8]>())
         .await?;
     Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
 }
@@ -161,10 +166,21 @@ async fn open_direct_tasks(
     })
 }
 
-async fn finish_recovery(sql: &Sql<'_>) -> Result<(), SqlFailure> {
-    sql.execute("DELETE FROM meta WHERE key = 'restored_at'", &[])
+async fn finish_recovery(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFailure> {
+    let delete = "DELETE FROM meta WHERE key = 'restored_at'";
+    if sql.execute(delete, &[]).await? == 0 {
+        return Ok(());
+    }
+
+    let upsert = "INSERT INTO meta (key, value) VALUES ('recovered_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+    sql.execute(upsert, &values![&now.unix_ms().to_be_bytes()])
         .await
         .map(drop)
+}
+
+/// Returns when a node last finished recovering from a restore.
+pub async fn last_recovery(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
+    read_time(sql, "SELECT value FROM meta WHERE key = 'recovered_at'").await
 }
 
 impl SqlStore {
@@ -271,8 +287,13 @@ impl RestoreStore for SqlStore {
             .await
     }
 
-    async fn finish_restore(&self) -> StoreResult<()> {
-        self.write(transaction!(|sql| finish_recovery(sql).await))
+    async fn finish_restore(&self, now: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| finish_recovery(sql, now).await))
+            .await
+    }
+
+    async fn last_recovery(&self) -> StoreResult<Option<Timestamp>> {
+        self.read(transaction!(|sql| last_recovery(sql).await))
             .await
     }
 

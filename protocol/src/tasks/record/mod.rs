@@ -30,6 +30,7 @@ pub mod progress;
 pub mod questions;
 pub mod queue_record;
 mod request;
+pub mod restore_warnings;
 mod retry;
 pub mod sender;
 mod side;

@@ -21,8 +21,8 @@ use muster_protocol::tasks::triggered::warn_of_restart;
 use super::{COLUMNS, read_mail};
 use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::agents;
 use crate::tables::tasks::writes;
+use crate::tables::{agents, restores};
 
 const BACKLOG_PAGE_SIZE: usize = 100;
 
@@ -86,6 +86,19 @@ pub async fn create_handler_tasks(
     recipients: &RecipientHandlers,
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
+    create_tasks(sql, messages, chain_depths, recipients, None, now).await
+}
+
+/// Works like [`create_handler_tasks`], and warns the task of each message that is older than
+/// `last_recovery`, the end of the last restore.
+async fn create_tasks(
+    sql: &Sql<'_>,
+    messages: &[&AgentMessage],
+    chain_depths: &HashMap<MessageId, u32>,
+    recipients: &RecipientHandlers,
+    last_recovery: Option<Timestamp>,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
     let sender_owners = owners_of_senders(sql, messages, recipients).await?;
 
     let mut tasks = Vec::new();
@@ -103,6 +116,9 @@ pub async fn create_handler_tasks(
                 && let Some(earlier) = earlier_task_with_steps(sql, message.id).await?
             {
                 warn_of_restart(&mut task, earlier);
+            }
+            if last_recovery.is_some_and(|recovered_at| message.inserted_at < recovered_at) {
+                task.warn_of_restored_message();
             }
 
             rows.push(Vec::from(values![
@@ -153,9 +169,22 @@ async fn create_tasks_for_backlog(
         )
         .await?;
 
+    if open_messages.is_empty() {
+        return Ok(None);
+    }
+
+    let last_recovery = restores::last_recovery(sql).await?;
     let messages: Vec<&AgentMessage> = open_messages.iter().map(|mail| &mail.message).collect();
     let recipients = RecipientHandlers::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
-    create_handler_tasks(sql, &messages, &HashMap::new(), &recipients, now).await?;
+    create_tasks(
+        sql,
+        &messages,
+        &HashMap::new(),
+        &recipients,
+        last_recovery,
+        now,
+    )
+    .await?;
     Ok(open_messages
         .get(BACKLOG_PAGE_SIZE - 1)
         .map(|mail| mail.seq))
