@@ -22,6 +22,9 @@ describe("between a buyer and a seller", () => {
   const world = onQueues();
   const rest = restAt(() => world.server);
 
+  const assertLogged = ({ id }) =>
+    until("the log names the agent", () => new RegExp(`may contain erased data.*${id}`).test(world.server.logs));
+
   /** A purchase that the seller's worker has claimed. `order` submits it, by default as a task for that worker. */
   async function purchase({ order, ...terms } = {}) {
     const [buyer, seller] = [await world.fleet(), await world.fleet()];
@@ -240,6 +243,18 @@ describe("between a buyer and a seller", () => {
       removed: true,
       remaining_with_sellers: [worker.agent.id],
     });
+    await assertLogged(worker.agent);
+  });
+
+  test("erasing a sender names the agents that keep its messages in their handlers' tasks", async () => {
+    const [sender, handler, reader] = await Promise.all([1, 2, 3].map(() => world.server.agent()));
+    await rest.ok("PUT", "/agents/me", handler, { handlers: { "on:note": {} } });
+    const send = ({ id }) => rest.ok("POST", "/messages", sender, { to_agent_id: id, type: "note", payload: { n: 1 } });
+    const [handled] = [await send(handler), await send(reader)];
+
+    assert.deepEqual((await rest.ok("DELETE", `/agents/${sender.id}`, sender)).remaining_with_sellers, [handler.id]);
+    assert.deepEqual((await rest.ok("GET", `/tasks/${handled.id}`, handler)).input, { n: 1 });
+    await assertLogged(handler);
   });
 
   const ERASURES = {

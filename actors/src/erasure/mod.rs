@@ -16,6 +16,7 @@ mod accounts;
 mod tasks;
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,8 +73,8 @@ pub struct ErasedCounts {
 pub struct ErasureReport {
     /// This is `None` if the erasure takes too long, in which case it continues in the background.
     pub counts: Option<ErasedCounts>,
-    /// Some agents of other owners that have created children of the tasks. This is `None` if the
-    /// search did not finish.
+    /// Some agents of other owners that have created children of the tasks, and some agents that have
+    /// handled an erased agent's messages. This is `None` if the search did not finish.
     pub sellers: Option<Vec<AgentId>>,
     /// This is empty unless an end user is erased.
     pub unattributed: UnattributedData,
@@ -147,6 +148,21 @@ fn unsettled_money_error(reason: &str, unsettled: &UnsettledFunds) -> Refusal {
     .with_detail("payment_channels", payment_channels)
 }
 
+/// Logs who keeps copies of erased data. A repeated request cannot find these agents again, so the
+/// list must survive a lost response. `id` says what was erased, and must not name an end user.
+pub fn log_remaining_copies(id: &dyn Display, agents: &[AgentId]) {
+    if agents.is_empty() {
+        return;
+    }
+
+    let agents: Vec<String> = agents.iter().map(AgentId::to_string).collect();
+    tracing::warn!(
+        %id,
+        agents = agents.join(","),
+        "these agents keep tasks that may contain erased data. Ask their owners to erase those tasks"
+    );
+}
+
 impl Erasure {
     pub(crate) fn new(
         core: &Arc<Core>,
@@ -186,6 +202,12 @@ impl Erasure {
             .await?;
         let revoked =
             begun.map_err(|unsettled| unsettled_money_error(MUST_SETTLE_FIRST, &unsettled))?;
+
+        let account: &(dyn Display + Sync) = match &subject {
+            ErasureSubject::User(user) => user,
+            ErasureSubject::Agent(agent) | ErasureSubject::EndUser(agent, _) => agent,
+        };
+        log_remaining_copies(account, report.sellers.as_deref().unwrap_or_default());
 
         self.core
             .agent_notifications

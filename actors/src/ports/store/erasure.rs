@@ -140,7 +140,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Returns some of the tasks with an open dispute that erasing this selection would delete.
     async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
     /// Returns some of the other owners' agents whose child tasks would outlive the erasure of this
-    /// selection.
+    /// selection. For whole accounts, it also returns the agents whose handlers got their messages.
     async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>>;
     /// Like [`Self::sellers_with_children`], for the turns of a conversation.
     async fn sellers_in_conversation(&self, id: ConversationId) -> StoreResult<Vec<AgentId>>;

@@ -42,8 +42,8 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_cleanups: Vec<TaskId>,
-    /// The agents of other owners that keep child tasks of the deleted tasks. Lists at most 1,000 agents, and is absent
-    /// if there are none.
+    /// The agents of other owners that keep child tasks of the deleted tasks, and the agents that keep a deleted agent's
+    /// messages as the input of their handlers' tasks. Lists at most 1,000 agents, and is absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
@@ -162,7 +162,7 @@ const REMAINDER_FIELDS: [(&str, &str); 9] = [
     ),
     (
         "remaining_with_sellers",
-        "These agents of other owners keep child tasks that may contain the data. Ask their owners to erase them",
+        "These agents keep tasks that may contain the data. Ask their owners to erase them",
     ),
     (
         "sellers_unknown",

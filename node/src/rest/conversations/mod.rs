@@ -20,6 +20,7 @@ use futures_util::{StreamExt, stream};
 use http::header::HeaderMap;
 use muster_actors::conversations::HistoryPageParams;
 use muster_actors::conversations::listing::ListRequest;
+use muster_actors::erasure::log_remaining_copies;
 use muster_actors::ports::store::PageRequest;
 use muster_actors::ports::store::erasure::IdentifyingRecord;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -178,13 +179,16 @@ pub async fn remove(
 ) -> ApiResult {
     let id = conversation_id(&app, &caller, &name, query.external_client)?;
     let oldest_turn = app.erasure.oldest_turn(id).await?;
-    // An end user cannot ask a seller to erase anything, and need not learn who the sellers are.
-    let sellers = match caller {
-        AccountOrEndUser::Account(_) => app.erasure.sellers_in(id).await?,
-        AccountOrEndUser::EndUser(_) => Vec::new(),
-    };
+    let mut sellers = app.erasure.sellers_in(id).await?;
     let schedules = app.core.conversations.delete(id).await?;
+    if let Some(turn) = oldest_turn {
+        log_remaining_copies(&turn, &sellers);
+    }
 
+    // An end user cannot ask a seller to erase anything, and need not learn who the sellers are.
+    if matches!(caller, AccountOrEndUser::EndUser(_)) {
+        sellers.clear();
+    }
     let response = ApiResponse::ok(&RemovedConversationResponse::new(sellers, schedules))?;
     Ok(response.with_audited_record(oldest_turn.map(IdentifyingRecord::Task)))
 }

@@ -1,7 +1,8 @@
 //! Finds what the response and the audit line of an erasure report.
 
 use muster_actors::ports::store::erasure::{
-    IdentifyingRecord, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX, TaskSelection, UnattributedData,
+    AccountId, IdentifyingRecord, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX, TaskSelection,
+    UnattributedData,
 };
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -43,7 +44,29 @@ pub async fn sellers_of_selection(
     selection: &TaskSelection,
 ) -> Result<Vec<AgentId>, SqlFailure> {
     let (condition, values) = selection_condition(selection);
-    find_sellers(sql, condition, &values).await
+    let mut sellers = find_sellers(sql, condition, &values).await?;
+
+    if let TaskSelection::OfClients(accounts) = selection {
+        sellers.extend(recipients_with_handler_tasks(sql, accounts).await?);
+        sellers.sort_unstable();
+        sellers.dedup();
+        sellers.truncate(LISTED_SELLERS_MAX);
+    }
+    Ok(sellers)
+}
+
+/// Returns some of the other agents that keep a message of these senders as the input of a handler's
+/// task. Such a task has its message's id.
+async fn recipients_with_handler_tasks(
+    sql: &Sql<'_>,
+    senders: &[AccountId],
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let query = format!(
+        "SELECT DISTINCT to_agent FROM messages WHERE from_agent = ANY(?1) AND NOT (to_agent = ANY(?1))
+            AND EXISTS (SELECT 1 FROM tasks WHERE tasks.id = messages.id) LIMIT {LISTED_SELLERS_MAX}"
+    );
+    sql.many(&query, &[Value::Ids(senders.to_vec())], |row| row.take())
+        .await
 }
 
 pub async fn sellers_of_conversation(
