@@ -404,7 +404,9 @@ async fn log_staff_with_tokens(store: &dyn Store, now: Timestamp) -> StoreResult
     }
 
     if !names.is_empty() {
+        // An operator who keeps only the audit log needs this line too.
         tracing::info!(
+            target: "muster_node::audit",
             ?names,
             "these people have staff tokens, which stay valid if you replace the operator token"
         );

@@ -89,7 +89,7 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
   });
 
   test("a key stays listed after the token that created it was revoked or has expired, and is purged", async (t) => {
-    const own = await Server.start({ set: ["drills.enabled=true"] });
+    const own = await Server.start({ set: ["drills.enabled=true", "webhooks.allow_private=127.0.0.1"] });
     t.after(() => own.end());
     const call = (method, path, token, body) => own.ok(method, `/api/v1${path}`, { token, body });
     const listedIds = async () => (await call("GET", "/admin/staff/Kim/keys", own.adminToken)).map(({ id }) => id);
@@ -108,6 +108,12 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     await call("DELETE", `${tokens}/${revoked.credential.id}`, own.adminToken);
     const keys = (await listedIds()).filter((id) => id !== expiring.credential.id);
     assert.equal(keys.length, 4);
+    const webhook = await call("POST", "/webhooks", expiring.token, { url: "http://127.0.0.1:9/" });
+
+    // The webhook outlives the token that created it.
+    await own.advanceClock(2 * DAY_MS);
+    const listed = await call("GET", "/admin/staff/Kim/keys", own.adminToken);
+    await own.ok("DELETE", listed.find(({ id }) => id === webhook.id).path, { token: own.adminToken });
 
     await own.advanceClock(33 * DAY_MS, { purge: true });
     const remaining = (await call("GET", tokens, own.adminToken)).map(({ id }) => id);

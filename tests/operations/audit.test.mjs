@@ -20,7 +20,7 @@ test("a node warns if its log level hides the audit log", async (t) => {
 });
 
 test("a starting node names the people who have staff tokens", async (t) => {
-  const node = await Server.start();
+  const node = await Server.start({ set: ["log.level=warn,muster_node::audit=info"] });
   t.after(() => node.end());
   const body = { name: "Grace", role: "viewer" };
   await node.ok("POST", "/api/v1/admin/staff-tokens", { token: node.adminToken, body });

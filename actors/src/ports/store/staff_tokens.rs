@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::staff::StaffToken;
-use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::ids::{CredentialId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::AppKey;
 
@@ -13,6 +13,8 @@ use super::{PageRequest, ResultPage, StoreResult};
 pub struct IssuedKeys {
     pub credentials: Vec<StoredCredential>,
     pub app_keys: Vec<AppKey>,
+    /// The webhooks that have outlived the credential with which they were created.
+    pub webhooks: Vec<WebhookId>,
 }
 
 #[async_trait]

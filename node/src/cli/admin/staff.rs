@@ -38,7 +38,8 @@ pub(crate) enum StaffCommand {
         #[command(flatten)]
         server: ServerArguments,
     },
-    /// List the user tokens, agent keys and app keys that a person has created, and that still work.
+    /// List the user tokens, agent keys and app keys that a person has created, and that still work. Also list the
+    /// webhooks of the person's expired keys.
     Keys {
         /// The person's name, as the audit log shows it.
         name: String,

@@ -25,12 +25,12 @@ pub struct IssuedStaffToken {
     credential: StaffToken,
 }
 
-/// A user token, agent key or app key that stems from a staff member.
+/// A user token, agent key, app key or webhook that stems from a staff member.
 #[derive(Serialize, ToSchema)]
 pub struct StaffIssuedKey {
     id: String,
     label: Option<String>,
-    /// A `DELETE` request to this path revokes the key.
+    /// A `DELETE` request to this path revokes the key, or removes the webhook.
     path: String,
 }
 
@@ -96,7 +96,8 @@ pub async fn revoke_staff_token(app: State, _: Operator, Id(id): Id<CredentialId
 
 /// Lists the user tokens, agent keys and app keys that a staff member has created, and that still work.
 ///
-/// The list includes the keys that were created with those tokens and keys.
+/// The list includes the keys that were created with those tokens and keys. It also includes each webhook that was
+/// created with such a token or key, if that token or key has expired.
 #[utoipa::path(get, path = "/api/v1/admin/staff/{name}/keys",
     params(("name" = String, Path, description = "The person's name, as the audit log shows it.")),
     responses((status = 200, body = Envelope<Vec<StaffIssuedKey>>), ErrorResponses))]
@@ -119,6 +120,14 @@ pub async fn list_staff_keys(app: State, _: Operator, Id(name): Id<String>) -> A
         let path = format!("/api/v1/apps/{}/keys/{id}", key.app);
         let label = key.label;
         keys.push(StaffIssuedKey { id, label, path });
+    }
+
+    for webhook in issued.webhooks {
+        keys.push(StaffIssuedKey {
+            id: webhook.to_string(),
+            label: Some("webhook of an expired key".into()),
+            path: format!("/api/v1/webhooks/{webhook}"),
+        });
     }
     ApiResponse::ok(&keys)
 }

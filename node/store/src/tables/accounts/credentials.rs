@@ -279,26 +279,42 @@ pub async fn revoke_credential(
     Ok(revoked)
 }
 
-/// Returns the credentials and app keys that still work, and that this issuer has created, directly
-/// or indirectly. The search continues through ended credentials, whose keys can outlive them.
+/// What an issuer has created, directly or indirectly.
+#[derive(Default)]
+pub struct MadeKeys {
+    /// The credentials and app keys that still work.
+    pub live: Vec<CredentialId>,
+    /// The credentials that have expired or were revoked.
+    pub ended: Vec<CredentialId>,
+}
+
 pub async fn live_keys_made_by(
     sql: &Sql<'_>,
     id: CredentialId,
     now: Timestamp,
 ) -> Result<Vec<CredentialId>, SqlFailure> {
+    Ok(keys_made_by(sql, id, now).await?.live)
+}
+
+/// The search continues through ended credentials, whose keys can outlive them.
+pub async fn keys_made_by(
+    sql: &Sql<'_>,
+    id: CredentialId,
+    now: Timestamp,
+) -> Result<MadeKeys, SqlFailure> {
     let select_app_keys =
         "SELECT id FROM app_keys WHERE made_by = ANY(?1) AND revoked_at IS NULL ORDER BY id";
     let select_issued = "SELECT id, revoked_at IS NULL, expires_at FROM credentials
         WHERE made_by = ANY(?1) AND kind <> 'session' ORDER BY id";
 
-    let mut live_keys = Vec::new();
+    let mut keys = MadeKeys::default();
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = [Value::ids(generation.drain(..))];
         let app_keys: Vec<CredentialId> = sql
             .many(select_app_keys, &issuer_ids, |row| row.take())
             .await?;
-        live_keys.extend(app_keys);
+        keys.live.extend(app_keys);
 
         let issued: Vec<(CredentialId, bool, Option<Timestamp>)> = sql
             .many(select_issued, &issuer_ids, |row| {
@@ -309,11 +325,13 @@ pub async fn live_keys_made_by(
         for (key, is_unrevoked, expires_at) in issued {
             generation.push(key);
             if is_unrevoked && expires_at.is_none_or(|end| end > now) {
-                live_keys.push(key);
+                keys.live.push(key);
+            } else {
+                keys.ended.push(key);
             }
         }
     }
-    Ok(live_keys)
+    Ok(keys)
 }
 
 async fn issuer_of(

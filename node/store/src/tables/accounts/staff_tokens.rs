@@ -11,7 +11,7 @@ use muster_protocol::agents::staff::{StaffRole, StaffToken};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
-use super::credentials::live_keys_made_by;
+use super::credentials::keys_made_by;
 use crate::SqlStore;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
@@ -72,7 +72,8 @@ async fn issued_keys(
     issuer: CredentialId,
     now: Timestamp,
 ) -> Result<IssuedKeys, SqlFailure> {
-    let ids = [Value::ids(live_keys_made_by(sql, issuer, now).await?)];
+    let keys = keys_made_by(sql, issuer, now).await?;
+    let ids = [Value::ids(keys.live)];
 
     let select_credentials =
         format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ANY(?1) ORDER BY id");
@@ -83,9 +84,16 @@ async fn issued_keys(
         .many(select_app_keys, &ids, |row| row.document())
         .await?;
 
+    let select_webhooks = "SELECT id FROM webhooks WHERE made_by = ANY(?1) AND made_by IS NOT NULL";
+    let mut webhooks = sql
+        .many(select_webhooks, &[Value::ids(keys.ended)], |row| row.take())
+        .await?;
+    webhooks.sort_unstable();
+
     Ok(IssuedKeys {
         credentials,
         app_keys,
+        webhooks,
     })
 }
 
