@@ -81,6 +81,15 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind with deleting expired {{ $labels.kind }}"
           description: "This is expected for a while after you shorten a retention. Otherwise the store keeps growing: look for errors in the node's log, and at the database's load."
 
+      - alert: MusterJobFails
+        expr: increase(muster_job_failures_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The background job {{ $labels.name }} keeps failing on {{ $labels.instance }}"
+          description: "The job's work, such as deadlines, webhooks or erasures, waits until the job succeeds. Search the node's log for the message background job failed."
+
       - alert: MusterStoreDamaged
         # Damage does not heal, and a node may find it before its first scrape: so no increase is asked for.
         expr: muster_store_damaged_rows_total > 0
@@ -243,6 +252,22 @@ groups:
         annotations:
           summary: "{{ $value }} tasks are stuck"
           description: "They have been pending, or without their provider, for limits.provider_absent_ms. The console lists them; its page Queues shows whether workers are missing, busy, or of another owner or version."
+
+      - alert: MusterTasksNeedRepair
+        expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, code) (increase(muster_task_warnings_total{code=~"cleanup_failed|cleanup_skipped|undo_not_run|possible_loss"}[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Tasks have got the warning {{ $labels.code }}"
+          description: "A cleanup or an undo has not run to its end, or a task's records may be lost. Each task's warning says what to check."
+
+      - alert: MusterDeliveriesLost
+        expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, kind) (increase(muster_deliveries_lost_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Muster has given up on some {{ $labels.kind }}"
+          description: "Their receivers will never get them. The node's log and the console's alerts name the webhook or the app."
 
       - alert: MusterHostsMissing
         expr: muster_agent_instances_waiting > 0

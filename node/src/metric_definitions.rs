@@ -5,6 +5,7 @@
 //! capability has its own task queue. A *rule* is a limit that a user sets on tasks. *The
 //! ownerless* means all agents that belong to no user. Those agents share one storage quota.
 
+use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;
 
 use muster_actors::metric_definitions::{Label, histogram};
@@ -28,6 +29,9 @@ pub struct RequestLabels {
 /// A normalized capability. `limits.metric_capabilities_max` bounds their number.
 pub type CapabilityLabel = [(&'static str, String); 1];
 
+/// The failed runs of each periodic job. The label is `name`, because Prometheus reserves `job`.
+pub static JOB_FAILURES: LazyLock<Family<Label, Counter>> = LazyLock::new(Family::default);
+
 metrics! {
     pub struct HttpMetrics {
         pub connections: Gauge = "connections", "TCP connections open now";
@@ -48,6 +52,10 @@ metrics! {
             "Transactions that gave up waiting for a lock, and ran again", muster_store::metrics::LOCK_TIMEOUTS.clone();
         pub commits_lost: Family<Label, Gauge> = "store_commits_lost",
             "1 for an hour after a failover of the database has lost commits, by certainty";
+        pub deliveries_lost: Family<Label, Counter> = "deliveries_lost",
+            "Webhook events and messages of durable groups that were given up, by kind", muster_store::metrics::DELIVERIES_LOST.clone();
+        pub job_failures: Family<Label, Counter> = "job_failures",
+            "Failed runs of background jobs, by the job's name", JOB_FAILURES.clone();
         pub expiry_backlog: Family<Label, Gauge> = "expiry_backlog" in Seconds,
             "How far behind this node is with deleting expired data, by kind";
         pub mcp_sessions: Gauge = "mcp_sessions", "MCP sessions open now";

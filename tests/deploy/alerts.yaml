@@ -40,6 +40,9 @@ tests:
       - {series: 'muster_tasks_stuck{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "0x60"}
+      - {series: 'muster_job_failures_total{job="muster", instance="a", name="deadlines"}', values: "0x36 1x23"}
+      - {series: 'muster_task_warnings_total{job="muster", instance="a", code="option_ignored"}', values: "0+1x60"}
+      - {series: 'muster_deliveries_lost_total{job="muster", instance="a", kind="webhook_events"}', values: "3x60"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="certain"}', values: "0x60"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="possible"}', values: "0x60"}
       - {series: 'muster_store_lock_timeouts_total{job="muster", instance="a"}', values: "0+1x60"}
@@ -133,6 +136,9 @@ tests:
       - {series: 'muster_quota_bytes{job="muster", instance="a", owner="none"}', values: "9x60"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "1x60"}
+      - {series: 'muster_job_failures_total{job="muster", instance="a", name="deadlines"}', values: "0+1x60"}
+      - {series: 'muster_task_warnings_total{job="muster", instance="a", code="cleanup_failed"}', values: "0x30 1x30"}
+      - {series: 'muster_deliveries_lost_total{job="muster", instance="a", kind="webhook_events"}', values: "0x30 1x30"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="certain"}', values: "1x60"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="possible"}', values: "1x60"}
       - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="0.512"}', values: "0+900x60"}
@@ -154,11 +160,13 @@ tests:
           - {labels: '{alertname="MusterBroadcastsDropped"}', value: 1}
           - {labels: '{alertname="MusterCommitsLost"}', value: 1}
           - {labels: '{alertname="MusterCommitsPossiblyLost"}', value: 1}
+          - {labels: '{alertname="MusterDeliveriesLost"}', value: 1}
           - {labels: '{alertname="MusterDiskAlmostFull"}', value: 2}
           - {labels: '{alertname="MusterDiskFull"}', value: 1}
           - {labels: '{alertname="MusterExpiryBehind"}', value: 1}
           - {labels: '{alertname="MusterFull"}', value: 1}
           - {labels: '{alertname="MusterHostsMissing"}', value: 1}
+          - {labels: '{alertname="MusterJobFails"}', value: 1}
           - {labels: '{alertname="MusterLinksOverRedis"}', value: 1}
           - {labels: '{alertname="MusterLinksRefused"}', value: 1}
           - {labels: '{alertname="MusterNobodyThere"}', value: 1}
@@ -189,6 +197,7 @@ tests:
           - {labels: '{alertname="MusterStorePoolWaits"}', value: 1}
           - {labels: '{alertname="MusterStoreRefuses"}', value: 1}
           - {labels: '{alertname="MusterStreamMemory"}', value: 1}
+          - {labels: '{alertname="MusterTasksNeedRepair"}', value: 1}
           - {labels: '{alertname="MusterTasksStuck"}', value: 1}
           - {labels: '{alertname="MusterUsersAtQuota"}', value: 1}
           - {labels: '{alertname="MusterVersionsDiffer"}', value: 1}

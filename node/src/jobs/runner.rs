@@ -14,6 +14,8 @@ use muster_platform::error::RunError;
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use crate::metric_definitions::JOB_FAILURES;
+
 /// How often a draining node checks whether a job is still needed.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// How often a suspended job checks whether it may run again.
@@ -91,6 +93,7 @@ impl<S> PeriodicJob<S> {
         };
 
         let failures = FailureLog::new(self.name);
+        let failure_count = JOB_FAILURES.get_or_create(&[("name", self.name)]).clone();
         // No period is skipped at startup, or after the future of `EveryMsOrOn` has resolved.
         let mut is_run_forced = true;
         let mut periods_skipped = 0;
@@ -138,7 +141,11 @@ impl<S> PeriodicJob<S> {
                 Err(error) if !is_needed() => {
                     tracing::debug!(job = self.name, %error, "background job was interrupted")
                 }
-                outcome => _ = failures.record(outcome),
+                outcome => {
+                    if failures.record(outcome).is_none() {
+                        failure_count.inc();
+                    }
+                }
             }
         }
     }
@@ -188,6 +195,16 @@ mod tests {
     async fn a_job_that_fails_keeps_its_period() {
         assert_eq!(runs(failing(JobTrigger::EveryMs(100)), 450).await, 5);
         assert_eq!(runs(failing(JobTrigger::PauseMs(100)), 450).await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_failure_is_counted() {
+        let job = PeriodicJob {
+            name: "counted",
+            ..failing(JobTrigger::EveryMs(100))
+        };
+        runs(job, 450).await;
+        assert_eq!(JOB_FAILURES.get_or_create(&[("name", "counted")]).get(), 5);
     }
 
     #[tokio::test(start_paused = true)]

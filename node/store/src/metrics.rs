@@ -4,11 +4,12 @@ use std::future::Future;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_actors::metric_definitions::{STORE_FAILURES, histogram};
+use muster_actors::metric_definitions::{Label, STORE_FAILURES, histogram};
 use muster_actors::ports::environment::Environment;
 use muster_actors::ports::store::StoreError;
 use muster_platform::system_clock;
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
 /// How long calls have waited for a connection, in seconds.
@@ -18,6 +19,18 @@ pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14
 pub static RULE_LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
 /// How often a transaction has given up waiting for a lock.
 pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
+
+pub(crate) const WEBHOOK_EVENTS: Label = [("kind", "webhook_events")];
+pub(crate) const GROUP_MESSAGES: Label = [("kind", "group_messages")];
+/// The lost deliveries that this node has recorded. Each counter exists from the start, so that
+/// Prometheus sees its first increase. A repeated transaction counts its losses again.
+pub static DELIVERIES_LOST: LazyLock<Family<Label, Counter>> = LazyLock::new(|| {
+    let counters = Family::<Label, Counter>::default();
+    for kind in [WEBHOOK_EVENTS, GROUP_MESSAGES] {
+        counters.get_or_create(&kind).inc_by(0);
+    }
+    counters
+});
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
 

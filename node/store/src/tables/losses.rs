@@ -16,6 +16,7 @@ use muster_protocol::webhooks::{LostEvents, first_attempt_due_ms};
 
 use super::owners::read_owner;
 use crate::SqlStore;
+use crate::metrics::{DELIVERIES_LOST, GROUP_MESSAGES, WEBHOOK_EVENTS};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The number of lost deliveries that one transaction adds to the totals.
@@ -74,6 +75,9 @@ pub async fn add_to_webhook(
     let exists = sql.execute(update, &params).await? > 0;
     if exists {
         tracing::warn!(%webhook, count = lost.count, "a webhook has lost events");
+        DELIVERIES_LOST
+            .get_or_create(&WEBHOOK_EVENTS)
+            .inc_by(lost.count);
     }
     Ok(exists)
 }
@@ -87,6 +91,7 @@ async fn add_to_app(
     let update = "UPDATE apps SET lost_at = ?2 WHERE id = ?1";
     if sql.execute(update, &values![app, now]).await? > 0 {
         tracing::warn!(%app, count, "an app's durable groups have lost messages");
+        DELIVERIES_LOST.get_or_create(&GROUP_MESSAGES).inc_by(count);
     }
     Ok(())
 }
