@@ -137,16 +137,27 @@ const PROXY_HEADERS: [&str; 16] = [
     "ngrok-",
 ];
 
+fn has_proxy_headers(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| {
+        PROXY_HEADERS
+            .iter()
+            .any(|prefix| name.as_str().starts_with(prefix))
+    })
+}
+
+/// Whether a request has come through a proxy, but [`client_address`] cannot find the client behind
+/// that proxy.
+#[must_use]
+pub fn proxy_hides_client(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> bool {
+    let names_client = trusted.contains(peer) && headers.contains_key("x-forwarded-for");
+    !names_client && has_proxy_headers(headers)
+}
+
 /// Whether a request comes from this machine. A loopback address is not enough, because a local
 /// proxy makes remote clients appear to come from loopback. So a request does not count as local if
 /// it has proxy headers, or if its `Host` is not a local name.
 #[must_use]
 pub fn is_local(client_ip: IpAddr, headers: &HeaderMap) -> bool {
-    let is_proxied = headers.keys().any(|name| {
-        PROXY_HEADERS
-            .iter()
-            .any(|prefix| name.as_str().starts_with(prefix))
-    });
     let authority = headers
         .get(http::header::HOST)
         .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
@@ -162,7 +173,7 @@ pub fn is_local(client_ip: IpAddr, headers: &HeaderMap) -> bool {
             || host.ends_with(".localhost")
             || host.parse().is_ok_and(is_local_address)
     });
-    is_this_machine(client_ip) && is_local_name && !is_proxied
+    is_this_machine(client_ip) && is_local_name && !has_proxy_headers(headers)
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@
 //! deletes an account's data. A `Refusal` is an error that is sent to the client.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
+use http::HeaderMap;
 use muster_actors::admin::Admin;
 use muster_actors::connections::SocketReservation;
 use muster_actors::erasure::Erasure;
@@ -26,7 +27,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::addresses::{Networks, limit_key};
+use crate::addresses::{Networks, limit_key, proxy_hides_client};
 use crate::admission::AdmissionControl;
 use crate::auth::end_users::EndUserAuthenticator;
 use crate::auth::jwks::Jwks;
@@ -171,6 +172,25 @@ impl App {
     #[must_use]
     pub fn is_limited(&self, client_ip: IpAddr) -> bool {
         !self.ip_limit_exempt.contains(client_ip.to_canonical())
+    }
+
+    /// Logs one warning if a proxy's clients inherit the exemption of the proxy's own address.
+    pub fn warn_of_exempt_proxy(&self, peer: IpAddr, headers: &HeaderMap) {
+        static WARNING: Once = Once::new();
+        if WARNING.is_completed() || self.is_limited(peer) {
+            return;
+        }
+
+        if proxy_hides_client(peer, headers, &self.trusted_proxies) {
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    proxy = %peer,
+                    "a proxy's address is in `limits.ip_limit_exempt`, so all its clients are exempt from \
+                     the lockout and the per-address limits. Add the proxy to `http.trusted_proxies`, and \
+                     have it send X-Forwarded-For"
+                );
+            });
+        }
     }
 
     /// Takes a token from the address's bucket. The error is the time in milliseconds until the

@@ -318,3 +318,9 @@ describe("what a refused client is told", () => {
     assert.match((await told(server, "/socket/websocket", { token: reader.key })).message, /scope `connect`/);
   });
 });
+
+test("a node warns if a local proxy exempts its clients from the limits", async () => {
+  const server = keepServer(await Server.start());
+  await server.request("GET", "/api/v1/tasks", { headers: { "x-forwarded-for": "198.51.100.7" } });
+  await until("the warning", () => /WARN.*all its clients are exempt/.test(server.logs));
+});

@@ -368,6 +368,7 @@ async fn handle_buffered_request(
         None
     };
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    app.warn_of_exempt_proxy(peer.address, request.headers());
     // If the request uploads a task's output, remember its sender, so that a rejection can be
     // recorded on the task.
     let output_request = options.output_target.and_then(|target| {
