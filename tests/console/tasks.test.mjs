@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { cookieOf, list } from "../harness/admin.mjs";
 import { onQueues } from "../harness/queues.mjs";
-import { commit, record } from "../harness/step-records.mjs";
+import { commit, logLine, record } from "../harness/step-records.mjs";
 import { idIn, query, urlOf } from "../harness/stored.mjs";
 
 const captures = (html, pattern) => [...html.matchAll(pattern)].map((match) => match[1]);
@@ -14,7 +14,7 @@ const rowOf = (html, text) => captures(html, /<li>(.*?)<\/li>/gs).find((row) => 
 const phases = (row) => [...new Set(captures(row, /<rect data-phase="(\w+)"/g))].join(" ");
 
 describe("tasks in the console", () => {
-  const world = onQueues();
+  const world = onQueues(["limits.log_lines_per_task_max=2"]);
 
   async function page({ token }, address) {
     const headers = { cookie: await cookieOf(world.server, token) };
@@ -32,6 +32,19 @@ describe("tasks in the console", () => {
       fleet.ok(worker, "POST", { capability: fleet.capability, parent_task_id: parent.id, ...more });
     return { fleet, worker, parent, addChild };
   }
+
+  test("a full log says that earlier lines may be missing", async () => {
+    const fleet = await world.fleet();
+    const [worker, task] = [await fleet.agent(), await fleet.give()];
+    const { attempt } = await fleet.ok(worker, `POST /${task.id}/claim`);
+    for (const [text, isFull] of [
+      ["first", false],
+      ["second", true],
+    ]) {
+      await fleet.ok(worker, `POST /${task.id}/renew`, { attempt, logs: [logLine(text)] });
+      assert.equal((await page(fleet.owner, `tasks/${task.id}`)).includes("Only the newest lines"), isFull);
+    }
+  });
 
   test("the bar of a child task shows its waits and its outcome", async () => {
     const { fleet, worker, parent, addChild } = await runningParent();

@@ -101,6 +101,7 @@ pub async fn page(
         "timeline": timeline::layout(&report, &children, app.core.environment.now()),
         "other_steps": report.step_count.saturating_sub(report.steps.len() as u64),
         "has_steps": report.step_count > 0, "logs": report.logs,
+        "is_log_full": report.logs.len() >= app.config.limits.log_lines_per_task_max,
         "awaited_events": report.awaited_events, "events": report.events,
         "other_children": report.child_count.saturating_sub(children.len() as u64),
         "answer": {
