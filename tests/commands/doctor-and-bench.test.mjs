@@ -45,6 +45,9 @@ test("doctor checks settings and descriptors, and creates nothing", async (t) =>
   assert.match(await doctor(...set("tasks.retention_ms=30")), /warn retention tasks.retention_ms is 30/);
   assert.match(await doctor(...set("tasks.retention_ms=6h")), /warn retention .*idempotency key/);
   assert.doesNotMatch(await doctor(...set("tasks.retention_ms=1d")), /warn retention/);
+
+  const risky = await doctor(...set("stream.ack=memory", "tasks.deadline_default_ms=1M", "http.allow_plaintext=true"));
+  assert.match(risky, /warn config tasks.deadline_default_ms is 1M.*warn streams.*skip balancer http.public_url/s);
 });
 
 test("doctor reads the store of a running, killed or stopped node without changing it, and finds damage", async (t) => {

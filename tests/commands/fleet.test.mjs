@@ -122,6 +122,13 @@ onNode("fleet commands", [], (world) => {
     assert.equal(shown.stdout, 'a\\u001b[2J\\u009b\r\nb\r\nCompleted: "fine"\r\n');
   });
 
+  test("a command fails if its output cannot be written, but not if the reader has left", async (t) => {
+    const full = await shell(t, "muster config > /dev/full");
+    assert.equal(await full.code(), 1);
+    assert.match(full.stderr, /the output is incomplete/);
+    assert.equal(await (await shell(t, "set -o pipefail; muster config | true")).code(), 0);
+  });
+
   test("tasks are reassigned, cancelled and retried", async () => {
     const { user, client, task } = await cast(world.server);
     const worker = await world.server.agent({ owner: user, capabilities: ["code", "flaky"] });

@@ -111,6 +111,21 @@ describe("a managed PostgreSQL", () => {
     await assertWorks(server);
   });
 
+  test("doctor reports a hidden timeline and a second primary", async (t) => {
+    const db = await database();
+    const urlOf = (...ports) => `postgres://${db.name}:pw@${ports.map((port) => `127.0.0.1:${port}`)}/${db.name}`;
+    assert.doesNotMatch((await doctor(urlOf(postgres.port, postgres.port))).stdout, /timeline|accept writes/);
+
+    await db.sql("CREATE FUNCTION aurora_version() RETURNS text LANGUAGE sql AS 'SELECT null'");
+    const otherFolder = runFolder("second-primary");
+    const other = await Postgres.start({ host: await network.host("other"), network, folder: otherFolder });
+    t.after(() => other.close().then(() => forget(otherFolder)));
+    await other.query(`CREATE ROLE ${db.name} LOGIN PASSWORD 'pw'`);
+    await other.query(`CREATE DATABASE ${db.name} OWNER ${db.name}`);
+    assert.match((await doctor(db.url)).stdout, /skip +store.*hides its timeline/);
+    assert.match((await doctor(urlOf(postgres.port, other.port))).stdout, /fail +store +several servers/);
+  });
+
   test("other roles lose their privileges on the node's tables, unless they are trusted", async (t) => {
     const db = await database();
     await postgres.query("CREATE ROLE anon; CREATE ROLE backup");

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { muster } from "../harness/cli.mjs";
 import { onNode } from "../harness/node.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { emit, emitMany } from "./lib/emitting.mjs";
@@ -145,6 +146,8 @@ describe("restarts of the node", () => {
         await until("the end", () => reader.ends.length > 0);
         assert.deepEqual(reader.ends, [{ event: "stream.done", payload: { result: "kept" }, after: 0 }]);
       }
+      const watched = await muster(["task", "watch", task.id, "--url", server.url, "--token", user.token]);
+      assert.deepEqual([watched.code, /its output has expired/.test(watched.stderr)], [1, true]);
       const still = await connections.reader(server, user, running);
       assert.deepEqual(still.joined.response, { seq: 1, first_seq: 1, status: "in_progress", truncated: false });
     } finally {

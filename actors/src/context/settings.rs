@@ -28,7 +28,8 @@ pub struct LedgerSettings {
     /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With
     /// `false`, a client that the operator or its owner has never funded can still submit a task
     /// with a price. Unless the client's earnings cover the price, Muster puts nothing in escrow
-    /// for that task, and the two agents settle the payment outside Muster.
+    /// for that task, and the two agents settle the payment outside Muster. A task for another
+    /// owner then gets the warning `price_unpaid`.
     pub required: bool,
 }
 
@@ -48,11 +49,13 @@ impl Default for LedgerSettings {
 pub struct TaskSettings {
     /// Whether an agent can receive tasks only for the capabilities that it lists. With `true`, a
     /// task for any other capability is rejected with `capability_mismatch`. Muster always performs
-    /// this check for a handoff (a `task_handoff` message), regardless of this setting.
+    /// this check for a handoff (a `task_handoff` message), regardless of this setting. With
+    /// `false`, a queued task that no worker can run shows the warning `no_worker`.
     pub verify_capabilities: bool,
     /// How long a task has to finish if the client does not specify `deadline_ms`. This default
     /// applies only when the client sends the task to a specific agent, or hires that agent. Use 0
-    /// for no deadline.
+    /// for no deadline. A running task without a deadline gets the warning `no_deadline` if it does
+    /// not change for 7 days.
     pub deadline_default_ms: u64,
     /// Whether a client must pay at least the price that the provider lists in its `base_price`
     /// field. If this is `true`, the client must put that amount or more in escrow to submit a
@@ -61,7 +64,8 @@ pub struct TaskSettings {
     pub require_base_price: bool,
     /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a
     /// conversation is stored until the conversation is deleted. A child task is not deleted while
-    /// its parent is open.
+    /// its parent is open. With less than a day, a repeated request can create a second task, so
+    /// the node and `muster doctor` warn.
     pub retention_ms: u64,
 }
 
@@ -126,7 +130,8 @@ pub enum StreamOwner {
 pub struct StreamSettings {
     /// Controls when the node confirms to a worker that a chunk was received. With `durable`, the
     /// node waits until the chunk is stored. With `memory`, the node acknowledges the chunk before
-    /// storing it. In a cluster, readers receive only stored chunks in both modes.
+    /// storing it, so a crash can lose the latest chunks. The node and `muster doctor` warn about
+    /// `memory`. In a cluster, readers receive only stored chunks in both modes.
     #[serde(rename = "ack")]
     pub acknowledge: Acknowledge,
     /// Which node of a cluster is responsible for writing a stream to the store. With `producer`,
@@ -139,7 +144,8 @@ pub struct StreamSettings {
     /// a quarter of this time, and also removes finished streams from memory early. A node counts
     /// as busy when the number of streams in its memory exceeds half of `limits.streams_live_max`.
     pub idle_unload_ms: u64,
-    /// How long a task's streamed chunks are stored after the task ends.
+    /// How long a task's streamed chunks are stored after the task ends. Reading the stream later
+    /// fails with `stream_expired`. The task's result remains.
     pub retention_ms: u64,
 }
 

@@ -23,7 +23,6 @@ pub(crate) mod project;
 pub mod server;
 pub(crate) mod tasks;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -377,7 +376,8 @@ pub fn main() -> ExitCode {
         Err(error) => return report_failure(&error.into()),
     };
 
-    match runtime.block_on(execute(cli.command)) {
+    let result = runtime.block_on(execute(cli.command));
+    match result.and_then(|()| Ok(common::output::check_stdout()?)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => report_failure(&error),
     }
@@ -396,7 +396,7 @@ fn report_failure(error: &RunError) -> ExitCode {
 
 async fn execute(command: CliCommand) -> Result<(), RunError> {
     match command {
-        CliCommand::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
+        CliCommand::Serve(arguments) => Box::pin(server::serve::run(arguments.sources()?)).await,
         CliCommand::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
         CliCommand::Init { agent, server } => {
             let client = server.client()?;
@@ -506,12 +506,8 @@ fn print(text: &str) {
         return;
     }
 
-    // The reader may have closed the pipe (`muster config | head`).
-    let _ = writeln!(
-        std::io::stdout(),
-        "{}",
-        common::output::escape_for_terminal(text.trim_end())
-    );
+    let escaped = common::output::escape_for_terminal(text.trim_end());
+    common::output::write_to_stdout(&format!("{escaped}\n"));
 }
 
 fn format_version(as_json: bool) -> String {

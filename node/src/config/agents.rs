@@ -10,7 +10,8 @@ pub struct AgentsConfig {
     /// code of hosted agents. Each host authenticates with an agent key. With `owned`, the key must
     /// be for an agent that belongs to a user. With `everybody`, any agent key works. Take care
     /// with `everybody` if `accounts.open_registration` is `true`: anyone could then claim class
-    /// names and serve HTTP responses from this node's address.
+    /// names and serve HTTP responses from this node's address. The node and `muster doctor` warn
+    /// about that combination.
     pub hosts: WhoHosts,
 }
 

@@ -10,18 +10,6 @@ pub const OPEN_REGISTRATION_WARNING: [&str; 2] = [
     "Set accounts.open_registration = false to prevent this.",
 ];
 
-/// The warning about public metrics, followed by advice on how to restrict them.
-pub const PUBLIC_METRICS_WARNING: [&str; 2] = [
-    "Anybody who can reach this node can read /metrics, which names your capabilities.",
-    "Set http.metrics_listen to an address that only your monitoring can reach.",
-];
-
-/// The warning about an unverified database, followed by advice on how to verify it.
-pub const UNVERIFIED_DATABASE_WARNING: [&str; 2] = [
-    "PostgreSQL's certificate is not verified, so another machine could pose as the database.",
-    "Add sslmode=verify-full to store.url, or set store.tls_ca.",
-];
-
 impl Config {
     /// Whether the database is on another machine, and its certificate would not be verified.
     #[must_use]
@@ -43,7 +31,7 @@ impl Config {
     }
 
     /// Whether other machines can reach the node directly or through a proxy.
-    fn is_reachable_remotely(&self) -> bool {
+    pub(super) fn is_reachable_remotely(&self) -> bool {
         let is_on_loopback = self
             .http
             .listen

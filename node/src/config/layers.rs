@@ -7,6 +7,7 @@ use muster_protocol::base::spelling::edit_distance;
 use toml::{Table, Value};
 
 use super::retention::RETENTION_PERIODS;
+use super::units::unit_warnings;
 use super::{ClientSecret, Config, StoreUrl, file, value};
 
 /// The inputs from which a configuration is built. Each one overrides the previous one.
@@ -65,12 +66,24 @@ const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
 /// # Errors
 /// Fails if a source cannot be read, names an unknown setting, or has an invalid value.
 pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
-    let config = load_unchecked(sources)?;
-    config.check().map(|()| config)
+    load_with_warnings(sources).map(|(config, _)| config)
+}
+
+/// Works like [`load`], and also returns warnings about values whose unit is unclear.
+///
+/// # Errors
+/// Fails in the same cases as [`load`].
+pub fn load_with_warnings(sources: &ConfigSources) -> Result<(Config, Vec<String>), ConfigError> {
+    let (config, warnings) = read_and_merge(sources)?;
+    config.check().map(|()| (config, warnings))
 }
 
 /// Works like [`load`], but does not validate the result.
 pub(crate) fn load_unchecked(sources: &ConfigSources) -> Result<Config, ConfigError> {
+    read_and_merge(sources).map(|(config, _)| config)
+}
+
+fn read_and_merge(sources: &ConfigSources) -> Result<(Config, Vec<String>), ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
@@ -88,34 +101,41 @@ pub fn combine(
     environment: &[(String, String)],
     flags: &[(String, String)],
 ) -> Result<Config, ConfigError> {
-    let config = merge(file, environment, flags)?;
+    let (config, _) = merge(file, environment, flags)?;
     config.check().map(|()| config)
 }
 
+fn parse_file(name: &str, text: &str) -> Result<Table, ConfigError> {
+    let syntax_error =
+        |error| ConfigError(format!("{name}: {}", describe_syntax_error(&error, text)));
+    // Text that was pasted from a web page may contain non-breaking spaces, which look like
+    // ordinary spaces but are not valid TOML.
+    let retry_with_plain_spaces = |error| {
+        text.replace('\u{a0}', " ")
+            .parse::<Table>()
+            .map_err(|_| syntax_error(error))
+    };
+    text.parse::<Table>().or_else(retry_with_plain_spaces)
+}
+
+/// Returns the configuration, and warnings about values whose unit is unclear.
 fn merge(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
     flags: &[(String, String)],
-) -> Result<Config, ConfigError> {
+) -> Result<(Config, Vec<String>), ConfigError> {
     let mut table: Table = match file {
-        Some((name, text)) => {
-            let syntax_error =
-                |error| ConfigError(format!("{name}: {}", describe_syntax_error(&error, text)));
-            // Text that was pasted from a web page may contain non-breaking spaces, which look like
-            // ordinary spaces but are not valid TOML.
-            let retry_with_plain_spaces = |error| {
-                text.replace('\u{a0}', " ")
-                    .parse::<Table>()
-                    .map_err(|_| syntax_error(error))
-            };
-            text.parse::<Table>().or_else(retry_with_plain_spaces)?
-        }
+        Some((name, text)) => parse_file(name, text)?,
         None => Table::new(),
     };
 
     let known = known_settings()?;
+    let mut written_texts = BTreeMap::new();
     for KnownSetting { path, sample } in known.values() {
         if let Some(file_value) = value_at_path(&mut table, path) {
+            if let Some(text) = file_value.as_str() {
+                written_texts.insert(path.join("."), text.to_owned());
+            }
             *file_value = value::from_file(path, sample, file_value.clone());
         }
     }
@@ -128,9 +148,8 @@ fn merge(
             continue;
         };
 
-        // An empty variable normally counts as unset, because Docker Compose and service managers
-        // define empty variables for values that were omitted.
-        if !value::unquoted(text).is_empty() || APPLIED_EVEN_IF_EMPTY.contains(&variable.as_str()) {
+        if !counts_as_unset(variable, text) {
+            written_texts.insert(path.join("."), text.clone());
             set_at_path(&mut table, path, value::from_text(path, sample, text));
         }
     }
@@ -146,6 +165,7 @@ fn merge(
             .values()
             .find(has_name)
             .ok_or_else(unknown_setting_error)?;
+        written_texts.insert(path.join("."), text.clone());
         set_at_path(&mut table, path, value::from_text(path, sample, text));
     }
 
@@ -170,7 +190,25 @@ fn merge(
             *address = format!("127.0.0.1:{port}");
         }
     }
-    Ok(config)
+    Ok((config, unit_warnings(&written_texts)))
+}
+
+/// An empty variable normally counts as unset, because Docker Compose and service managers define
+/// empty variables for values that were omitted.
+fn counts_as_unset(variable: &str, text: &str) -> bool {
+    value::unquoted(text).is_empty() && !APPLIED_EVEN_IF_EMPTY.contains(&variable)
+}
+
+/// Returns a notice for each setting's variable that is ignored because it is empty.
+pub fn empty_variables(environment: &[(String, String)]) -> Result<Vec<String>, ConfigError> {
+    let known = known_settings()?;
+    let mut notices = Vec::new();
+    for (variable, text) in environment {
+        if known.contains_key(variable) && counts_as_unset(variable, text) {
+            notices.push(format!("{variable} is empty and is ignored"));
+        }
+    }
+    Ok(notices)
 }
 
 /// Fails if a retention period is not a valid duration. Valid durations have been converted to
@@ -476,6 +514,8 @@ mod tests {
             combine(file, &environment, &[]).unwrap().http.listen,
             "127.0.0.1:1"
         );
+
+        assert_eq!(empty_variables(&environment).unwrap().len(), 2);
 
         // An empty flag is a mistake: `--listen "$UNSET"` is not to listen wherever the default is.
         assert_eq!(

@@ -11,7 +11,9 @@ mod libpq_variables;
 pub mod log_filter;
 mod oidc;
 mod retention;
+mod risks;
 mod store_url;
+mod units;
 mod value;
 
 use std::collections::BTreeMap;
@@ -34,18 +36,20 @@ use muster_protocol::webhooks::WebhookSettings;
 use serde::{Deserialize, Serialize};
 
 pub use self::agents::{AgentsConfig, WhoHosts};
-pub use self::exposure::{
-    OPEN_REGISTRATION_WARNING, PUBLIC_METRICS_WARNING, UNVERIFIED_DATABASE_WARNING,
-};
+pub use self::exposure::OPEN_REGISTRATION_WARNING;
 pub use self::files::FilesConfig;
 pub(crate) use self::layers::load_unchecked;
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
-pub use self::layers::{ConfigSources, combine, load, unknown_variables};
+pub use self::layers::{
+    ConfigSources, combine, empty_variables, load, load_with_warnings, unknown_variables,
+};
 pub use self::libpq_variables::{LIBPQ_ADVICE, ignored_libpq_variables};
 pub use self::oidc::{ClientSecret, OidcConfig, StaffSelector, is_secure_url};
 pub use self::retention::{FORGOTTEN_KEYS_WARNING, RETENTION_ADVICE, short_period_warning};
+pub use self::risks::SettingRisk;
 pub use self::store_url::StoreUrl;
+pub use self::units::UNIT_ADVICE;
 
 /// The configuration of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -117,7 +121,8 @@ pub struct StoreConfig {
     /// environment or a file instead of a flag.
     pub url: Option<StoreUrl>,
     /// A PEM file with the CA certificates for the database server. Setting this turns on TLS and
-    /// certificate verification, unless `store.url` contains `sslmode=disable`.
+    /// certificate verification, unless `store.url` contains `sslmode=disable`. The node and
+    /// `muster doctor` warn if the certificate of a remote database would not be verified.
     pub tls_ca: Option<PathBuf>,
     /// The PostgreSQL schema for Muster's tables. The node creates the schema if it is missing. By
     /// default, the node uses the first schema in the role's `search_path`, which is usually
@@ -192,7 +197,8 @@ pub struct HttpConfig {
     /// caller connected to.
     pub public_url: Option<String>,
     /// A separate address and port for `/metrics`. If this is set, the main address does not serve
-    /// metrics.
+    /// metrics. If this is not set and other machines can reach the node, the node and `muster
+    /// doctor` warn.
     pub metrics_listen: Option<String>,
     /// Whether to use io_uring, which sends to many WebSockets with one system call. This has an
     /// effect only on Linux 6.1 or newer, and only if the system allows io_uring.
@@ -219,7 +225,8 @@ impl Default for HttpConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AccountsConfig {
-    /// Whether anyone can register an agent without a credential.
+    /// Whether anyone can register an agent without a credential. If registration is open and other
+    /// machines can reach the node, the node and `muster doctor` warn.
     pub open_registration: bool,
     /// How long a session token is valid.
     pub session_ttl_ms: i64,
@@ -259,7 +266,8 @@ pub struct LogConfig {
     /// JSON elsewhere.
     pub format: LogFormat,
     /// The log level: `off`, `error`, `warn`, `info`, `debug` or `trace`. You can also set levels
-    /// per module, such as `info,muster_actors=debug`.
+    /// per module, such as `info,muster_actors=debug`. The node warns at startup if the level hides
+    /// the audit log.
     pub level: String,
 }
 
@@ -288,10 +296,12 @@ pub enum LogFormat {
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
     /// How long a stopping node has to finish its requests and gradually close its sockets. This
-    /// time starts after `drain.unready_ms` has passed.
+    /// time starts after `drain.unready_ms` has passed. The node then closes the remaining
+    /// connections, and logs a warning.
     pub timeout_ms: u64,
     /// How long a stopping node keeps serving after its readiness check starts to fail. This delay
-    /// gives load balancers time to stop sending requests to the node.
+    /// gives load balancers time to stop sending requests to the node. In a cluster, `muster
+    /// doctor` warns if this is 0.
     pub unready_ms: u64,
 }
 
@@ -311,12 +321,13 @@ pub struct DrillsConfig {
     /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client
     /// can then crash its own subscription to a WebSocket topic by pushing the event
     /// `muster.drill.crash`. The operator can also crash the actor that runs a stream, and move the
-    /// node's clock forward. Never enable this in production.
+    /// node's clock forward. Never enable this in production. The node and `muster doctor` warn if
+    /// other machines can reach such a node.
     pub enabled: bool,
     /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade
     /// and a rollback. This setting requires `drills.enabled`. The simulation applies an extra
     /// database migration. Use a disposable store, because future releases of Muster cannot run on
-    /// a store that has this migration.
+    /// a store that has this migration. The node and `muster doctor` warn about this setting.
     pub next_release: bool,
 }
 

@@ -99,6 +99,13 @@ impl Config {
             })
             .collect();
 
+        // This period is not in `RETENTION_PERIODS`, because released versions accept the unit M for it.
+        warnings.extend(short_period_warning(
+            "limits.file_unattached_ms",
+            self.limits.file_unattached_ms,
+            "uploads that no task uses are deleted",
+        ));
+
         for (setting, value, minimum) in [
             ("limits.team_entries_max", self.limits.team_entries_max, 1),
             (
@@ -168,6 +175,7 @@ mod tests {
             ("conversations.retention_ms", 0),
             ("stream.retention_ms", 1),
             ("limits.message_retention_ms", 1),
+            ("limits.file_unattached_ms", 1),
             ("limits.team_entries_max", 1),
             ("limits.team_entries_bytes_max", 1),
         ] {

@@ -178,7 +178,8 @@ pub struct Limits {
     pub agent_metadata_bytes_max: usize,
     /// The maximum size of a capability's input schema, as JSON.
     pub input_schema_bytes_max: usize,
-    /// The maximum number of agents that one discovery search returns.
+    /// The maximum number of agents that one discovery search returns. If more agents match, a socket's reply has
+    /// `has_more: true`, and the REST API has another page.
     pub discover_results_max: usize,
     /// The maximum number of agents that one agent can block.
     pub blocks_per_agent_max: usize,
@@ -211,9 +212,11 @@ pub struct Limits {
     pub mailbox_sender_percent: usize,
     /// The maximum number of messages that Muster delivers to one recipient before waiting for an acknowledgement.
     pub mailbox_window_max: usize,
-    /// How long Muster waits before it delivers an unacknowledged message again. The delay doubles each time.
+    /// How long Muster waits before it delivers an unacknowledged message again. The delay doubles each time. After
+    /// five retries, the message becomes a dead letter, and Muster raises an alert.
     pub message_retry_ms: u64,
-    /// How long a message is stored before it expires.
+    /// How long a message is stored before it expires. If a message expires unacknowledged, both agents get the webhook
+    /// event `message.expired`.
     pub message_retention_ms: u64,
     /// After a message expires, how long Muster remembers the message's id and whether it was delivered.
     pub message_ids_kept_ms: u64,
@@ -244,7 +247,8 @@ pub struct Limits {
     pub payment_channel_accept_ms: u64,
     /// How long an agent has to acknowledge a transfer that the other agent in a payment channel has proposed.
     pub payment_proposal_ms: u64,
-    /// How long an agent has to open a dispute after the other agent closes a payment channel unilaterally.
+    /// How long an agent has to open a dispute after the other agent closes a payment channel unilaterally. Muster
+    /// tells the agent with the event `payment_channel_closing`.
     pub payment_close_notice_ms: u64,
     /// The maximum size of the evidence in a dispute, as JSON.
     pub dispute_evidence_bytes_max: usize,
@@ -268,8 +272,9 @@ pub struct Limits {
     pub team_actions_per_agent: Rate,
 
     // Group: Connections and authentication
-    /// The maximum number of TCP connections per node. Further connections are closed immediately. One IP address can use
-    /// three quarters of this number. The node lowers the limit if the system's open-file limit is too low.
+    /// The maximum number of TCP connections per node. Further connections are closed immediately. One IP address can
+    /// use three quarters of this number. The node lowers the limit if the system's open-file limit is too low, and
+    /// logs a warning.
     pub connections_max: usize,
     /// The rate at which one IP address (or IPv6 /64 network) can connect. Excess connections are closed.
     pub connects_per_ip: Rate,
@@ -449,11 +454,12 @@ pub struct Limits {
     /// and moves them to separate storage for each stream.
     pub store_journal_bytes_max: usize,
     /// The maximum number of analytics entries that a node buffers before storing them. An entry contains one minute of
-    /// measurements for one capability of one agent. When the buffer is full, the node drops new entries, and records
-    /// how many it dropped.
+    /// measurements for one capability of one agent. When the buffer is full, the node drops new entries, and raises
+    /// the alert `figures_dropped`.
     pub analytics_entries_max: usize,
-    /// The maximum number of capabilities for which `/metrics` reports separate values, such as the queue length. Use 0
-    /// to keep all capability names out of `/metrics`.
+    /// The maximum number of capabilities for which `/metrics` reports separate values, such as the queue length. The
+    /// node logs a warning if capabilities with tasks fill the limit. Use 0 to keep all capability names out of
+    /// `/metrics`.
     pub metric_capabilities_max: usize,
 
     // Group: Cluster links and presence
@@ -462,7 +468,8 @@ pub struct Limits {
     /// The maximum number of concurrent handshakes with other nodes. Further connections are closed immediately.
     pub cluster_handshakes_max: usize,
     /// The maximum total size of the messages queued or in flight to one node. If the messages exceed this size, the
-    /// session between the two nodes is reset.
+    /// session between the two nodes is reset. Connections that may have missed realtime messages then receive a `gap`
+    /// frame.
     pub cluster_outbox_bytes_max: usize,
     /// How much data this node sends to another node before waiting for an acknowledgement. This limits how much data
     /// is buffered if the other node stalls.
@@ -482,7 +489,7 @@ pub struct Limits {
     /// log, that node receives the full presence state instead.
     pub presence_history_bytes_max: usize,
     /// The maximum size of one message in which a node tells other nodes who is online. If a client's presence data
-    /// does not fit in one message, other nodes do not show that client as online.
+    /// does not fit in one message, other nodes do not show that client as online. The node then logs a warning.
     pub presence_piece_bytes_max: usize,
     /// The maximum number of messages that this node sends in reply when another node asks who is online. If the list
     /// needs more messages, the other node requests the rest.

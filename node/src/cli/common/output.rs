@@ -1,6 +1,7 @@
 //! Formats command output: tables, JSON arrays, and user text that is safe to show in a terminal.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
+use std::sync::OnceLock;
 
 use comfy_table::{ColumnConstraint, Table, presets};
 use muster_protocol::base::time::Timestamp;
@@ -73,13 +74,33 @@ pub fn warn_of_erasure_remainders(response: &Value) {
     }
 }
 
-/// Writes to standard output and flushes it. Returns false if the write fails, which usually means
-/// that the pipe was closed.
+/// The first error with which a write to standard output has failed.
+static STDOUT_ERROR: OnceLock<std::io::Error> = OnceLock::new();
+
+/// Writes to standard output and flushes it. Returns false if the write fails.
+///
+/// A closed pipe is harmless, because the reader has seen enough (`muster config | head`). After
+/// any other error, [`check_stdout`] fails.
 pub fn write_to_stdout(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes())
-        .and_then(|()| out.flush())
-        .is_ok()
+    let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) else {
+        return true;
+    };
+
+    if error.kind() != ErrorKind::BrokenPipe {
+        STDOUT_ERROR.get_or_init(|| error);
+    }
+    false
+}
+
+/// Fails if some of the command's output could not be written, for example to a full disk.
+pub fn check_stdout() -> Result<(), String> {
+    match STDOUT_ERROR.get() {
+        Some(error) => Err(format!(
+            "the output is incomplete, because it could not be written: {error}"
+        )),
+        None => Ok(()),
+    }
 }
 
 pub fn json_array(rows: Vec<Value>) -> String {

@@ -7,11 +7,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::operator_token;
 use crate::cli::{RunError, print, wait_for_shutdown_signal};
-use crate::config::{self, Config, LogConfig, LogFormat, OPEN_REGISTRATION_WARNING};
+use crate::config::{self, Config, ConfigSources, LogConfig, LogFormat, OPEN_REGISTRATION_WARNING};
 use crate::logging;
 use crate::run::{self, Node};
 
-pub(crate) async fn run(config: Config) -> Result<(), RunError> {
+pub(crate) async fn run(sources: ConfigSources) -> Result<(), RunError> {
+    let (config, unit_warnings) = config::load_with_warnings(&sources)?;
     let has_banner = std::io::stdout().is_terminal() && config.log.format == LogFormat::Auto;
     // If the log also goes to the terminal, print only the banner and skip the log lines with the
     // same information.
@@ -26,27 +27,7 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
     }
 
     logging::start(&log)?;
-    for warning in config::warnings(&config)? {
-        tracing::warn!("{warning}");
-    }
-
-    if config.allows_remote_registration() {
-        tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
-    }
-
-    if config.exposes_metrics() {
-        tracing::warn!("{}", config::PUBLIC_METRICS_WARNING.join(" "));
-    }
-
-    if config.has_unverified_database() {
-        tracing::warn!("{}", config::UNVERIFIED_DATABASE_WARNING.join(" "));
-    }
-
-    if !crate::audit::is_logged() {
-        tracing::warn!(
-            "`log.level` hides the audit log. To keep it, add `muster_node::audit=info`."
-        );
-    }
+    log_warnings(&config, &unit_warnings)?;
 
     let connections_max = config.limits.connections_max;
     let low_file_limit = raise_open_file_limit().filter(|limit| *limit < connections_max as u64);
@@ -75,6 +56,32 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
         new_token.unwrap_or_default()
     });
     run_until_stopped(node, stop).await
+}
+
+fn log_warnings(config: &Config, unit_warnings: &[String]) -> Result<(), RunError> {
+    for notice in config::empty_variables(&config::environment()?)? {
+        tracing::info!("{notice}");
+    }
+    for warning in config::warnings(config)? {
+        tracing::warn!("{warning}");
+    }
+    for warning in unit_warnings {
+        tracing::warn!("{warning} {}", config::UNIT_ADVICE);
+    }
+
+    if config.allows_remote_registration() {
+        tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
+    }
+    for risk in config.risks() {
+        tracing::warn!("{} {}", risk.detail, risk.advice);
+    }
+
+    if !crate::audit::is_logged() {
+        tracing::warn!(
+            "`log.level` hides the audit log. To keep it, add `muster_node::audit=info`."
+        );
+    }
+    Ok(())
 }
 
 /// Starts a node. Also returns a future that completes when a stop signal arrives.

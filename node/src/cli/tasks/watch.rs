@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::io::{IsTerminal, Seek, SeekFrom};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 
 use muster_agents::http_client::HttpClient;
@@ -36,6 +37,8 @@ pub(crate) struct StreamPrinter {
     is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
+    /// Whether some of the current attempt's output had expired before it could be printed.
+    has_gap: bool,
     /// Output that has not been written yet. When the command connects, the stream may already
     /// contain a retry of the task, which makes the text before the retry invalid. Text that has
     /// gone into a pipe cannot be taken back. So if standard output is redirected, the text waits
@@ -53,6 +56,13 @@ fn output_file() -> Option<(File, u64)> {
         .filter(std::fs::Metadata::is_file)?
         .len();
     Some((file, length))
+}
+
+/// Whether a file or a program receives standard output. A terminal and `/dev/null` keep nothing.
+fn is_output_captured() -> bool {
+    let descriptor = std::io::stdout().as_fd().try_clone_to_owned();
+    let metadata = descriptor.and_then(|descriptor| File::from(descriptor).metadata());
+    metadata.is_ok_and(|metadata| !metadata.file_type().is_char_device())
 }
 
 /// Validates the value of `--after`, which is a sequence number or an event id.
@@ -107,8 +117,11 @@ async fn follow(
                     .filter(|event| event.name != "stream.interrupted")
                 {
                     failures = 0;
-                    if !printer.print_event(&event) || event.name == STREAM_DONE {
+                    if !printer.print_event(&event) {
                         return Ok(());
+                    }
+                    if event.name == STREAM_DONE {
+                        return printer.require_whole_output();
                     }
 
                     if event.name == STREAM_ERROR {
@@ -183,6 +196,7 @@ impl StreamPrinter {
             has_written: false,
             is_mid_line: false,
             joined_seq: 0,
+            has_gap: false,
             buffer: String::new(),
             file: output_file(),
         }
@@ -213,6 +227,7 @@ impl StreamPrinter {
 
         if name == "stream.joined" {
             self.joined_seq = data["seq"].as_u64().unwrap_or_default();
+            self.has_gap |= data["truncated"] == true;
         }
 
         match name.as_str() {
@@ -254,6 +269,16 @@ return self.flush();
         output::write_to_stdout(&text)
     }
 
+    /// Fails if a script could take the rest of an expired output for the whole.
+    fn require_whole_output(&self) -> Result<(), RunError> {
+        if self.has_gap && is_output_captured() {
+            let message = "the task has completed, but its output has expired. To get the task's result, run \
+                 `muster task show`";
+            return Err(message.into());
+        }
+        Ok(())
+    }
+
     /// Whether a reader of the output can see where a new attempt begins.
     fn shows_restarts(&self) -> bool {
         self.json || self.is_terminal
@@ -263,6 +288,7 @@ return self.flush();
     /// false if that is impossible, for example because the output has gone into a pipe.
     pub fn discard_output(&mut self) -> bool {
         self.buffer.clear();
+        self.has_gap = false;
         if self.shows_restarts() || !self.has_written {
             return true;
         }

@@ -9,12 +9,15 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
 use super::command_pool::{self, CommandPool};
-use super::{PostgresSettings, clocks, direct, error_advice, grants, requirements, was_copied};
+use super::{
+    PostgresSettings, clocks, direct, error_advice, grants, origin, requirements, was_copied,
+};
 use crate::damage::Damage;
 use crate::migrations;
 use crate::sql::Sql;
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
+use crate::sql::postgres::servers::ServerFinder;
 use crate::verify::verify;
 
 /// The properties of a server that a node depends on.
@@ -39,6 +42,8 @@ pub struct Inspection {
     /// How far the local clock is ahead of the server's.
     pub clock_ahead_ms: i64,
     pub replication: Replication,
+    /// Whether a node can read the WAL timeline, by which it detects a point-in-time restore.
+    pub shows_timeline: bool,
 }
 
 /// What the server shows about its standbys.
@@ -76,6 +81,19 @@ pub async fn inspect(
         .await;
     pool.close();
     found.map_err(|error| error_advice::with_advice(error, &target))
+}
+
+/// Returns whether the URL leads to several different servers that accept writes.
+///
+/// # Errors
+/// Fails if the settings are invalid.
+pub async fn has_several_primaries(
+    settings: &PostgresSettings<'_>,
+    limits: &Limits,
+) -> StoreResult<bool> {
+    let target = ConnectionTarget::new(settings, limits)?;
+    let servers = ServerFinder::new(target.secrets.clone());
+    Ok(servers.has_several_primaries(&target.config).await)
 }
 
 /// Adds the store's damaged rows to `found`, as they are found.
@@ -157,6 +175,7 @@ async fn read_properties(
         connections_max,
         clock_ahead_ms,
         replication: read_replication(&sql).await?,
+        shows_timeline: origin::shows_timeline(&sql).await?,
     })
 }
 

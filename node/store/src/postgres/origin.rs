@@ -27,6 +27,10 @@ pub const NOW_MS: &str = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint
 /// so a starting node of any release resets the open tasks.
 const SUSPECTED_RESTORE: u64 = 0;
 
+/// Reads the number of the WAL timeline. The result is null on Aurora, which has no WAL files.
+const SELECT_TIMELINE: &str = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
+    THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END";
+
 /// Whether the server shows that it has recovered from a backup, and was not a standby. Every role
 /// may evaluate this.
 ///
@@ -94,10 +98,7 @@ impl Origin {
         sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
             .await?;
 
-        // Aurora has no WAL files.
-        let timeline = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
-            THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END";
-        let timeline = number_if_allowed(sql, timeline).await?;
+        let timeline = number_if_allowed(sql, SELECT_TIMELINE).await?;
         let system_id = "SELECT system_identifier FROM pg_control_system()";
         let system_id = number_if_allowed(sql, system_id).await?;
 
@@ -194,6 +195,19 @@ async fn number_if_allowed(sql: &Sql<'_>, query: &str) -> Result<Option<i64>, Sq
     };
     sql.execute_batch(end).await?;
     Ok(number)
+}
+
+/// Returns whether the role can read the WAL timeline, which reveals a point-in-time restore. Do not
+/// call this inside a transaction, because a refused query would abort that transaction.
+pub(super) async fn shows_timeline(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
+    match sql
+        .one(SELECT_TIMELINE, &[], |row| row.take::<Option<i64>>())
+        .await
+    {
+        Ok(timeline) => Ok(timeline.is_some()),
+        Err(failure) if failure.is_server_failure() => Err(failure),
+        Err(_) => Ok(false),
+    }
 }
 
 fn read_origin(row: &mut Row<'_>) -> Result<Origin, SqlFailure> {

@@ -20,6 +20,16 @@ pub(super) fn check_settings(config: &Config, report: &mut DoctorReport) {
         );
     }
 
+    // This is no warning, because the workers may well connect to the public address.
+    let is_behind_proxy = config.http.allow_plaintext || !config.http.trusted_proxies.is_empty();
+    if is_behind_proxy && config.http.public_url.is_none() {
+        report.skip(
+            CHECK,
+            "http.public_url is not set, so callback URLs and file URLs use the address that a worker \
+             connects to. Set it if outside services cannot reach that address",
+        );
+    }
+
     if config.cluster.is_clustered() && config.drain.unready_ms == 0 {
         report.warn(
             CHECK,

@@ -133,8 +133,9 @@ impl DoctorReport {
 pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     let mut report = DoctorReport::default();
     let advice = "Correct the setting in the file, a MUSTER_ variable or a flag.";
-    match arguments.settings.load() {
-        Ok(config) => {
+    let sources = arguments.settings.sources();
+    match sources.and_then(|sources| config::load_with_warnings(&sources)) {
+        Ok((config, unit_warnings)) => {
             match crate::run::check_config(&config) {
                 Ok(()) => report.ok(
                     "configuration",
@@ -144,6 +145,9 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             }
 
             check_variables(&config, &mut report);
+            for warning in unit_warnings {
+                report.warn("config", warning, config::UNIT_ADVICE);
+            }
             for warning in config.retention_warnings() {
                 report.warn("retention", warning, config::RETENTION_ADVICE);
             }
@@ -153,19 +157,15 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             }
 
             check_registration(&config, &mut report);
-            if config.exposes_metrics() {
-                let [detail, advice] = config::PUBLIC_METRICS_WARNING;
-                report.warn("metrics", detail, advice);
-            }
-            if config.has_unverified_database() {
-                let [detail, advice] = config::UNVERIFIED_DATABASE_WARNING;
-                report.warn("store", detail, advice);
+            for risk in config.risks() {
+                report.warn(risk.check, risk.detail, risk.advice);
             }
 
             check_operator_token(&mut report);
             check_file_descriptors(&config, &mut report);
             check_io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
+            Box::pin(store::check_single_primary(&config, &mut report)).await;
             Box::pin(check_bucket(&config, &mut report)).await;
             certificates::check(&config, &mut report);
             balancer::check_settings(&config, &mut report);
@@ -249,6 +249,10 @@ fn check_variables(config: &Config, report: &mut DoctorReport) {
         for warning in config::ignored_libpq_variables(postgres.url, &environment) {
             report.warn("config", warning, config::LIBPQ_ADVICE);
         }
+    }
+
+    for notice in config::empty_variables(&environment).unwrap_or_default() {
+        report.skip("config", &notice);
     }
 
     for warning in config::unknown_variables(&environment).unwrap_or_default() {

@@ -146,6 +146,13 @@ fn check_postgres_server(inspection: &Inspection, config: &Config, report: &mut 
     }
 
     check_standbys(&inspection.replication, report);
+    if !inspection.shows_timeline && !inspection.is_read_only {
+        report.skip(
+            CHECK,
+            "PostgreSQL hides its timeline, so a node cannot detect every restore. Run \
+             `muster store mark-restored` after each restore",
+        );
+    }
 
     let used = postgres::connections_used(inspection.connections_max, limits);
     if used < limits.store_connections_max {
@@ -190,6 +197,22 @@ fn check_postgres_server(inspection: &Inspection, config: &Config, report: &mut 
     }
 
     report.compare_clock("PostgreSQL", inspection.clock_ahead_ms);
+}
+
+/// Reports an old primary that still accepts writes after a standby was promoted.
+pub(super) async fn check_single_primary(config: &Config, report: &mut DoctorReport) {
+    let Some(settings) = config.store.postgres() else {
+        return;
+    };
+
+    let survey = postgres::inspect::has_several_primaries(&settings, &config.limits);
+    if matches!(tokio::time::timeout(TIMEOUT, survey).await, Ok(Ok(true))) {
+        report.fail(
+            CHECK,
+            "several servers in store.url accept writes, so the nodes may write to an old primary",
+            "Stop every primary but one. The writes that only a stopped server has are lost.",
+        );
+    }
 }
 
 fn check_standbys(replication: &Replication, report: &mut DoctorReport) {

@@ -10,26 +10,29 @@
 //! close their connections to that server. Idle connections are closed at once, and borrowed ones
 //! when they are returned.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool_postgres::Connect;
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use muster_actors::runtime;
 use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::{Client, Config, Error};
+use tokio_postgres::{Client, Config, Error, SimpleQueryMessage};
 
 use super::connect::ConnectionSecrets;
 
 /// Delay before the next candidate is tried concurrently, so that a hung server does not block the
 /// others.
 const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(500);
+/// How long [`ServerFinder::has_several_primaries`] waits for each server.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects to whichever server is writable.
 pub struct ServerFinder {
@@ -99,6 +102,46 @@ impl ServerFinder {
                 connected
             }
         }
+    }
+
+    /// Returns whether several different servers accept writes. Servers are told apart by their
+    /// start time, because one server can have several addresses.
+    pub async fn has_several_primaries(&self, config: &Config) -> bool {
+        let candidates = resolve_candidates(config).await;
+        if candidates.len() < 2 {
+            return false;
+        }
+
+        let surveys = candidates.into_iter().map(|candidate| {
+            tokio::time::timeout(
+                SURVEY_TIMEOUT,
+                self.start_time_if_writable(config, candidate),
+            )
+        });
+        let answers = join_all(surveys).await;
+        let start_times: BTreeSet<String> = answers
+            .into_iter()
+            .filter_map(|answer| answer.ok()?)
+            .collect();
+        start_times.len() > 1
+    }
+
+    async fn start_time_if_writable(
+        &self,
+        config: &Config,
+        candidate: CandidateServer,
+    ) -> Option<String> {
+        let (_, connected) = self.try_connect(config, candidate).await;
+        let (client, _connection_task) = connected.ok()?;
+
+        let query = "SELECT extract(epoch FROM pg_postmaster_start_time())
+            WHERE NOT current_setting('transaction_read_only')::boolean";
+        for message in client.simple_query(query).await.ok()? {
+            if let SimpleQueryMessage::Row(row) = message {
+                return row.get(0).map(str::to_owned);
+            }
+        }
+        None
     }
 
     async fn try_connect(
