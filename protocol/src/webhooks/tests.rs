@@ -125,7 +125,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
     }
 
     let body = delivery(0).body(None);
-    let expected = r#"{"id":"07070707-0707-0707-0707-070707070707","event":"task.created","created_at":"2023-11-14T22:13:20.000Z","data":{"n":1}}"#;
+    let expected = r#"{"id":"07070707-0707-0707-0707-070707070707","event_id":"07070707-0707-0707-0707-070707070707","event":"task.created","created_at":"2023-11-14T22:13:20.000Z","data":{"n":1}}"#;
     assert_eq!(body.as_str(), expected);
     assert!(!format!("{:?}", webhook()).contains("hidden"));
 }
