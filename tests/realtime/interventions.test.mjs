@@ -72,6 +72,7 @@ describe("questions to people", () => {
     const post = () => world.app.call("POST", "/interventions", question, { headers: { "idempotency-key": "k" } });
     const [first, second] = [await post(), await post()];
     assert.deepEqual([second.status, second.body.id], [201, first.body.id]);
+    await (await peer("dan")).ask({ type: "intervention_reply", id: first.body.id, answer: "yes" });
   });
 
   test("a peer asks a question, and sees its outcome after a reconnect", async () => {
