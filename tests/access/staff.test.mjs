@@ -108,7 +108,7 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
     await call("DELETE", `${tokens}/${revoked.credential.id}`, own.adminToken);
     const keys = (await listedIds()).filter((id) => id !== expiring.credential.id);
     assert.equal(keys.length, 4);
-    const webhook = await call("POST", "/webhooks", expiring.token, { url: "http://127.0.0.1:9/" });
+    const webhook = await call("POST", "/webhooks", expiring.token, { url: `${own.url}/hook` });
 
     // The webhook outlives the token that created it.
     await own.advanceClock(2 * DAY_MS);
