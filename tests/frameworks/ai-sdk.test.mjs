@@ -143,39 +143,6 @@ test("a replay restores large variables, typed arrays and the arrays in private 
   }
 });
 
-function createShop() {
-  const items = [];
-  return { items, add: { inputSchema: z.object({}).loose(), execute: () => items.push("tea") } };
-}
-
-let cachedShop;
-const newShop = () => createShop();
-const sharedShop = () => (cachedShop ??= createShop());
-
-test("a replay restores the variables of a method or an indirect factory, unless their tools are cached", async () => {
-  const factory = {
-    openShop() {
-      const items = [];
-      return { items, add: { inputSchema: z.object({}).loose(), execute: () => items.push("tea") } };
-    },
-  };
-  const world = comparison.open({ turns: [], script: calling("add") });
-  async function handler(task) {
-    let shop = factory.openShop();
-    if (task.text === "indirect") shop = newShop();
-    if (task.text === "cached") shop = sharedShop();
-    await run(task, agentWith(world, { add: shop.add }), { prompt: "go" });
-    await task.approve("Pay?");
-    return shop.items;
-  }
-  comparison.server.serve(new Worker().task("shop", handler));
-
-  for (const text of ["method", "indirect", "cached"]) {
-    const { result, warnings } = await comparison.server.run("shop", text, { answers: () => true });
-    assert.deepEqual([result, warnings], [["tea"], []], text);
-  }
-});
-
 test("a replay that lacks a tool's assignment to a variable is reported, and goes on", async () => {
   const world = comparison.open({ turns: [], script: calling("add") });
   async function handler(task) {

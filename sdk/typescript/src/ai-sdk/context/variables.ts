@@ -2,11 +2,9 @@
 // treatment as a context.
 //
 // A variable counts if it was declared inside the handler, in a function through which the handler has called the
-// adapter, or in a function that the handler calls, such as one that creates its tools. That may be a method, or a function
-// that the handler calls through other functions. Objects that a module or an enclosing function refers to do not count,
-// because they outlive the attempt.
+// adapter, or in a function that the handler calls by name, such as one that creates its tools. Objects that a module or
+// an enclosing function refers to do not count, because they outlive the attempt.
 
-import { calleesOf, scopeWith, sourceOf } from "./callees.js";
 import { type Roots, VARIABLE } from "./changes.js";
 import { isObject, reachFrom } from "./members.js";
 import { type CapturedScope, lacksInspector, scopesOf } from "./scopes.js";
@@ -19,7 +17,6 @@ const FUNCTIONS_MAX = 16;
 const STACK_FRAMES_MAX = 50;
 const IDENTIFIER = /(?<![\w$]|[^.]\.)[A-Za-z_$][\w$]*/g;
 const CALLED_NAME = /(?<![\w$]|[^.]\.)[A-Za-z_$][\w$]*(?=\()/g;
-const CLOSURE_NAME = /^Closure \((.+)\)$/;
 const ASSIGNED_NAME =
   /(?<![\w$.])([A-Za-z_$][\w$]*)\s*(?:\+\+|--|(?:[-+*/%|&^]|\*\*|\|\||&&|\?\?)?=(?![=>]))|(?:\+\+|--)([A-Za-z_$][\w$]*)/g;
 
@@ -45,9 +42,9 @@ interface OwnVariable {
   assigner: unknown;
 }
 
-/** Returns the number of scopes up to the outermost one that belongs to a function with one of these names. */
-const countUpTo = (scopes: CapturedScope[], names: ReadonlySet<string>): number =>
-  scopes.findLastIndex(({ description }) => names.has(CLOSURE_NAME.exec(description)?.[1] ?? "")) + 1;
+const sourceOf = (code: unknown): string => (typeof code === "function" ? Function.prototype.toString.call(code) : "");
+const scopeWith = (scopes: CapturedScope[], name: string): number =>
+  scopes.findIndex(({ object }) => Object.hasOwn(object, name));
 
 /** Create this while the application's code is on the stack. */
 export class HandlerVariables {
@@ -71,7 +68,7 @@ export class HandlerVariables {
       if (typeof current !== "function" || this.#isShared(current)) continue;
       const scopes = scopesOf(current);
       const source = sourceOf(current);
-      const ownCount = this.#ownScopeCount(source, scopes) || this.#indirectScopeCount(current, scopes, outerScopes);
+      const ownCount = this.#ownScopeCount(source, scopes);
       outerScopes.push(...scopes.slice(ownCount));
 
       // All functions in a scope share its variables, so only the source tells which ones this function uses.
@@ -115,20 +112,9 @@ export class HandlerVariables {
     const handlerSource = sourceOf(this.attempt.handler);
     if (handlerSource.includes(source)) return Math.max(0, scopes.length - this.#outerScopesOfHandler().length);
 
-    return countUpTo(scopes, new Set([...this.#callerNames, ...(handlerSource.match(CALLED_NAME) ?? [])]));
-  }
-
-  /** Like `#ownScopeCount`, for a function that a method or an indirectly called function has created. */
-  #indirectScopeCount(code: unknown, scopes: CapturedScope[], knownOuterScopes: CapturedScope[]): number {
-    const { handler } = this.attempt;
-    if (typeof handler !== "function" || !scopes.some(({ description }) => CLOSURE_NAME.test(description))) return 0;
-    const { names, functions } = calleesOf(handler);
-    const count = countUpTo(scopes, names);
-    if (count === 0) return 0;
-
-    // A function that is created once and then cached, as in `agent ??= createAgent()`, outlives the attempt.
-    const lastingScopes = [...knownOuterScopes, ...scopes.slice(count), ...[...functions].flatMap(scopesOf)];
-    return valuesIn(lastingScopes).has(code) ? 0 : count;
+    const ownNames = [...this.#callerNames, ...(handlerSource.match(CALLED_NAME) ?? [])];
+    const ownDescriptions = new Set(ownNames.map((name) => `Closure (${name})`));
+    return scopes.map(({ description }) => ownDescriptions.has(description)).lastIndexOf(true) + 1;
   }
 }
 
