@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
+import { requirePrice } from "../../sdk/typescript/dist/worker/deals/charges.js";
 import { attemptOf } from "../../sdk/typescript/dist/worker/task.js";
 import { sized } from "../harness/size.mjs";
 import { call, isStepCount, say, scriptedModel, streamText, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
@@ -191,9 +192,10 @@ test("an unknown cost causes a warning only under a budget", async () => {
   const handler = (task) => run(task, { model: scriptedModel(() => say("Hi.")) }, { cost: () => undefined });
   comparison.server.serve(new Worker().task("unpriced", handler));
 
-  const codesWith = async (options) => codesOf((await comparison.server.run("unpriced", "go", options)).warnings);
-  assert.deepEqual(await codesWith({ budget: { cost: 1 } }), ["usage_missing"]);
-  assert.deepEqual(await codesWith({}), []);
+  const warningsWith = async (options) => (await comparison.server.run("unpriced", "go", options)).warnings;
+  // The server adds a warning of its own, because the task reports no cost at all.
+  assert.match(JSON.stringify(await warningsWith({ budget: { cost: 1 } })), /`cost` function returned nothing/);
+  assert.deepEqual(await warningsWith({}), []);
 });
 
 test("an agent that passes its timeout because of an approval causes a warning", async () => {
@@ -221,24 +223,25 @@ test("an agent that passes its timeout because of an approval causes a warning",
   }
 });
 
-test("a message that the handler refused on purpose is hidden in later turns", async () => {
-  const options = { explained: { userMessage: "No." }, blamed: { clientFault: true }, broken: {} };
-  const turns = ["broken", "explained", "one", "blamed", "two"];
-  const world = await comparison.onMuster({
-    turns,
-    script: () => say("Hi."),
-    turn: (world, text) =>
-      options[text] ? Promise.reject(new Fatal("no", options[text])) : world.run({ model: world.model }),
-  });
-  assert.deepEqual(promptsOf(world).at(-1), [
-    "user: broken",
-    "assistant: [No answer]",
-    "user: one",
-    "assistant: Hi.",
-    "user: two",
-  ]);
-  assert.deepEqual(
-    world.outcomes.map(({ warnings }) => codesOf(warnings)),
-    [["history_shortened"], []],
-  );
+test("a later turn hides only the message that the application refused with clientFault", async () => {
+  const lateSleep = "a sleep of 1 ms would end after the deadline that the task's caller has set";
+  const errors = {
+    explained: new Fatal("no", { userMessage: "No." }),
+    overslept: new Fatal(lateSleep, { clientFault: true }),
+    blamed: new Fatal("no", { clientFault: true }),
+  };
+  function turn(world, text, task) {
+    if (errors[text]) throw errors[text];
+    if (text === "unpaid") requirePrice(attemptOf(task), 1n);
+    return world.run({ model: world.model });
+  }
+
+  const turns = ["explained", "overslept", "unpaid", "blamed", "hello"];
+  const world = await comparison.onMuster({ turns, script: () => say("Hi."), turn });
+  assert.deepEqual(world.results.slice(0, -1), Array(4).fill({ failed: "Fatal" }));
+
+  const sent = promptsOf(world).at(-1).join();
+  const hidden = turns.filter((text) => !sent.includes(text));
+  assert.deepEqual(hidden, ["blamed"]);
+  assert.deepEqual(codesOf(world.outcomes[0].warnings), []);
 });

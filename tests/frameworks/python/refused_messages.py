@@ -5,18 +5,29 @@ from context_cases import codes_of
 from scripted_model import say
 
 from muster_agents import Fatal
+from muster_agents._worker.pricing import requiring_price
 
-OPTIONS = {"explained": {"user_message": "No."}, "blamed": {"client_fault": True}, "broken": {}}
+LATE_SLEEP = "a sleep of 1 ms would end after the deadline that the task's caller has set"
 
 
 def check_refused_messages(comparison, run_agent):
+    errors = {
+        "explained": Fatal("no", user_message="No."),
+        "overslept": Fatal(LATE_SLEEP, client_fault=True),
+        "blamed": Fatal("no", client_fault=True),
+    }
+
     async def handler(world, task):
-        if task.text in OPTIONS:
-            raise Fatal("no", **OPTIONS[task.text])
+        if task.text in errors:
+            raise errors[task.text]
+        if task.text == "unpaid":
+            await requiring_price(None, 1)(task)
         await run_agent(world, task)
 
-    turns = ("broken", "explained", "one", "blamed", "two")
+    turns = ("explained", "overslept", "unpaid", "blamed", "hello")
     world = comparison.on_muster(Pattern("refused", lambda _: say("Hi."), None, handler, turns))
+    assert world.results[:-1] == [{"failed": "Fatal"}] * 4
+
     sent = str(world.requests[-1]["messages"])
-    assert [text for text in turns if text in sent] == ["broken", "one", "two"]
-    assert list(map(codes_of, world.outcomes)) == [["history_shortened"], []]
+    assert [text for text in turns if text not in sent] == ["blamed"]
+    assert codes_of(world.outcomes[0]) == []

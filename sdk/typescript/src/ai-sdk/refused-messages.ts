@@ -1,36 +1,38 @@
 // Hides the messages that the application has refused from the model in later turns. Otherwise a user could get a
 // message past the application's check by following it with a harmless one.
 //
-// A turn counts as refused if it wrote no answer, and failed with a `Fatal` error that has a `userMessage` or
-// `clientFault`. Those options show that the application turned the message down on purpose. The message of any other
-// failed turn stays, because the user may refer to it, for example with "try again".
+// A turn counts as refused if it wrote no answer, and the application failed it with a `Fatal` error that has
+// `clientFault`. The message of any other failed turn stays, because the user may refer to it, for example with
+// "try again".
 
 import { Attachments } from "../client/history/attachments.js";
 import { SYSTEM_ROLES } from "../client/history/normalization.js";
 import { fieldsAt } from "../client/history/reasoning.js";
 import type { Turn } from "../client/values.js";
-import type { Attempt } from "../worker/attempt/attempt.js";
-import { transfersOf } from "../worker/operations/uploads.js";
-import { REFUSED_MESSAGE_HIDDEN } from "./warnings.js";
+
+/**
+ * The libraries set `clientFault` on two errors of their own, which say nothing about the message: a sleep that does
+ * not fit before the deadline, and an unpaid task. The server recognises them by these endings too.
+ */
+const LIBRARY_ERROR_ENDINGS = ["would end after the deadline that the task's caller has set", ", or negotiate a deal"];
 
 /** Loads the turns for an agent. Refused messages are dropped first, so that their files use none of the size limit. */
 export class AgentAttachments extends Attachments {
-  constructor(readonly attempt: Attempt) {
-    super(transfersOf(attempt));
-  }
-
   override loadTurns(turns: Turn[]): Promise<Turn[]> {
-    return super.loadTurns(turns.map((turn) => withoutRefusedMessage(this.attempt, turn)));
+    return super.loadTurns(turns.map((turn) => (wasRefused(turn) ? withoutMessage(turn) : turn)));
   }
 }
 
-function withoutRefusedMessage(attempt: Attempt, turn: Turn): Turn {
-  const { user_message: userMessage, client_fault: isClientFault } = fieldsAt(turn, "error", "details");
+function wasRefused(turn: Turn): boolean {
   const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
-  if (turn.status !== "failed" || hasAnswer || !(userMessage || isClientFault)) return turn;
+  if (turn.status !== "failed" || hasAnswer) return false;
 
-  // Without `clientFault`, the refusal may have had nothing to do with the message.
-  if (!isClientFault) attempt.warn(REFUSED_MESSAGE_HIDDEN);
+  const { message } = fieldsAt(turn, "error");
+  const isFromLibrary = typeof message === "string" && LIBRARY_ERROR_ENDINGS.some((ending) => message.endsWith(ending));
+  return Boolean(fieldsAt(turn, "error", "details").client_fault) && !isFromLibrary;
+}
+
+function withoutMessage(turn: Turn): Turn {
   const context = (turn.context ?? []).filter(({ role }) => SYSTEM_ROLES.includes(role));
   return { ...turn, context, message: null, parts: [] };
 }

@@ -20,14 +20,6 @@ export const RESPONSE_FILTERED: Warning = {
   remedy: "Check the task's result before you use it.",
 };
 
-export const REFUSED_MESSAGE_HIDDEN: Warning = {
-  code: "history_shortened",
-  message: "The model does not see the message of an earlier turn, which the handler refused with a `userMessage`.",
-  remedy:
-    "If the model needs that message, send it again. If the message itself was at fault, pass `clientFault: true` " +
-    "to Fatal, which turns off this warning.",
-};
-
 export const TIMEOUT_RESTARTED: Warning = {
   code: "limit_restarted",
   message: "The agent has worked for longer than its `timeout`, which starts again after each question or replay.",

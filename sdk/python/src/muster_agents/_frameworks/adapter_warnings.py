@@ -30,15 +30,6 @@ def response_truncated(reason: str) -> WorkerWarning:
     )
 
 
-def refused_message_hidden() -> WorkerWarning:
-    return WorkerWarning(
-        "history_shortened",
-        "The model does not see the message of an earlier turn, which the handler refused with a `user_message`.",
-        "If the model needs that message, send it again. If the message itself was at fault, pass "
-        "`client_fault=True` to Fatal, which turns off this warning.",
-    )
-
-
 def agent_in_thread_not_metered() -> WorkerWarning:
     return WorkerWarning(
         "usage_missing",

@@ -2,16 +2,21 @@
 
 Otherwise a user could get a message past the application's check by following it with a harmless one.
 
-A turn counts as *refused* if it wrote no answer, and failed with a `Fatal` error that has a `user_message` or
-`client_fault`. Those options show that the application turned the message down on purpose. The message of any
-other failed turn stays, because the user may refer to it, for example with "try again".
+A turn counts as *refused* if it wrote no answer, and the application failed it with a `Fatal` error that has
+`client_fault`. The message of any other failed turn stays, because the user may refer to it, for example with
+"try again".
 """
 
-from .._attempt.attempt import Attempt
 from .._messages.history import without_message
 from .._messages.reasoning import object_at
 from .._shared.documents import Turn
-from .adapter_warnings import refused_message_hidden
+
+# The libraries set `client_fault` on two errors of their own, which say nothing about the message: a sleep that
+# does not fit before the deadline, and an unpaid task. The server recognises them by these endings too.
+_LIBRARY_ERROR_ENDINGS = (
+    "would end after the deadline that the task's caller has set",
+    ", or negotiate a deal",
+)
 
 
 def has_answer(turn: Turn) -> bool:
@@ -19,14 +24,13 @@ def has_answer(turn: Turn) -> bool:
 
 
 def was_refused(turn: Turn) -> bool:
-    details = object_at(turn, "error", "details")
-    is_deliberate = bool(details.get("user_message") or details.get("client_fault"))
-    return turn["status"] == "failed" and is_deliberate and not has_answer(turn)
+    if turn["status"] != "failed" or has_answer(turn):
+        return False
+
+    error = object_at(turn, "error")
+    is_from_library = str(error.get("message")).endswith(_LIBRARY_ERROR_ENDINGS)
+    return bool(object_at(error, "details").get("client_fault")) and not is_from_library
 
 
-def without_refused(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
-    for turn in filter(was_refused, turns):
-        # Without `client_fault`, the refusal may have had nothing to do with the message.
-        if turn["message"] and not object_at(turn, "error", "details").get("client_fault"):
-            attempt.warn(refused_message_hidden())
+def without_refused(turns: list[Turn]) -> list[Turn]:
     return [without_message(turn) if was_refused(turn) else turn for turn in turns]

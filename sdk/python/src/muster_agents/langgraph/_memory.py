@@ -158,7 +158,7 @@ class Memory:
     async def conversation(self) -> Object:
         """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
-        turns = without_refused(self._task._attempt, self._turns)
+        turns = without_refused(self._turns)
         if not self._has_earlier_messages:
             return {"messages": self._history_of(turns).openai()}
         history = self._unseen_history(turns)

@@ -158,7 +158,7 @@ class Memory:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        history = history_of(self._task._attempt, without_refused(self._task._attempt, turns))
+        history = history_of(self._task._attempt, without_refused(turns))
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Give a call a new id if a saved call already has its id. Otherwise the SDK would send only one of

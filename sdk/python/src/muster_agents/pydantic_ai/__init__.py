@@ -41,7 +41,7 @@ from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
 from ._compaction import RecordCompaction
-from ._memory import Prompt, input_of, new_state_files, read_conversation, read_saved_messages, save_messages
+from ._memory import input_of, new_state_files, read_conversation, read_saved_messages, save_messages
 from ._model import RecordModel
 from ._output import RecordOutput
 from ._run import RecordRun
@@ -127,16 +127,15 @@ async def run(
     begin_tracking(task._attempt)
     files = new_state_files(task)
     saved_memory = None if memory is None else SavedMemory(task, memory)
-    identifying_prompt = options.get("user_prompt")
     if not has_own_input:
-        identifying_prompt = await _add_conversation(task, saved_memory, options, files)
+        await _add_conversation(task, saved_memory, options, files)
     elif saved_memory:
         saved_messages = await read_saved_messages(saved_memory, files)
         has_results = bool(options.get("deferred_tool_results"))
         options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
     # The identity of a run with its own prompt has no memory name, as in the records of older releases.
-    identity = [agent.name, None if has_own_input else memory, identifying_prompt]
+    identity = [agent.name, None if has_own_input else memory, options.get("user_prompt")]
     steps = Steps(task, identity, options.get("timeout"))
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
     chosen_approver = approver or current_approver.get()
@@ -184,18 +183,15 @@ async def run(
 
 async def _add_conversation(
     task: Task, memory: SavedMemory | None, options: Object, files: StateFiles
-) -> Prompt | None:
-    """Adds the conversation to `options`, and returns the prompt that identifies the run.
-
-    That prompt includes refused messages, as in the records of older releases.
-    """
-    saved_messages, exchanges, full_prompt = await read_conversation(task, memory, files)
-    own_prompt: Prompt | None = options.get("user_prompt")
-    has_results = bool(options.get("deferred_tool_results"))
-    messages, prompt = input_of(saved_messages, exchanges, own_prompt, has_results=has_results)
-    options["user_prompt"] = prompt
+) -> None:
+    saved_messages, exchanges = await read_conversation(task, memory, files)
+    messages, options["user_prompt"] = input_of(
+        saved_messages,
+        exchanges,
+        options.get("user_prompt"),
+        has_results=bool(options.get("deferred_tool_results")),
+    )
     options["message_history"] = messages
     if messages and not saved_messages:
         # pydantic-ai adds the agent's system prompts only to an empty history, so request them explicitly.
         options["capabilities"].append(ReinjectSystemPrompt())
-    return own_prompt or full_prompt or prompt

@@ -13,12 +13,11 @@ from typing import Any
 from pydantic_ai import messages as ai
 
 from .._frameworks.memories import SavedMemory
-from .._frameworks.refused_messages import was_refused, without_refused
+from .._frameworks.refused_messages import without_refused
 from .._frameworks.response_parts import displayable
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
-from .._messages.history import History
 from .._operations.task_files import history_of, read_turns
 from .._worker.task import Task
 
@@ -61,18 +60,14 @@ async def read_saved_messages(memory: SavedMemory, files: StateFiles) -> list[ai
 
 async def read_conversation(
     task: Task, memory: SavedMemory | None, files: StateFiles
-) -> tuple[list[ai.ModelMessage], list[Exchange], Prompt | None]:
-    """Returns the messages that were saved under a name, and the exchanges of the turns since then.
-
-    If the exchanges omit a refused message, the third value is the prompt that they would end with otherwise.
-    """
+) -> tuple[list[ai.ModelMessage], list[Exchange]]:
+    """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = await memory.read(has_own_input=False) if memory else {}
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
-    history = history_of(task._attempt, without_refused(task._attempt, turns))
+    history = history_of(task._attempt, without_refused(turns))
     await files.load(state)
     saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
-    full_prompt = input_of([], History.of(turns).exchanges())[1] if any(map(was_refused, turns)) else None
-    return files.restored(saved_messages), history.exchanges(), full_prompt
+    return files.restored(saved_messages), history.exchanges()
 
 
 def input_of(
