@@ -141,7 +141,10 @@ def test_an_unknown_cost_causes_a_warning_only_under_a_budget(comparison):
         return run(task, Agent(model(world)), cost=lambda *_: None)
 
     pattern = Pattern("", replies(), None, handler, turns=("one",))
-    assert codes_of(comparison.with_budget(pattern, cost=1).outcomes[0]) == ["usage_missing"]
+    # The server adds a warning of its own, because the task reports no cost at all.
+    assert "`cost` function returned None" in str(
+        comparison.with_budget(pattern, cost=1).outcomes[0].warnings
+    )
     assert codes_of(comparison.on_muster(pattern).outcomes[0]) == []
 
 
