@@ -135,7 +135,8 @@ describe("cleanups", () => {
     const child = await worker.next();
     await defer(child, "reserve");
     await commit(worker, child, [record(1, "reserve")]);
-    await commit(worker, parent, [record(1, "child", { kind: "call", status: "withdrawn", child: id })]);
+    const withdrawn = record(1, "child", { kind: "call", status: "withdrawn", child: id });
+    await act(worker, "renew", parent, { records: [withdrawn] });
     await cleanUp();
 
     const children = [{ task: { capability: fleet.capability, key: "again" }, record: 1 }];

@@ -287,16 +287,18 @@ describe("warnings about work that changes hands or never ends", () => {
 
   test("a task is warned of an ignored chunk, and of output that a resuming attempt has left", async () => {
     const fleet = await world.fleet();
-    const worker = await fleet.worker();
+    const first = await fleet.worker();
     const task = await fleet.give();
-    await act(worker, "release", await worker.next());
+    await leave(first, await first.next());
+    const worker = await fleet.worker();
     const claim = await worker.next();
     for (const content of ["half a", "other"])
       await act(worker, "stream_chunk", claim, { content, resume: true, idempotency_key: "1" });
     await explains(fleet, task, "output_not_taken_back");
 
-    await act(worker, "release", claim);
-    await act(worker, "complete", await worker.next());
+    await leave(worker, claim);
+    const last = await fleet.worker();
+    await act(last, "complete", await last.next());
     assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back,output_not_taken_back");
   });
 
