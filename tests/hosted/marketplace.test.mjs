@@ -160,6 +160,11 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     for (const how of ["fail", "failInStep"]) {
       assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how })), ["error_text_shared"], how);
     }
+    const body = { capability: "code", audience: "anybody", tries_max: 1, input: { how: "fail" } };
+    const queued = await server.ok("POST", "/api/v1/tasks", { key: buyer.key, body });
+    await world.logged(`task ${queued.id}`);
+    assert.deepEqual(await warningsOf(queued), ["error_text_shared"]);
+
     assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how: "refuse" })), []);
     assert.deepEqual(await warningsOf(await customer.order({ how: "fail" })), []);
   });
