@@ -25,6 +25,10 @@ const LANGUAGES = {
   other.task('script', version=1)(lambda task: None)
   await asyncio.gather(worker.serve(), other.serve())
 asyncio.run(main())`,
+      cannotRead: `from muster_agents import NotFound
+@worker.task('script', version=1)
+def script(task):
+  raise NotFound('No such task', 'not_found')`,
       exits: "raise SystemExit(0)",
     },
   },
@@ -39,6 +43,8 @@ asyncio.run(main())`,
         "if (process.argv[1] === import.meta.filename) worker.task('script', { version: 2 }, () => {}).run();",
       several: `const other = new Worker().task('script', { version: 1 }, () => {});
 await Promise.all([worker.task('other', () => {}).serve(), other.serve()]);`,
+      cannotRead: `import { NotFound } from 'muster-agents';
+worker.task('script', { version: 1 }, () => Promise.reject(new NotFound('No such task', 'not_found')));`,
       exits: "process.exit(0);",
     },
   },
@@ -152,6 +158,9 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.equal(hangs.code, 0, hangs.err);
       assert.match(hangs.out, /not fully checked\n {2}The handler did not reach the recorded step 'a' in time/);
       assert.match(hangs.out, /\nWarning: 1 of the parked tasks could not be fully checked.*\n$/);
+      const cannotRead = await check(endings.cannotRead);
+      assert.equal(cannotRead.code, 2, cannotRead.err);
+      assert.match(cannotRead.out, /not fully checked\n {2}A request failed: .*No such task/);
 
       await project.submit([["pause", 300_000]]);
       await until("a task runs", async () => (await project.get("/tasks?status=in_progress")).length === 1);
