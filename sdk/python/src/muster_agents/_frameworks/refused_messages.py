@@ -24,7 +24,7 @@ def has_answer(turn: Turn) -> bool:
 
 
 def was_refused(turn: Turn) -> bool:
-    if turn["status"] != "failed" or has_answer(turn):
+    if turn.get("status") != "failed" or has_answer(turn):
         return False
 
     error = object_at(turn, "error")
