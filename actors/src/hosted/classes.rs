@@ -325,8 +325,8 @@ impl AgentClasses {
                 warnings.push(format!(
                     "this project has data in the class {name}, which this host does not run. A renamed \
                      class starts empty unless a migration lists it in `renamed_classes`, and so does a \
-                     class with another `--prefix`. To delete the data, the operator runs \
-                     `muster class remove {name}`"
+                     class with another `--prefix`. If no other copy of the project needs the data, \
+                     the operator can delete it with `muster class remove {name}`"
                 ));
             }
         }

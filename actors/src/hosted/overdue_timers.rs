@@ -35,7 +35,7 @@ impl HostedAgents {
         let mut known = self.with_overdue_timers.lock();
         for class in classes_of(&overdue).difference(&classes_of(&known)) {
             tracing::warn!(%class, "timers of a hosted agent are overdue, because no host runs its \
-                class. Start a host, or delete the class with `muster class remove`");
+                class. Start a host. If nobody needs the class or its data, run `muster class remove`");
         }
         *known = overdue;
         Ok(())

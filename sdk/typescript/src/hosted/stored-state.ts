@@ -6,13 +6,18 @@ import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 import { warnOnce } from "./warn-once.js";
 
-/** Describes the first `Set` or `Map` in a value, as in `Set at "users"`. JSON would drop its entries. */
+/** Describes a `Set` or `Map`, as in `Set at "users"`. Returns `undefined` for any other item. */
+function describeCollection(key: string, item: unknown): string | undefined {
+  if (!(item instanceof Set || item instanceof Map)) return undefined;
+  const type = item instanceof Set ? "Set" : "Map";
+  return key === "" ? type : `${type} at "${key}"`;
+}
+
+/** Describes the first `Set` or `Map` in a value. JSON would drop its entries. */
 export function findLostCollection(value: unknown): string | undefined {
   let found: string | undefined;
   JSON.stringify(value, (key, item: unknown) => {
-    if (item instanceof Set || item instanceof Map) {
-      found ??= `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
-    }
+    found ??= describeCollection(key, item);
     return item;
   });
   return found;
@@ -28,14 +33,15 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
   const text = exact.includes("\\ud") ? json(JSON.parse(exact) as object) : exact;
   if (text === exact && isJson(state)) return { text, value: state, problem: "" };
 
-  JSON.stringify(state, (_key, item: unknown) => {
+  let lost: string | undefined;
+  JSON.stringify(state, (key, item: unknown) => {
+    lost ??= describeCollection(key, item);
     if (item instanceof Error && !Object.prototype.propertyIsEnumerable.call(item, "message")) {
       warnOnce("the state is stored as JSON, so an Error in it loses its message. Store `error.message` instead.");
     }
     return item;
   });
 
-  const lost = findLostCollection(state);
   const problem = lost
     ? `The state is stored as JSON, so the ${lost} would become {}: use an array or a plain object`
     : "";

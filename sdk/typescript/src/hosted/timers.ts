@@ -22,6 +22,12 @@ function warnAboutIgnoredId(method: string): void {
   );
 }
 
+function warnAboutLostCollection(method: string, payload: unknown): void {
+  const lost = findLostCollection(payload);
+  if (!lost) return;
+  warnOnce(`the payload for ${method}() is stored as JSON, so the ${lost} becomes {}. Use an array or a plain object`);
+}
+
 export class Timers {
   readonly #instance: Instance;
   readonly #entries = new Map<string, TimerEntry>();
@@ -99,11 +105,7 @@ export class Timers {
       if (id && idempotent === undefined && entry.id !== id) warnAboutIgnoredId(call);
     });
 
-    const lost = findLostCollection(payload);
-    if (lost)
-      warnOnce(
-        `the payload for ${call}() is stored as JSON, so the ${lost} becomes {}. Use an array or a plain object`,
-      );
+    warnAboutLostCollection(call, payload);
     return change;
   }
 
