@@ -123,7 +123,11 @@ fn body_names(body: &[u8]) -> impl Iterator<Item = String> {
     #[serde(transparent)]
     struct Fields(std::collections::BTreeMap<String, serde::de::IgnoredAny>);
     let fields: Fields = serde_json::from_slice(body).unwrap_or_default();
-    fields.0.into_keys().map(|name| truncate_name(&name))
+    // The idempotency middleware reads the key even if the handler does not parse the body.
+    let names = fields.0.into_keys();
+    names
+        .filter(|name| !is_idempotency_key_field(name))
+        .map(|name| truncate_name(&name))
 }
 
 /// Whether a body field is the idempotency key.
@@ -133,3 +137,14 @@ pub fn is_idempotency_key_field(name: &str) -> bool {
 
 /// The body field equivalent to the `Idempotency-Key` header.
 pub const IDEMPOTENCY_KEY_FIELD: &str = "idempotency_key";
+
+#[cfg(test)]
+mod tests {
+    use super::body_names;
+
+    #[test]
+    fn the_idempotency_key_of_an_unparsed_body_is_not_ignored() {
+        let names: Vec<String> = body_names(br#"{"idempotency_key":"k","ttl":5}"#).collect();
+        assert_eq!(names, ["ttl"]);
+    }
+}
