@@ -70,6 +70,14 @@ pub use self::history::{HistoryPage, HistoryPageParams};
 /// The maximum number of conversations that the retention job deletes together.
 const DELETION_BATCH_SIZE: usize = 1_024;
 
+/// What became of a request to delete one turn.
+pub(crate) enum TurnDeletion {
+    /// The turn was removed. Deleting a conversation's only turn also deletes its schedules.
+    Done { schedules_deleted: usize },
+    /// Nothing was removed, because the conversation has these open turns.
+    Busy(Vec<TaskId>),
+}
+
 pub struct Conversations {
     pub(crate) context: Arc<Context>,
     pub(crate) files: Arc<Files>,
@@ -234,13 +242,12 @@ impl Conversations {
     }
 
     /// Removes an ended turn from its conversation. If it was the only turn, the conversation is
-    /// deleted. If the conversation has open turns, nothing is removed. Returns the ids of those open
-    /// turns, and the number of deleted schedules.
+    /// deleted. If the conversation has open turns, nothing is removed.
     pub(crate) async fn remove_turn(
         &self,
         id: ConversationId,
         task: TaskId,
-    ) -> Result<(Vec<TaskId>, usize), Refusal> {
+    ) -> Result<TurnDeletion, Refusal> {
         match self
             .store()
             .remove_turn(id, task, self.context.environment.now())
@@ -248,10 +255,14 @@ impl Conversations {
         {
             TurnRemoval::Removed => {
                 notify_changed(&self.context.pubsub, id, UPDATED_EVENT);
-                Ok((Vec::new(), 0))
+                Ok(TurnDeletion::Done {
+                    schedules_deleted: 0,
+                })
             }
-            TurnRemoval::WasLast => Ok((Vec::new(), self.delete(id).await?)),
-            TurnRemoval::Busy(open) => Ok((open, 0)),
+            TurnRemoval::WasLast => Ok(TurnDeletion::Done {
+                schedules_deleted: self.delete(id).await?,
+            }),
+            TurnRemoval::Busy(open) => Ok(TurnDeletion::Busy(open)),
         }
     }
 

@@ -20,6 +20,7 @@ use muster_protocol::tasks::refunds::check_none_disputed;
 use smol_str::SmolStr;
 
 use super::{Erasure, ErasureRemainders};
+use crate::conversations::TurnDeletion;
 use crate::ports::store::erasure::{LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection};
 use crate::ports::store::if_found;
 use crate::runtime::pacing::Pacer;
@@ -89,13 +90,13 @@ impl Erasure {
 
         let mut schedules_deleted = 0;
         if let Some(conversation) = task.conversation_if_turn() {
-            let (open_turns, schedules) = self
-                .core
-                .conversations
-                .remove_turn(conversation, task.id)
-                .await?;
-            require_no_open_tasks(&open_turns)?;
-            schedules_deleted = schedules;
+            let conversations = &self.core.conversations;
+            match conversations.remove_turn(conversation, task.id).await? {
+                TurnDeletion::Done {
+                    schedules_deleted: count,
+                } => schedules_deleted = count,
+                TurnDeletion::Busy(open_turns) => require_no_open_tasks(&open_turns)?,
+            }
         }
 
         // The server stores its responses to idempotent requests, and these responses may contain
