@@ -3,13 +3,13 @@
 // The arguments arrive from the server as JSON. If JSON cannot represent them, they also arrive as a serialized
 // structured clone, in the `clone` field. The method's result goes back through a `Reply`.
 
+import { warnOnce } from "../client/warn-once.js";
 import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";
 import type { EventContext } from "./context.js";
 import { Deferred } from "../deferred.js";
 import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
-import { warnOnce } from "./warn-once.js";
 
 /**
  * Lets an agent method stream its result in chunks. The methods `send`, `end` and `error` return `false` if the stream

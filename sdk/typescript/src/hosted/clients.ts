@@ -5,6 +5,7 @@
 // frame). The field `c` identifies the connection, and `n` identifies the event. This process answers with a `done`
 // frame when it has handled the event.
 
+import { warnOnce } from "../client/warn-once.js";
 import { Connection, type ConnectionContext, REPLACED } from "./connection.js";
 import { ConnectionIds } from "./connection-ids.js";
 import { type EventContext, eventContexts } from "./context.js";
@@ -14,7 +15,6 @@ import { rejectionCloseCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 import { serveClient } from "./routing.js";
 import { watchHook } from "./slow-timer.js";
-import { warnOnce } from "./warn-once.js";
 
 export class Clients {
   readonly #instance: Instance;

@@ -1,9 +1,9 @@
 // Reports the schedules that `onStart` duplicates. That hook runs each time the instance wakes, and the schedules of
 // earlier starts are still stored.
 
+import { warnOnce } from "../client/warn-once.js";
 import type { TimerEntry } from "./frames.js";
 import { toSchedule } from "./schedule.js";
-import { warnOnce } from "./warn-once.js";
 
 /** A schedule that `onStart` has created or reused. */
 export interface TimerOfStart {

@@ -4,6 +4,7 @@
 // An event is a message from the Muster server, such as a client's method call, an HTTP request or a timer that is due.
 // `frames.ts` describes these messages.
 
+import { warnOnce } from "../client/warn-once.js";
 import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";
 import { handleCall } from "./calls.js";
@@ -19,7 +20,6 @@ import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "./run.js";
 import { SharedState } from "./shared-state.js";
 import { watchHook } from "./slow-timer.js";
 import { Timers } from "./timers.js";
-import { warnOnce } from "./warn-once.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 
 export class Instance extends InstanceRun {

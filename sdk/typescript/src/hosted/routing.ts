@@ -4,11 +4,11 @@
 // Muster has already chosen the instance when the host gets the request. If the module routes in Cloudflare's way, the
 // host runs the default export all the same, because applications check access there.
 
+import { warnOnce } from "../client/warn-once.js";
 import { type EventContext, eventContexts } from "./context.js";
 import { fetchOf } from "./fetch-hook.js";
 import type { Instance } from "./instance.js";
 import { toKebabCase } from "./names.js";
-import { warnOnce } from "./warn-once.js";
 
 /**
  * Checks a request before it reaches an instance. To reject the request, return a `Response`. To send the instance a

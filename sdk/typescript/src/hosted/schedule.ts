@@ -1,8 +1,8 @@
 // Converts Muster's timers into the schedules and queue items that an agent's code sees.
 
+import { warnOnce } from "../client/warn-once.js";
 import type { TimerEntry } from "./frames.js";
 import type { RetryOptions } from "./retry.js";
-import { warnOnce } from "./warn-once.js";
 
 /** The fields that scheduled method calls (`Schedule`) and queued method calls (`QueueItem`) have in common. */
 interface Item<T> {

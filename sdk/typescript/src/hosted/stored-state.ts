@@ -1,10 +1,10 @@
 // Encodes the states that Muster stores for a hosted agent instance and for its connections. Each function also returns
 // the decoded value, so that the agent's code immediately sees what it would see after a restart.
 
+import { warnOnce } from "../client/warn-once.js";
 import { fromClone, isJson, CLONE_KEY, unwrapResult } from "./call-values.js";
 import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
-import { warnOnce } from "./warn-once.js";
 
 /** Describes a `Set` or `Map`, as in `Set at "users"`. Returns `undefined` for any other item. */
 function describeCollection(key: string, item: unknown): string | undefined {

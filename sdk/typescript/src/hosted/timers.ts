@@ -1,6 +1,7 @@
 // The timers behind a hosted agent's schedules and queue. Muster stores and fires them, and this local copy lets the
 // agent's code read them synchronously.
 
+import { warnOnce } from "../client/warn-once.js";
 import { requireMethod } from "./callable.js";
 import { type TimerOfStart, warnAboutDuplicateTimers } from "./duplicate-timers.js";
 import { stringify } from "./encoding.js";
@@ -11,7 +12,6 @@ import { withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 import { watchTimer } from "./slow-timer.js";
 import { findLostCollection } from "./stored-state.js";
-import { warnOnce } from "./warn-once.js";
 
 const runKey = ({ id, at }: TimerEntry) => `${at} ${id}`;
 

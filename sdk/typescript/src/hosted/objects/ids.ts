@@ -8,7 +8,7 @@
 // when a project turns the id of a named object into text.
 
 import { createHash, randomBytes } from "node:crypto";
-import { warnOnce } from "../warn-once.js";
+import { warnOnce } from "../../client/warn-once.js";
 
 const UNIQUE = "00";
 const NAMED = "01";

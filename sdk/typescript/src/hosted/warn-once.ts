@@ -1,1 +1,0 @@
-export { warnOnce } from "../client/warn-once.js";
