@@ -267,7 +267,7 @@ groups:
           severity: warning
         annotations:
           summary: "Muster has given up on some {{ $labels.kind }}"
-          description: "Their receivers will never get them. The node's log and the console's alerts name the webhook or the app."
+          description: "Their receivers may have missed them. An erasure also discards undelivered events. The node's log and the console's alerts name the webhook or the app."
 
       - alert: MusterHostsMissing
         expr: muster_agent_instances_waiting > 0

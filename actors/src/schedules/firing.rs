@@ -288,7 +288,7 @@ impl Schedules {
     }
 
     /// A restore makes the runs since the backup due again. A manual run is due at the present time,
-    /// so it gets no warning.
+    /// so it gets no warning. The metric can count a run twice, if its firing is prepared again.
     fn warn_if_due_before_restore(&self, task: &mut Task, due_at: Timestamp) {
         let last_recovery = self.context.history.last_recovery();
         if last_recovery.is_some_and(|recovered_at| due_at < recovered_at) {

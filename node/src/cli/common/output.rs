@@ -87,7 +87,12 @@ pub fn write_to_stdout(text: &str) -> bool {
         return true;
     };
 
-    if error.kind() != ErrorKind::BrokenPipe {
+    // Node.js and some shells use a socket as the pipe. Closing that socket can cause a reset.
+    let has_reader_left = matches!(
+        error.kind(),
+        ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+    );
+    if !has_reader_left {
         STDOUT_ERROR.get_or_init(|| error);
     }
     false

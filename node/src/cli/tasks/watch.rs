@@ -269,7 +269,7 @@ return self.flush();
         output::write_to_stdout(&text)
     }
 
-    /// Fails if a script could take the rest of an expired output for the whole.
+    /// Fails if some output has expired, because a script would treat what it got as complete.
     fn require_whole_output(&self) -> Result<(), RunError> {
         if self.has_gap && is_output_captured() {
             let message = "the task has completed, but its output has expired. To get the task's result, run \

@@ -288,6 +288,7 @@ pub struct MadeKeys {
     pub ended: Vec<CredentialId>,
 }
 
+/// Returns only the keys of [`keys_made_by`] that still work.
 pub async fn live_keys_made_by(
     sql: &Sql<'_>,
     id: CredentialId,
@@ -296,7 +297,8 @@ pub async fn live_keys_made_by(
     Ok(keys_made_by(sql, id, now).await?.live)
 }
 
-/// The search continues through ended credentials, whose keys can outlive them.
+/// Returns the credentials and app keys that this issuer has created, directly or indirectly. The
+/// search continues through ended credentials, whose keys can outlive them.
 pub async fn keys_made_by(
     sql: &Sql<'_>,
     id: CredentialId,
