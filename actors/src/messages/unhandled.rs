@@ -13,8 +13,7 @@ use crate::streams::queued::WorkClaims;
 /// Returns whether an agent receives its messages through handlers, but has none for this type. An
 /// agent without any message handler may simply read its mailbox later.
 fn lacks_handler(handlers: &Handlers, kind: &str) -> bool {
-    let is_built_in = [kinds::STATUS_UPDATE, kinds::TASK_HANDOFF].contains(&kind);
-    if is_built_in || handlers.for_message(kind).is_some() {
+    if kinds::is_handled_by_server(kind) || handlers.for_message(kind).is_some() {
         return false;
     }
 

@@ -162,8 +162,7 @@ impl AgentMessage {
     /// has raised its alert, and the server itself acts on status updates and handoffs.
     #[must_use]
     pub fn is_lost_by_expiry(&self) -> bool {
-        let is_built_in = [kinds::STATUS_UPDATE, kinds::TASK_HANDOFF].contains(&self.kind.as_str());
-        !is_built_in && self.status != MessageStatus::Failed
+        !kinds::is_handled_by_server(&self.kind) && self.status != MessageStatus::Failed
     }
 
     /// Returns the message as it is at `now`. An expired message loses its payload, even if the

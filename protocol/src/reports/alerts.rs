@@ -259,8 +259,8 @@ pub fn stalled(
     (completed == 0 && open >= open_min.max(1)).then_some(AlertSeverity::Warning)
 }
 
-/// Returns `Error` if any message in the window became a dead letter, which means that it ran out
-/// of retries.
+/// Returns `Error` if any message in the window expired unread or became a dead letter, which means
+/// that it ran out of retries.
 #[must_use]
 pub fn dead_letters(window: &Figures) -> Option<AlertSeverity> {
     (window.messages_dead > 0).then_some(AlertSeverity::Error)

@@ -19,6 +19,13 @@ pub const TASK_HANDOFF: &str = "task_handoff";
 pub const STATUS_UPDATE: &str = "status_update";
 pub const COLLABORATION: &str = "collaboration";
 
+/// Returns whether the server itself acts on messages of this type, so that they have an effect even
+/// if their recipient never reads them.
+#[must_use]
+pub fn is_handled_by_server(kind: &str) -> bool {
+    kind == STATUS_UPDATE || kind == TASK_HANDOFF
+}
+
 /// The fields of a handoff's `task`.
 const HANDOFF_TASK_FIELDS: [&str; 3] = ["capability", "input", "max_price"];
 
