@@ -372,6 +372,24 @@ describe("schedules", () => {
     assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced"]);
   });
 
+  test("a worker is warned if it reuses the name of a repeating schedule for other work", async () => {
+    const { fleet, schedules } = await chatting();
+    const worker = await fleet.worker();
+    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
+    const { task } = await worker.next();
+    const declare = (name, fields) =>
+      fleet.ok(worker.agent, `PUT /${task.id}/schedules/${name}`, schedules.body(fields));
+
+    for (const input of ["a", "b"]) await declare("digest", { every_ms: DAY_MS, task: { input } });
+    await declare("report", { every_ms: DAY_MS, task: { input: "a" } });
+    assert.deepEqual(await warningsOf(fleet, task), []);
+
+    await declare("digest", { after_ms: DAY_MS, task: { input: "dentist" } });
+    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced"]);
+    await declare("report", { every_ms: DAY_MS, task: { capability: "other", input: "a" } });
+    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced", "schedule_replaced"]);
+  });
+
   test("a task that bypasses the queues is warned too, and can still complete", async () => {
     const fleet = await world.fleet();
     const [provider, recipient] = [await fleet.agent(), await fleet.agent()];

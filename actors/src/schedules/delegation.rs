@@ -10,6 +10,7 @@
 //! * A task's *client* is the agent that submitted it.
 
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::handlers::canonical_name;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -98,7 +99,21 @@ fn describe_lost_runs(replaced: &Schedule, declared: &ScheduleView) -> Option<&'
     if !earlier.timing.repeats() && !is_debounce && has_other_input {
         return Some("a one-time schedule with another input, whose run will not happen");
     }
+
+    // A repeating schedule with a new input is only updated, unless it stops repeating.
+    if earlier.timing.repeats() && declared.at.is_some() && has_other_input {
+        return Some("a repeating schedule with another input, which will not run again");
+    }
+
+    if capability_of(&earlier.task) != capability_of(&declared.task) {
+        return Some("a schedule for another capability, whose remaining runs will not happen");
+    }
     None
+}
+
+fn capability_of(task: &Json) -> Option<String> {
+    let request = task.parse::<TaskRequest>().ok()?;
+    Some(canonical_name(&request.capability))
 }
 
 fn input_of(task: &Json) -> Option<serde_json::Value> {
