@@ -25,7 +25,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
-use super::matching::{CandidateAgent, WorkFilter, ignored_min_price_warning};
+use super::matching::{CandidateAgent, WorkFilter, has_untrusted_user, ignored_min_price_warning};
 use super::open_limits;
 use super::planner::{LaneScan, ScanResult};
 use super::relations::{MissingRecords, TaskRelations};
@@ -448,10 +448,13 @@ impl<'a> Assigner<'a> {
 
         if let Some(task) = job.task()
             && let Some(candidate) = self.candidates.get(&chosen_worker.worker.agent)
-            && let Some(warning) =
-                ignored_min_price_warning(task, &candidate.agent, &chosen_worker.filter, batch.now)
         {
-            job.warn(warning, batch.now);
+            let agent = &candidate.agent;
+            let warning = ignored_min_price_warning(task, agent, &chosen_worker.filter, batch.now);
+            job.state.has_untrusted_user = has_untrusted_user(task, agent);
+            if let Some(warning) = warning {
+                job.warn(warning, batch.now);
+            }
         }
 
         let replay_support = chosen_worker.filter.records.as_ref();

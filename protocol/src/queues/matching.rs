@@ -8,7 +8,7 @@
 use std::collections::HashSet;
 
 use crate::agents::agent::{Agent, AgentStatus};
-use crate::agents::audience::Viewer;
+use crate::agents::audience::{AgentAudience, Viewer};
 use crate::agents::capability::has;
 use crate::agents::handlers::canonical_name;
 use crate::base::amount::Amount;
@@ -246,6 +246,16 @@ impl CandidateAgent {
             && !self.agent.shares_owner_with(task.client, task.client_owner);
         keeps_terms || task.fixed_price().unwrap_or_default() >= min_price
     }
+}
+
+/// Returns whether the task's end user was chosen by another owner's agent, which can reach `agent`
+/// only because that agent takes work from everybody. An agent without an owner has no agents that
+/// it could tell from strangers.
+#[must_use]
+pub fn has_untrusted_user(task: &Task, agent: &Agent) -> bool {
+    let has_user = task.external_client.is_some() || task.claims.is_some();
+    let is_open = agent.owner.is_some() && agent.takes_work_from == AgentAudience::Everybody;
+    has_user && is_open && !agent.shares_owner_with(task.client, task.client_owner)
 }
 
 /// Returns the warning for a worker that claims an addressed task below its `min_price`. That minimum

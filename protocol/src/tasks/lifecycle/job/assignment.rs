@@ -45,6 +45,11 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub moved: bool,
+    /// True if another owner's agent chose the task's `external_client` or `claims`, and your agent takes work from everybody.
+    /// It is never set if you claim the task by its id.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub has_untrusted_user: bool,
 }
 
 impl Job {
@@ -63,6 +68,7 @@ impl Job {
             checkpoint: self.checkpoint.as_ref(),
             records: None,
             moved: self.has_changed_worker,
+            has_untrusted_user: self.state.has_untrusted_user,
             conversation: self.conversation_name.as_deref(),
             check_budget: self.has_rule_budget || self.task()?.budget_task_id().is_some(),
             has_room: self.are_rule_budgets_unspent && self.task()?.budget_task_id().is_none(),

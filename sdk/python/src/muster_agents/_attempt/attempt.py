@@ -137,6 +137,8 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # Whether the handler has run an AI agent that reads steering messages.
         self.has_steered_agent = False
+        # Whether another owner's agent chose the task's end user, and the worker's agent takes work from everybody.
+        self.has_untrusted_user: bool = claim.get("has_untrusted_user", False)
         # Whether the handler has read the task's end user or claims, and whether it has read the task's client.
         self.has_read_user = False
         self.has_read_client = False
@@ -184,7 +186,7 @@ class Attempt:
         # Whether an older release has created a child of this task with the `key` option, which it ignored.
         self.ignores_child_keys = False
 
-        self._has_budget: bool = claim.get("check_budget", False)
+        self.has_budget: bool = claim.get("check_budget", False)
         self._budget_checked_until = (
             time.monotonic() + _CLAIM_BUDGET_CHECK_SECONDS if claim.get("has_room") else 0
         )
@@ -218,7 +220,7 @@ class Attempt:
         is_recently_checked = (
             self.replay.records.last_order == 0 and time.monotonic() < self._budget_checked_until
         )
-        return (self._has_budget and not is_recently_checked) or self.is_budget_spent
+        return (self.has_budget and not is_recently_checked) or self.is_budget_spent
 
     @property
     def is_for_own_agent(self) -> bool:

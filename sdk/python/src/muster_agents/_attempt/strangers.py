@@ -9,31 +9,19 @@ from .._shared import warnings
 from .._shared.errors import MusterError, NotFound
 from .attempt import Attempt
 
-_TRUSTED_MAX = 1_000
-
-# Each pair has the id of a worker's agent, and of an agent that is no stranger to it. This saves ordinary tasks
-# the requests.
-_trusted_pairs: set[tuple[str, str]] = set()
-
 
 async def is_stranger(attempt: Attempt, agent_id: str) -> bool:
     """Returns False if the server cannot tell, because a failed check must not fail the task."""
     own_id = attempt.task.get("provider_agent_id")
-    if not own_id or agent_id == own_id or (own_id, agent_id) in _trusted_pairs or attempt.is_check:
+    if not own_id or agent_id == own_id or attempt.is_check:
         return False
 
     try:
         own_agent = await attempt.api.request("GET", path_of("agents", own_id))
         is_open = own_agent.get("owner_user_id") and own_agent.get("takes_work_from") == "everybody"
-        if is_open and not await _has_same_owner(attempt, agent_id):
-            return True
+        return bool(is_open) and not await _has_same_owner(attempt, agent_id)
     except MusterError:
         return False
-
-    if len(_trusted_pairs) >= _TRUSTED_MAX:
-        _trusted_pairs.clear()
-    _trusted_pairs.add((own_id, agent_id))
-    return False
 
 
 async def _has_same_owner(attempt: Attempt, agent_id: str) -> bool:
@@ -44,8 +32,7 @@ async def _has_same_owner(attempt: Attempt, agent_id: str) -> bool:
         return False
 
 
-async def warn_of_unchecked_user(attempt: Attempt) -> None:
+def warn_of_unchecked_user(attempt: Attempt) -> None:
     """Call this when the handler has returned."""
-    is_unchecked = attempt.has_read_user and not attempt.has_read_client
-    if is_unchecked and await is_stranger(attempt, attempt.task["client_agent_id"]):
+    if attempt.has_untrusted_user and attempt.has_read_user and not attempt.has_read_client:
         attempt.warn(warnings.user_of_other_owner())

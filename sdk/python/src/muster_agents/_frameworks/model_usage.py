@@ -82,7 +82,7 @@ class ModelMeter:
             return None
 
         amount = self.cost(model, usage)
-        if amount is None and self.attempt._has_budget:
+        if amount is None and self.attempt.has_budget:
             self.attempt.warn(cost_unknown(model))
         if amount is not None and not 0 <= float(str(amount)) < math.inf:
             raise ValueError(f"{amount!r} is not a valid amount: return a finite number that is 0 or more")

@@ -38,6 +38,7 @@ class Assignment(TypedDict):
     conversation: NotRequired[str | None]
     check_budget: NotRequired[bool]
     moved: NotRequired[bool]
+    has_untrusted_user: NotRequired[bool]
     has_room: NotRequired[bool]
     records: NotRequired[RecordPage | None]
     # The progress that an older release saved, before there were records.

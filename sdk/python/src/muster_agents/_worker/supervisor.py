@@ -306,7 +306,7 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     attempt.report_skipped_records(root)
     warn_of_abandoned_calls(attempt)
     await warn_of_late_messages(attempt)
-    await warn_of_unchecked_user(attempt)
+    warn_of_unchecked_user(attempt)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt

@@ -64,6 +64,10 @@ pub struct AttemptOptions {
     /// True if another worker ran the previous attempt, or the conversation's previous task.
     #[serde(deserialize_with = "or_default")]
     pub moved: bool,
+    /// True if another owner's agent chose the task's end user, and the worker's agent takes work
+    /// from everybody.
+    #[serde(deserialize_with = "or_default")]
+    pub has_untrusted_user: bool,
 }
 
 /// The progress of earlier attempts. It is parsed when the handler starts, because it may be large.

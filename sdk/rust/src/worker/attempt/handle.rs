@@ -104,6 +104,9 @@ pub struct Attempt {
     /// Whether another worker ran the previous attempt, or the conversation's previous task.
     pub has_moved: bool,
     pub has_earlier_output: bool,
+    /// True if another owner's agent chose the task's end user, and the worker's agent takes work
+    /// from everybody.
+    pub has_untrusted_user: bool,
     /// Whether the handler has read the task's end user or claims.
     pub has_read_user: AtomicBool,
     /// Whether the handler has read which agent submitted the task.
@@ -167,6 +170,7 @@ impl Attempt {
             number,
             has_moved: options.moved,
             has_earlier_output: options.last_seq != Some(0),
+            has_untrusted_user: options.has_untrusted_user,
             has_read_user: AtomicBool::new(false),
             has_read_client: AtomicBool::new(false),
             has_budget: options.check_budget,

@@ -3,10 +3,8 @@
 //! A stranger is another owner's agent that can reach the worker's agent only because that agent
 //! takes work from everybody.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -14,12 +12,6 @@ use super::handle::Attempt;
 use super::warnings::Warning;
 use crate::client::transport::responses::parse_response;
 use crate::error::Result;
-
-const TRUSTED_MAX: usize = 1_000;
-
-/// Each pair has the id of a worker's agent, and of an agent that is no stranger to it. This saves
-/// ordinary tasks the requests.
-static TRUSTED_PAIRS: Mutex<BTreeSet<(String, String)>> = Mutex::new(BTreeSet::new());
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -31,20 +23,7 @@ struct AgentFields {
 
 /// Returns false if the server cannot tell, because a failed check must not fail the task.
 pub async fn is_stranger(attempt: &Attempt, agent_id: &str) -> bool {
-    let pair = (attempt.agent.id.clone(), agent_id.to_owned());
-    if agent_id == attempt.agent.id || TRUSTED_PAIRS.lock().contains(&pair) {
-        return false;
-    }
-
-    let verdict = ask_server(attempt, agent_id).await;
-    if matches!(verdict, Ok(false)) {
-        let mut trusted = TRUSTED_PAIRS.lock();
-        if trusted.len() >= TRUSTED_MAX {
-            trusted.clear();
-        }
-        trusted.insert(pair);
-    }
-    verdict.unwrap_or(false)
+    agent_id != attempt.agent.id && ask_server(attempt, agent_id).await.unwrap_or(false)
 }
 
 async fn ask_server(attempt: &Attempt, agent_id: &str) -> Result<bool> {
@@ -66,10 +45,10 @@ async fn fetch_agent(attempt: &Attempt, id: &str) -> Result<AgentFields> {
 }
 
 /// Call this when the handler has returned.
-pub async fn warn_of_unchecked_user(attempt: &Attempt) -> Result {
+pub fn warn_of_unchecked_user(attempt: &Attempt) -> Result {
     let is_unchecked =
         attempt.has_read_user.load(Relaxed) && !attempt.has_read_client.load(Relaxed);
-    if is_unchecked && is_stranger(attempt, &attempt.task.client_agent_id).await {
+    if attempt.has_untrusted_user && is_unchecked {
         return attempt.warn(&Warning::user_of_other_owner());
     }
     Ok(())

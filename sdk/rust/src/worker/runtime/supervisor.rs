@@ -136,10 +136,7 @@ impl Supervisor<'_> {
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
         let end = outcome.and_then(|outcome| self.conclude(outcome));
         match end.as_ref().map(|end| &end.outcome) {
-            Ok(HandlerOutcome::Returned(Ok(_))) => {
-                warn_of_unread_messages(attempt).await?;
-                warn_of_unchecked_user(attempt).await?;
-            }
+            Ok(HandlerOutcome::Returned(Ok(_))) => warn_of_unread_messages(attempt).await?,
             Ok(_) => warn_before_next_attempt(attempt).await?,
             Err(_) => {}
         }
@@ -165,6 +162,7 @@ impl Supervisor<'_> {
                     attempt.state.lock().replay.check_output(ROOT)?;
                     attempt.report_left_behind(ROOT)?;
                     warn_of_abandoned_calls(attempt)?;
+                    warn_of_unchecked_user(attempt)?;
                 }
             }
             HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error)?,

@@ -118,6 +118,8 @@ export class Attempt {
   readonly messageIds = new Set<string | undefined>();
   /** Whether the handler has run an AI agent that reads steering messages. */
   hasSteeredAgent = false;
+  /** True if another owner's agent chose the task's end user, and the worker's agent takes work from everybody. */
+  readonly hasUntrustedUser: boolean;
   /** Whether the handler has read the task's end user or claims. */
   hasReadUser = false;
   /** Whether the handler has read which agent submitted the task. */
@@ -196,6 +198,7 @@ export class Attempt {
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
     this.hasMoved = claim.moved ?? false;
+    this.hasUntrustedUser = claim.has_untrusted_user ?? false;
     this.#hasBudget = claim.check_budget ?? false;
     this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);

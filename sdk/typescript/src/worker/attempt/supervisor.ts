@@ -87,7 +87,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       attempt.reportUnreachedRecords(attempt.replay.root);
       warnOfAbandonedCalls(attempt);
       await warnOfLateMessages(attempt);
-      await warnOfUncheckedUser(attempt);
+      warnOfUncheckedUser(attempt);
     }
 
     await flush(attempt);

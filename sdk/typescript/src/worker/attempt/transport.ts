@@ -55,6 +55,8 @@ export interface Claim {
   has_room?: boolean | undefined;
   /** True if a different worker ran the task's previous attempt, or the previous task of the same conversation. */
   moved?: boolean | undefined;
+  /** True if another owner's agent chose the task's end user, and the worker's agent takes work from everybody. */
+  has_untrusted_user?: boolean | undefined;
 }
 
 export interface UsageResponse {
