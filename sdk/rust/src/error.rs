@@ -154,6 +154,10 @@ impl Error {
     /// Creates an error that fails the task without retrying, because the task's client has made a
     /// mistake or has not met your terms. If the client has another owner, the failure does not
     /// count in your agent's reputation or success rate.
+    ///
+    /// In a conversation, this also refuses the turn's message, unless the turn has written text or
+    /// a tool call. The framework adapters for Python and TypeScript hide a refused message from the
+    /// model in later turns.
     #[must_use]
     #[track_caller]
     pub fn client_fault(message: impl fmt::Display) -> Self {

@@ -2,6 +2,7 @@
 // one message of a conversation.
 
 import type { ModelMessage, ToolContent } from "ai";
+import { Attachments } from "../client/history/attachments.js";
 import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
@@ -12,7 +13,7 @@ import { transfersOf } from "../worker/operations/uploads.js";
 import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
 import { withFiles, withPlaceholders } from "./file-placeholders.js";
-import { AgentAttachments } from "./refused-messages.js";
+import { hideRefusedMessage } from "./refused-messages.js";
 
 type Item = Exclude<ModelMessage["content"], string>[number];
 
@@ -50,7 +51,7 @@ export async function readMessages(
   input: string | ModelMessage[] | undefined,
 ): Promise<LoadedMessages> {
   const attempt = attempts.get(task.signal) as Attempt;
-  const attachments = new AgentAttachments(transfersOf(attempt));
+  const attachments = new Attachments(transfersOf(attempt));
   // A run with its own input continues where an earlier run of this turn has ended. A run that reads the conversation
   // cannot do that, because the earlier run has answered the message already.
   const mayContinue = name !== null && input !== undefined && task.conversation !== null;
@@ -64,7 +65,10 @@ export async function readMessages(
   // files should get the space first.
   const later =
     inputMessages ??
-    withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), savedMessages);
+    withUniqueCallIds(
+      messagesOf(await readHistory(attempt, { after: upto }, attachments, hideRefusedMessage)),
+      savedMessages,
+    );
   const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn(HISTORY_SHORTENED));
   const allMessages = [...earlier, ...later];
 

@@ -5,7 +5,6 @@
 // `clientFault`. The message of any other failed turn stays, because the user may refer to it, for example with
 // "try again".
 
-import { Attachments } from "../client/history/attachments.js";
 import { SYSTEM_ROLES } from "../client/history/normalization.js";
 import { fieldsAt } from "../client/history/reasoning.js";
 import type { Turn } from "../client/values.js";
@@ -16,11 +15,8 @@ import type { Turn } from "../client/values.js";
  */
 const LIBRARY_ERROR_ENDINGS = ["would end after the deadline that the task's caller has set", ", or negotiate a deal"];
 
-/** Loads the turns for an agent. Refused messages are dropped first, so that their files use none of the size limit. */
-export class AgentAttachments extends Attachments {
-  override loadTurns(turns: Turn[]): Promise<Turn[]> {
-    return super.loadTurns(turns.map((turn) => (wasRefused(turn) ? withoutMessage(turn) : turn)));
-  }
+export function hideRefusedMessage(turn: Turn): Turn {
+  return wasRefused(turn) ? withoutMessage(turn) : turn;
 }
 
 function wasRefused(turn: Turn): boolean {

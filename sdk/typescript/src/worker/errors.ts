@@ -18,6 +18,9 @@ export const CAUSES_MAX = 100;
  *
  * Set `clientFault` if the task's client has made a mistake, or has not met your terms. If the client has another owner,
  * the failure then does not count in your agent's reputation or success rate.
+ *
+ * In a conversation, `clientFault` also refuses the turn's message, unless the turn has written text or a tool call. The
+ * framework adapters hide a refused message from the model in later turns. `task.history()` still has it.
  */
 export class Fatal extends Error {
   override name = "Fatal";

@@ -17,7 +17,7 @@ import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { AgentTarget, NegotiatedDeal, Target } from "../client/tasks/targets.js";
 import type { TaskType } from "../client/typed/task-type.js";
 import type { FileData, FileUrlOptions, UploadOptions } from "../client/files/transfers.js";
-import { asText, type Dispute, type Fields, isFields, type Json, type Part } from "../client/values.js";
+import { asText, type Dispute, type Fields, isFields, type Json, type Part, type Turn } from "../client/values.js";
 import type { Attempt } from "./attempt/attempt.js";
 import {
   deleteSchedule,
@@ -605,17 +605,22 @@ export const attempts = new WeakMap<object, Attempt>();
 /** @internal */
 export const attemptOf = ({ signal }: WorkerTask): Attempt => attempts.get(signal) as Attempt;
 
-/** @internal */
+/**
+ * `editTurn` runs before the files are loaded, so the files that it removes use none of the size limit.
+ * @internal
+ */
 export async function readHistory(
   attempt: Attempt,
   { after, last }: { after?: string | undefined; last?: number | undefined },
   attachments: Attachments,
+  editTurn = (turn: Turn): Turn => turn,
 ): Promise<History> {
   const { api, replay } = attempt;
   const { id } = attempt.task;
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
   const query = new URLSearchParams({ ...bounds, files: "reference" });
-  const turns = await attachments.loadTurns(await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`));
+  const storedTurns = await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`);
+  const turns = await attachments.loadTurns(storedTurns.map(editTurn));
   // The second argument is true if an older library began this task. The history then keeps that library's format, so
   // that the replay sees the same values.
   const history = historyOf(

@@ -72,6 +72,9 @@ class Fatal(Exception):
 
     Pass `client_fault=True` if the task's client has made a mistake, or has not met your terms. If the client has
     another owner, the failure then does not count in your agent's reputation or success rate.
+
+    In a conversation, `client_fault` also refuses the turn's message, unless the turn has written text or a tool
+    call. The framework adapters hide a refused message from the model in later turns. `task.history()` still has it.
     """
 
     user_message: str | None = None
