@@ -29,6 +29,19 @@ describe("with a retention of an hour", () => {
   const world = onQueues([`tasks.retention_ms=${HOUR_MS}`, WEBHOOKS_HERE]);
   const later = (hours) => world.server.advanceClock(Math.round(hours * HOUR_MS), { purge: true });
 
+  test("a task that reuses the key of an expired task is warned", async () => {
+    const fleet = await world.fleet();
+    const give = () => fleet.give({ key: "order-7" });
+    const first = await fleet.ok(fleet.client, `POST /${(await give()).id}/cancel`);
+    await later(1.1);
+    await becomes(() => statuses(fleet, [first]), [404]);
+
+    const second = await fleet.ok(fleet.client, `POST /${(await give()).id}/cancel`);
+    assert.equal(second.warnings[0].code, "key_expired");
+    await later(1.1);
+    await becomes(() => statuses(fleet, [second]), [404]);
+  });
+
   test("an ended task goes with all its rows, and the store opens again after a kill", async () => {
     const { server } = world;
     const fleet = await world.fleet();

@@ -100,8 +100,13 @@ impl TaskRetention {
                 pacer.skip_pause();
             }
 
+            let now = self.context.environment.now();
             let Some(batch) = pacer
-                .run(self.context.store.expire_tasks(ended_before, after, limit))
+                .run(
+                    self.context
+                        .store
+                        .expire_tasks(ended_before, after, limit, now),
+                )
                 .await?
             else {
                 break;

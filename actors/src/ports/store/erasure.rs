@@ -126,12 +126,14 @@ pub struct ExpiredTasks {
 pub trait ErasureStore: Send + Sync + 'static {
     /// Deletes the next page of expired tasks, except conversation turns. If `limit` is small,
     /// PostgreSQL may delete more tasks than that. Returns `None` if there are no expired tasks
-    /// after the cursor.
+    /// after the cursor. Remembers the idempotency keys that are still in force at `now`, so that a
+    /// task that reuses one gets a warning.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,
         after: ExpiryCursor,
         limit: usize,
+        now: Timestamp,
     ) -> StoreResult<Option<ExpiredTasks>>;
     /// Returns the open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;

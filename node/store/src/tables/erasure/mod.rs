@@ -42,6 +42,7 @@ impl ErasureStore for SqlStore {
         ended_before: Timestamp,
         after: ExpiryCursor,
         limit: usize,
+        now: Timestamp,
     ) -> StoreResult<Option<ExpiredTasks>> {
         let limit = if matches!(self.database, Backend::Postgres(_)) {
             limit.max(POSTGRES_TASKS_MIN)
@@ -80,9 +81,10 @@ impl ErasureStore for SqlStore {
         }
 
         let (deleted, deleted_all) = self
-            .write(transaction!(
-                |sql| tasks::delete_unlocked(sql, &deletable).await
-            ))
+            .write(transaction!(|sql| tasks::delete_unlocked(
+                sql, &deletable, now
+            )
+            .await))
             .await?;
         Ok(Some(ExpiredTasks {
             deleted,

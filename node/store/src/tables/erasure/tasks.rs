@@ -6,6 +6,7 @@ use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
     AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
 };
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -19,6 +20,7 @@ use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
+use crate::tables::tasks::selection::creation_time;
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::usage::gaps::UsageGaps;
 use crate::tables::{files, idempotency, json_markers, losses, messages};
@@ -433,8 +435,18 @@ pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskI
 pub async fn delete_unlocked(
     sql: &Sql<'_>,
     tasks: &[TaskId],
+    now: Timestamp,
 ) -> Result<(Vec<DeletedTask>, bool), SqlFailure> {
-    Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
+    let locked = try_lock(sql, tasks.to_vec()).await?;
+
+    // Only a retention of less than a day deletes a task whose idempotency key is still in force.
+    let mut recent = locked.clone();
+    recent.retain(|id| now.ms_since(creation_time(*id.as_bytes())) <= KEY_RETENTION_MS);
+    if !recent.is_empty() {
+        erased_keys::remember(sql, &recent).await?;
+    }
+
+    Box::pin(delete(sql, &locked)).await
 }
 
 struct WeighedTask {
