@@ -368,5 +368,13 @@ describe("events", () => {
     assert.deepEqual(await warningsOfWaitingChild(), ["event_unread"]);
     await act(worker, "renew", parent, { records: [taking(1, 1)] });
     assert.deepEqual(await warningsOfWaitingChild(), []);
+
+    // An event that an earlier child has received too was meant for that child.
+    await delegate(worker, parent);
+    const earlierChild = await worker.next();
+    for (const { task } of [parent, earlierChild]) await send(task, "paid", 2);
+    await act(worker, "renew", earlierChild, { records: [taking(1, 1)] });
+    await act(worker, "complete", earlierChild);
+    assert.deepEqual(await warningsOfWaitingChild(), []);
   });
 });

@@ -112,18 +112,6 @@ describe("tags", () => {
     assert.deepEqual([(await bulk(fleet, open)).matching, (await bulk(stranger, open)).matching], [103, 0]);
   });
 
-  test("select a hiring for a retry, which refuses it and names its route", async () => {
-    const fleet = await world.fleet();
-    const provider = await fleet.agent();
-    const hire = { key: fleet.client.key, body: { queue: true } };
-    const { hiring } = await world.server.ok("POST", `/api/v1/agents/${provider.id}/hire`, hire);
-    await fleet.ok(provider, `PUT /${hiring.task_id}/fail`, { error: { type: "Broken" } });
-
-    const { matching, done, refused } = await bulk(fleet, { action: "retry", status: "failed" });
-    assert.deepEqual([matching, done, refused[0].task_id], [1, 0, hiring.task_id]);
-    assert.ok(refused[0].message.includes(`/hirings/${hiring.id}/retry`));
-  });
-
   test("select the tasks to answer and to cancel", async () => {
     const fleet = await world.fleet();
     const ask = (claim, line) => line.say("release", claim, { questions: [approval(claim.task.input)] });

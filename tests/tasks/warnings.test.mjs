@@ -302,16 +302,15 @@ describe("warnings about work that changes hands or never ends", () => {
     assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back,output_not_taken_back");
   });
 
-  test("a seller is warned if it pays for another owner's free task, or gets less than its default price", async () => {
+  test("a seller is warned if it pays for another owner's free task", async () => {
     const [buyer, seller, supplier] = [await world.fleet(), await world.fleet(), await world.fleet()];
-    const worker = await seller.worker({ agent: await seller.agent({ price: "2" }) });
+    const worker = await seller.worker({ agent: await seller.agent() });
     const { id: provider_agent_id } = await supplier.agent();
     for (const agent of [buyer.client, worker.agent]) await credit(world.server, agent, "10");
 
-    for (const [price, childCodes, parentCodes] of [
-      [undefined, "paid_for_other_owner", ""],
-      ["1", "", "price_unpaid"],
-      ["2", "", ""],
+    for (const [price, childCodes] of [
+      [undefined, "paid_for_other_owner"],
+      ["2", ""],
     ]) {
       const task = await buyer.give({ capability: seller.capability, provider_agent_id: worker.agent.id, price });
       const claim = await worker.next();
@@ -321,7 +320,7 @@ describe("warnings about work that changes hands or never ends", () => {
 
       const { warnings = [] } = await seller.ok(worker.agent, `GET /${child.id}`);
       const stored = warnings.filter(({ code }) => code !== "no_worker");
-      assert.deepEqual([codesOf({ warnings: stored }), codesOf(await buyer.show(task))], [childCodes, parentCodes]);
+      assert.deepEqual([codesOf({ warnings: stored }), codesOf(await buyer.show(task))], [childCodes, ""]);
     }
   });
 

@@ -19,7 +19,7 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::rules::rulebook::bypassed_rule_warning;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::unpaid::unpaid_agreement_warning;
-use muster_protocol::tasks::record::warnings::{PRICE_UNPAID, WarningView};
+use muster_protocol::tasks::record::warnings::WarningView;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::Admin;
@@ -88,15 +88,6 @@ impl Admin {
         if task.may_have_unpaid_agreement() {
             let agreed_at = self.core.store.price_agreed_at(task.id).await?;
             warnings.extend(agreed_at.map(unpaid_agreement_warning));
-        }
-
-        let has_price_warning = warnings.iter().any(|warning| warning.code == PRICE_UNPAID);
-        if !has_price_warning
-            && !self.core.queues.require_base_price
-            && task.may_have_missed_default_price()
-            && let Some(provider) = if_found(self.core.store.agent(task.provider).await)?
-        {
-            warnings.extend(task.default_price_warning(&provider));
         }
 
         if has_unreported_run_without_claim(task)

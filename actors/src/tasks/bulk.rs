@@ -132,13 +132,6 @@ impl BulkActions {
     }
 
     async fn retry_once(&self, task: Task) -> Result<(), Refusal> {
-        if let Some(hiring) = task.hiring {
-            let message = format!(
-                "a bulk retry does not retry hirings. Use POST /api/v1/hirings/{hiring}/retry instead"
-            );
-            return Err(Refusal::with_message(ErrorCode::InvalidPayload, message));
-        }
-
         let client = self.context.store.agent(task.client).await?;
         if !client.status.may_connect() {
             return Err(ErrorCode::AgentUnavailable.into());

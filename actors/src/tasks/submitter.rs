@@ -61,36 +61,31 @@ impl Submitter {
         if created.existed
             && let Some(requested_work) = requested_work
         {
-            Box::pin(self.warn_if_ignored(&requested_work, &mut created.task)).await?;
+            Box::pin(self.warn_if_ignored(&requested_work, &mut created.task)).await;
         }
         Ok(created)
     }
 
     /// Warns the `earlier` task with a submission's key, if the submission asked for other work.
-    async fn warn_if_ignored(
-        &self,
-        requested_work: &RequestedWork,
-        earlier: &mut Task,
-    ) -> Result<(), Refusal> {
+    /// A failure is only logged, because the client must still receive its task.
+    async fn warn_if_ignored(&self, requested_work: &RequestedWork, earlier: &mut Task) {
         let now = self.context.environment.now();
         let Some(warning) = requested_work.ignored_warning(earlier, now) else {
-            return Ok(());
+            return;
         };
         let Some(record) = &mut earlier.queue else {
             // A direct task has no record in which to store the warning.
             tracing::warn!(task = %earlier.id, "a submission was ignored, because it asked for other work under this task's idempotency key");
-            return Ok(());
+            return;
         };
         if record.is_erased || !warning.fits_beside(&record.warnings) {
-            return Ok(());
+            return;
         }
 
         record.warnings.push(warning.clone());
         let signal = JobEvent::Signal(Signal::WarnEvenIfEnded(Box::new(warning)));
-        match self.queues.calls.apply(earlier.id, signal).await {
-            Err(refusal) if refusal.code.retryable() => Err(refusal),
-            // Any other error means that the task has just been deleted.
-            _ => Ok(()),
+        if let Err(refusal) = self.queues.calls.apply(earlier.id, signal).await {
+            tracing::warn!(task = %earlier.id, ?refusal, "cannot warn a task of an ignored submission");
         }
     }
 

@@ -199,6 +199,11 @@ impl StreamLog {
             return false;
         };
 
+        // A part that is not text is stored without the text that was sent beside it.
+        if content.is_empty() {
+            return false;
+        }
+
         // The stored text has an extra first character if the text before it ended with half of one.
         let text = repeat.content.text.as_str();
         repeat.content.surrogates.is_empty()

@@ -6,7 +6,7 @@
 
 use super::payment::EscrowState;
 use super::warnings::{PRICE_UNPAID, TaskWarning, WarningView};
-use super::{NOBODY, Task, TaskOutcome, TaskStatus};
+use super::{NOBODY, Task, TaskOutcome};
 use crate::agents::agent::Agent;
 use crate::base::error_code::ErrorCode;
 use crate::base::time::Timestamp;
@@ -26,50 +26,6 @@ impl Task {
     pub fn may_have_unpaid_agreement(&self) -> bool {
         let has_other_provider = self.provider != NOBODY && self.provider != self.client;
         has_other_provider && !self.is_for_own_workers() && !self.payment.is_priced()
-    }
-
-    /// Returns whether the task has completed, and may have paid less than its provider's default
-    /// price without a warning. An open task is left out, because clients poll it. So is a task
-    /// without a price: every agent must register a default price, even if it is paid in another way.
-    #[must_use]
-    pub fn may_have_missed_default_price(&self) -> bool {
-        let has_other_terms = self.agreement().is_some() || self.charges().is_some();
-        self.status == TaskStatus::Completed
-            && self.provider != self.client
-            && !self.is_for_own_workers()
-            && self.payment.escrow != EscrowState::None
-            && !has_other_terms
-    }
-
-    /// Returns a warning if another owner's `provider` has a default price that this task does not
-    /// cover. The warning is about work that is done, so it stops no strict worker.
-    #[must_use]
-    pub fn default_price_warning(&self, provider: &Agent) -> Option<WarningView> {
-        let price = self.payment.price.unwrap_or_default();
-        let default_price = provider.default_price();
-        let has_handler_price = provider
-            .handlers
-            .options_for(&self.capability)
-            .price
-            .is_some();
-        if price >= default_price
-            || has_handler_price
-            || provider.shares_owner_with(self.client, self.client_owner)
-        {
-            return None;
-        }
-
-        let warning = TaskWarning::from_server(
-            PRICE_UNPAID,
-            format!(
-                "The provider's default price is now {default_price}, but this task's price was {price}. \
-                 This server does not enforce default prices."
-            ),
-            "Give the handler its own price, or enable the setting `tasks.require_base_price`. Or settle \
-             the price outside Muster.",
-            self.ended_at?,
-        );
-        Some(warning.view(|_| true))
     }
 
     /// Returns whether a strict worker of this agent must leave the task alone. The agent may

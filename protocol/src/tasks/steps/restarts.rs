@@ -51,5 +51,5 @@ pub fn repeated_charges_warning(retry: &Task, previous: &Task) -> Option<TaskWar
     let remedy =
         "If the total may become too high, cancel this task, or ask the provider for a refund.";
     let warning = TaskWarning::from_server(TASK_RESTARTED, message, remedy, retry.created_at);
-    Some(warning)
+    Some(warning.private_to(retry.client_side()))
 }

@@ -105,21 +105,8 @@ pub fn conditions(table: &str, selection: &CommonTaskFilters, bind: Bind<'_>) ->
 /// * The task of a hiring (a request to hire an agent), which has its own retry request.
 /// * Any turn of a conversation but the latest, because a retry would rewind the conversation.
 pub fn can_be_retried(table: &str) -> String {
-    format!("{} AND {table}.hiring IS NULL", is_unretried_failure(table))
-}
-
-/// Like [`can_be_retried`], but also selects the newest task of a hiring. A bulk retry refuses such a
-/// task, so that its caller learns that the work is not redone.
-fn is_selected_for_retry(table: &str) -> String {
     format!(
-        "{} AND ({table}.hiring IS NULL OR {table}.id = (SELECT h.task FROM hirings h WHERE h.id = {table}.hiring))",
-        is_unretried_failure(table)
-    )
-}
-
-fn is_unretried_failure(table: &str) -> String {
-    format!(
-        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL
+        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )
@@ -132,7 +119,7 @@ pub const NOT_ERASED: RecordFilter = RecordFilter::Except(TaskMarker::Erased);
 /// caller must also check the task's record with [`record_filter`].
 pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
     match action {
-        BulkOperation::Retry => is_selected_for_retry(table),
+        BulkOperation::Retry => can_be_retried(table),
         BulkOperation::Cancel | BulkOperation::Answer(_) => {
             format!("{table}.status IN ('pending', 'in_progress')")
         }

@@ -241,8 +241,27 @@ pub async fn warn_of_ancestors_events(
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
     let missed: Option<(String, TaskId)> = sql.optional(query, &parameters, read).await?;
 
-    if let Some((name, ancestor)) = missed {
+    if let Some((name, ancestor)) = missed
+        && !has_recent_child_received(sql, ancestor, &name).await?
+    {
         job.warn_of_ancestors_event(&name, ancestor, now);
     }
     Ok(())
+}
+
+/// Returns whether one of the newest children of `parent` has received an event with this name. Tags
+/// address a parent together with its children, so the parent then holds only a copy of that event.
+async fn has_recent_child_received(
+    sql: &Sql<'_>,
+    parent: TaskId,
+    name: &str,
+) -> Result<bool, SqlFailure> {
+    const CHILDREN_MAX: usize = 32;
+
+    let query = format!(
+        "SELECT EXISTS (SELECT 1 FROM steps WHERE kind = 'event' AND name = ?2 AND event IS NOT NULL
+            AND task = ANY(ARRAY(SELECT id FROM tasks WHERE parent = ?1 ORDER BY parent DESC, id DESC LIMIT {CHILDREN_MAX})))"
+    );
+    sql.one(&query, &values![parent, name], |row| row.take())
+        .await
 }
