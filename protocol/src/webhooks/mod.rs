@@ -317,7 +317,7 @@ pub struct WebhookSettings {
     /// first.
     pub attempts_max: u32,
     /// How long the node keeps retrying a delivery. The last attempt is made at the end of this
-    /// period.
+    /// period. If it fails too, Muster raises the alert `webhook_events_lost`.
     pub keep_trying_ms: i64,
     /// If all deliveries to a webhook fail for this long, the webhook is disabled.
     pub disable_after_ms: i64,
