@@ -25,14 +25,13 @@ use super::connection::{Admission, Closed, Connection, InboxSender, InstanceInpu
 use super::connection_ids::ConnectionIds;
 #[cfg(feature = "sql")]
 use super::database::Database;
-use super::duplicate_timers::TimerOfStart;
 use super::frame::{IncomingFrame, LazyJson, ListedConnection, OutgoingFrame};
 use super::http::{Request, Response};
 use super::message::Message;
 use super::remote::{Remote, Route};
 use super::sender::{InstanceSender, KeepAlive};
 use super::task::{Task, TaskStream};
-use super::timer::Timer;
+use super::timer::{Timer, TimerOfStart};
 use crate::error::{Error, Result};
 
 /// The behaviour of a hosted agent.

@@ -5,14 +5,7 @@ use std::collections::HashSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::agent::{Agent, Context};
-use super::timer::Timer;
-
-/// A timer that `on_start` has created or reused.
-pub struct TimerOfStart {
-    pub timer: Timer,
-    /// Whether the code has said how to treat duplicates, with `id` or `idempotent`.
-    pub is_explicit: bool,
-}
+use super::timer::{Timer, TimerOfStart};
 
 /// Logs a line if an earlier timer does the same work as one of this start. Call this function when
 /// `on_start` has returned.

@@ -6,9 +6,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::agent::{Agent, Context};
-use super::duplicate_timers::TimerOfStart;
 use super::frame::OutgoingFrame;
-use super::timer::{Schedule, Timer, When};
+use super::timer::{Schedule, Timer, TimerOfStart, When};
 use crate::error::Result;
 
 #[derive(Deserialize)]

@@ -152,3 +152,10 @@ pub struct Timer {
     /// The number of the current try, starting at 1. Outside `on_timer`, the value is 0.
     pub attempt: u32,
 }
+
+/// A timer that `on_start` has created or reused.
+pub struct TimerOfStart {
+    pub timer: Timer,
+    /// Whether the code has said how to treat duplicates, with `id` or `idempotent`.
+    pub is_explicit: bool,
+}
