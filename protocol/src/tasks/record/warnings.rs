@@ -105,7 +105,9 @@ const SERIOUS_CODES: &[&str] = &[
     "child_input_changed",
     "cleanup_failed",
     "cleanup_skipped",
+    "cleanup_started_early",
     "cleanup_withdrawn",
+    "commits_lost",
     "handler_restarted",
     "message_repeated",
     "possible_loss",
@@ -115,6 +117,10 @@ const SERIOUS_CODES: &[&str] = &[
     "step_after_failure",
     "step_not_replayed",
     "step_restarted",
+    "step_still_running",
+    "store_restored",
+    "task_restarted",
+    "tool_repeated",
     "undo_not_run",
 ];
 /// The metric's label for all codes that are not in [`KNOWN_CODES`].
