@@ -127,7 +127,8 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     const [json, verifier] = await terminal.examples("docs/webhooks.md", "Receiving");
     const [sample, sent] = [JSON.parse(json), JSON.parse(body)];
     sample.data.task = { ...sent.data.task, ...sample.data.task, id: task.id };
-    assert.deepEqual(sent, { ...sample, id: headers["x-webhook-id"], created_at: sent.created_at });
+    const varying = { id: headers["x-webhook-id"], event_id: sent.event_id, created_at: sent.created_at };
+    assert.deepEqual(sent, { ...sample, ...varying });
 
     const check = (bytes) =>
       `print(is_authentic("${secret}", bytes([${[...bytes]}]), "${headers["x-webhook-signature"]}"))\n`;
