@@ -51,7 +51,8 @@ export interface RunOptions {
   cost?: Cost;
   /**
    * The name under which `run()` saves the AI SDK agent's message history. In the conversation's next turn, a `run()`
-   * call with the same name continues from that history. Pass `null` to disable saving.
+   * call with the same name continues from that history. Pass `null` to disable saving. If two calls in one turn
+   * overwrite each other's history, the task gets the warning `memory_conflict`.
    */
   memory?: string | null;
   /**
@@ -61,12 +62,14 @@ export interface RunOptions {
   quiet?: boolean;
   /**
    * If true, messages that the user sends while the task is running (steering messages) are added to the next model
-   * request.
+   * request. A message that arrives too late becomes the next turn or, outside a conversation, causes the warning
+   * `message_unread`.
    */
   steering?: boolean;
   /**
    * Replaces the older turns of a long conversation with a rolling summary. The model receives the summary instead of
-   * those turns, and Muster saves the summary for the next turn.
+   * those turns, and Muster saves the summary for the next turn. If the summary is empty or truncated, the turn uses
+   * the whole conversation, and gets the warning `summary_unusable`.
    */
   summary?: boolean | SummaryOptions;
 }

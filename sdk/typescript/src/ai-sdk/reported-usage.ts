@@ -9,7 +9,10 @@ const fieldsOf = (value: unknown): Fields => (isFields(value) ? value : {});
 const sum = (...counts: unknown[]): number =>
   counts.reduce<number>((total, count) => total + (Number.isSafeInteger(count) ? Number(count) : 0), 0);
 
-/** The token counts that a model reported for one request. Counts that the model did not report are 0. */
+/**
+ * The token counts that a model reported for one request. Counts that the model did not report are 0. If a finished
+ * request has no tokens at all, the task gets the warning `usage_missing`.
+ */
 export interface ModelUsage {
   inputTokens: number;
   outputTokens: number;

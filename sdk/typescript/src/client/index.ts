@@ -482,8 +482,8 @@ export class Client {
 
   /**
    * Disputes the result of a task during its review period (`review_ms`). The price stays in escrow until the seller
-   * refunds all of it, you withdraw the dispute, or the operator decides. Throws `Conflict` if the seller does not allow
-   * disputes, or if the review period is over.
+   * refunds all of it, you withdraw the dispute, or the operator decides. Muster tells the operator with the alert
+   * `payment_dispute`. Throws `Conflict` if the seller does not allow disputes, or if the review period is over.
    */
   dispute(taskId: string, reason: string): Promise<Dispute> {
     return openDispute(this.#api, taskId, reason, randomKey());

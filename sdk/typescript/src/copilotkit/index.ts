@@ -139,6 +139,7 @@ export type { MusterRunner };
 
 /**
  * Returns the `agents` and `runner` options for a `CopilotRuntime`. You must also pass `identifyUser` to the runtime.
+ * Without it, every request for a thread fails.
  */
 export function musterAgents(options: MusterAgentsOptions): {
   agents: Record<string, HttpAgent>;

@@ -156,7 +156,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return Object.defineProperties(new Response(), { status: { value: 101 }, webSocket: { value: connection } });
   }
 
-  /** Called each time the instance is loaded into memory. No other event is handled until this hook finishes. */
+  /**
+   * Called each time the instance is loaded into memory. No other event is handled until this hook finishes. The host
+   * logs a warning if the hook is still running after 15 minutes.
+   */
   onStart(_props?: Props): void | Promise<void> {}
 
   /** Returns the tags for a new connection. You can filter by these tags in `getConnections`. */
@@ -179,7 +182,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   /**
    * Called when a client connects, after Muster has sent the instance's state to that client. Messages from that client
-   * are delivered after this hook finishes.
+   * are delivered after this hook finishes. The host logs a warning if this hook rejects a client that already has the
+   * state.
    */
   onConnect(_connection: Connection, _ctx: ConnectionContext): void | Promise<void> {}
 

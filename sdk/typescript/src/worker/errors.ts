@@ -14,7 +14,7 @@ export const CAUSES_MAX = 100;
 
 /**
  * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
- * them an explanation, set the `userMessage` option.
+ * them an explanation, set the `userMessage` option. Other clients see the message, even if they have another owner.
  *
  * Set `clientFault` if the task's client has made a mistake, or has not met your terms. If the client has another owner,
  * the failure then does not count in your agent's reputation or success rate.
@@ -66,7 +66,8 @@ export class Retry extends Error {
  * Throw this error to run the step or handler again after a delay. Unlike `Retry`, this error does not use up a try.
  * For example, throw it when a model provider reports a rate limit.
  *
- * The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions.
+ * The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions. A task
+ * that only repeats for a week gets the warning `limit_restarted`.
  */
 export class RetryLater extends Retry {
   override name = "RetryLater";
@@ -110,7 +111,8 @@ export class RejectedOption extends InvalidRequest {}
 
 /**
  * Tells a handler to stop, because its task was parked or cancelled. If the handler continues anyway, every task method
- * throws this error again. The handler's return value is ignored.
+ * throws this error again. The handler's return value is ignored. If the handler is still running after five seconds,
+ * the worker logs a warning.
  */
 export class Interrupted extends DOMException {
   constructor() {

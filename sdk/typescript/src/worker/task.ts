@@ -57,7 +57,8 @@ export interface QuestionOptions<Answer> {
   /**
    * Specifies who can answer the question. If the value is "owner", the staff or backend that submitted the task must
    * answer, and the end user cannot. If it is "provider", the owner of the worker's own agent must answer, and no other
-   * owner sees the question.
+   * owner sees the question. If "owner" reaches an owner other than the worker's, the task gets the warning
+   * `question_for_other_owner`.
    */
   to?: "client" | "owner" | "provider";
   /**
@@ -70,7 +71,7 @@ export interface QuestionOptions<Answer> {
 
 /**
  * The type of a value after it has been recorded as a step's result. For example, a `Date` becomes a string, but a
- * `Map` stays a `Map`.
+ * `Map` stays a `Map`. A value that would lose all of its content, such as a `Response`, fails the step.
  */
 export type Stored<T> = 0 extends 1 & T
   ? T
@@ -237,7 +238,8 @@ export interface WorkerTask<Input = Json> {
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
   /**
    * Saves a JSON value that later turns can read with `task.state`. The value is stored only if this turn completes.
-   * In a task that is not a turn, such as the child of a turn, nothing is stored.
+   * In a task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then gets
+   * the warning `option_ignored`, and for other tasks the worker logs a warning.
    */
   keep: (state: unknown, name?: string) => void;
   /**
@@ -280,7 +282,8 @@ export interface WorkerTask<Input = Json> {
    * are available, and then counts them as used. You define rate limits with `Client.rule`.
    *
    * Call `task.acquire` on the first line of a step. If a rate limit causes a long wait, Muster parks the task. When
-   * the task wakes up, any code that precedes this call in the step runs again.
+   * the task wakes up, any code that precedes this call in the step runs again. A step that has already awaited other
+   * work stays on the worker instead.
    */
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
@@ -307,7 +310,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. If
    * the schema is a boolean, a number or an enum, Muster converts the answer or rejects it. With any other schema, the
-   * answer can be any JSON value, so you must validate it.
+   * answer can be any JSON value, so you must validate it. An answer that does not match the schema causes the warning
+   * `answer_mismatch`.
    *
    * ```ts
    * worker.task("greet", async (task) => {
@@ -409,6 +413,9 @@ export interface WorkerTask<Input = Json> {
    *
    * By default, `task.post` adds the new turn to this task's conversation. In a child task, it uses the root task's
    * conversation. Pass `conversation` to choose a different conversation.
+   *
+   * The new turn does not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
+   * `budget_not_inherited`.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -425,6 +432,12 @@ export interface WorkerTask<Input = Json> {
   /**
    * Creates or replaces a schedule for this task's end user. By default, each scheduled run adds a turn to this task's
    * conversation. Pass `conversation: null` to create standalone tasks instead.
+   *
+   * If a replacement discards unrelated runs, such as another conversation's, this task gets the warning
+   * `schedule_replaced`.
+   *
+   * The runs do not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
+   * `budget_not_inherited`.
    */
   schedule: {
     <In extends Schema, Out extends Schema>(
@@ -443,7 +456,7 @@ export interface WorkerTask<Input = Json> {
    * Runs several named operations concurrently, and returns the name and result of the first to finish. Each operation
    * is called a branch. For example, one branch can wait for an approval while another branch sleeps for an hour. As
    * soon as one branch finishes, the other branches stop waiting: Muster cancels their open questions, child tasks and
-   * sleeps.
+   * sleeps. If a losing branch has already received an event, the task gets the warning `event_not_returned`.
    */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -467,6 +480,9 @@ export interface WorkerTask<Input = Json> {
    *
    * If no event arrives within `timeoutMs`, `task.receive` throws `TimedOut`. To get a fallback value instead of the
    * error, set the `default` option.
+   *
+   * Without `timeoutMs`, the wait lasts until the task's deadline. A task that has no deadline gets the warning
+   * `no_deadline` after 7 days.
    */
   receive: {
     <Body = Json, Default = null>(
@@ -566,7 +582,8 @@ export interface WorkerTask<Input = Json> {
     settings?: VoteOptions,
   ) => Promise<Option | null>;
   /**
-   * Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
+   * Transfers the amount from the task's client to the worker's agent. A replay does not charge again. If it passes a
+   * different amount, the task gets the warning `step_input_changed`.
    *
    * The client limits the total of a task's charges with the `up_to` option. `task.charge` throws `Fatal` if a charge
    * would exceed that limit.

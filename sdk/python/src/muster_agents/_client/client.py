@@ -196,6 +196,9 @@ class AsyncTaskHandle(Generic[Output]):
         """Sends a steering message, which is additional user input for a running task.
 
         If you call `send` while the handler is waiting in `task.ask`, your text answers the first unanswered question.
+
+        In a conversation, an unread message becomes the next turn. Otherwise, a message that arrives while the handler
+        runs and stays unread causes the warning `message_unread`.
         """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
@@ -204,7 +207,7 @@ class AsyncTaskHandle(Generic[Output]):
         """Sends an event to the task.
 
         Muster stores the event until the handler receives it. Pass an idempotency `key` to make the call safe to
-        repeat.
+        repeat. Reusing a key with a different body causes the warning `event_ignored`.
         """
         await self._api.request("POST", f"{self._path}/events", selection.event_request(name, body, key))
 
@@ -213,7 +216,7 @@ class AsyncTaskHandle(Generic[Output]):
 
         Pass `descendants=True` to also cancel tasks that a completed child left running. For example, a child starts
         task B with `task.start`, and then completes. `cancel()` leaves B running, but `cancel(descendants=True)`
-        cancels B.
+        cancels B. If B keeps running, the cancelled task gets the warning `descendant_not_cancelled`.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)

@@ -125,7 +125,8 @@ class MarketplaceClient:
         """Disputes the result of a task during its review period (`review_ms`).
 
         The price stays in escrow until the seller refunds all of it, you withdraw the dispute, or the operator decides.
-        Raises `Conflict` if the seller does not allow disputes, or if the review period is over.
+        Muster tells the operator with the alert `payment_dispute`. Raises `Conflict` if the seller does not allow
+        disputes, or if the review period is over.
         """
         return await refunds.open_dispute(self._api, task_id, reason, uuid.uuid4().hex)
 

@@ -14,7 +14,10 @@ class RuleLimits(TypedDict, total=False):
     """The limits that a rule enforces."""
 
     running: int
-    """The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks."""
+    """The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks.
+
+    A waiting task names the rule in `held_by`, and its deadline still applies.
+    """
     open: int
     """The maximum number of unfinished tasks, whether they are queued, running or parked. Child tasks do not count.
 

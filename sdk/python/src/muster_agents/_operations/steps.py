@@ -61,7 +61,8 @@ class Step:
 
     Suppose that a handler charges several orders in parallel, each in a step named "charge". A replay may
     start these steps in a different sequence, so the library finds each step's recorded result by the step's
-    arguments. If the arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`.
+    arguments. If the arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`. The worker
+    logs a warning if it can match steps only by their order.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
@@ -80,14 +81,16 @@ class Step:
     """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`.
 
     Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout. So does the
-    function of a step that has an `undo`.
+    function of a step that has an `undo`. If the function may overlap the next try, the task gets the warning
+    `step_still_running`.
     """
     undo: "str | Typed | None" = field(default=None, metadata={OMITTED_IF_NONE: True})
     """The capability that undoes this step if the task fails, is cancelled or misses its deadline.
 
     Undos run as separate tasks, in the reverse order of their steps. The undo's handler reads the step's idempotency
     key and result from `task.undoing`. The undo also runs if the step itself failed or was cut short, so it must
-    tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode.
+    tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode. If the
+    step fails and the task still completes, the task gets the warning `undo_not_run`.
 
     A cancellation, a timeout or a lost race lets the step's function finish, so that the undo cannot overtake it.
     """

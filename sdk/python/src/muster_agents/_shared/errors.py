@@ -104,7 +104,8 @@ class RetryLater(Retry):
 
     For example, raise `RetryLater` when a model provider reports a rate limit.
 
-    The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions.
+    The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions. A
+    task that only repeats for a week gets the warning `limit_restarted`.
     """
 
     def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:

@@ -30,12 +30,14 @@ class _Common(TypedDict, total=False):
     """Only the listed agents can claim (take on) the task.
 
     The `audience` option must also allow each agent. For example, with the default audience, another owner's
-    agent cannot claim the task even if you list that agent.
+    agent cannot claim the task even if you list that agent. If no connected worker qualifies, the task stays queued and
+    shows a warning.
     """
     audience: str | None
     """Specifies which agents can claim the task.
 
-    Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
+    Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id. If the task moves to another
+    owner's worker, that worker can read its step records, and the task gets the warning `records_shared`.
     """
     budget: Amounts | None
     """The maximum usage of the task, as in `{"cost": "0.50"}`. The task shares this budget with its
@@ -52,8 +54,8 @@ class _Common(TypedDict, total=False):
     Time that the task spends waiting for an answer or for earlier turns does not count, unless you set
     `hard_deadline`.
 
-    The default deadline is 7 days plus `delay_ms`, and a long sleep extends it. A task that you send to a specific
-    agent has no default deadline, unless the server sets `tasks.deadline_default_ms`.
+    The default deadline is 7 days plus `delay_ms`, and a long sleep or a `RetryLater` extends it. A task that you send
+    to a specific agent has no default deadline, unless the server sets `tasks.deadline_default_ms`.
     """
     delay_ms: int | None
     """The delay before the task can start, in milliseconds. The maximum is 30 days."""
@@ -72,8 +74,11 @@ class _Common(TypedDict, total=False):
     key: str | None
     """An idempotency key.
 
-    If you submit the same key again, Muster returns the existing task instead of creating a new task. `task.call`,
-    `task.map` and `task.start` reject this option, because a child belongs to one parent.
+    If you submit the same key again, Muster returns the existing task instead of creating a new task. If the target or
+    input differs, that task gets the warning `submission_ignored`. `task.call`, `task.map` and `task.start` reject this
+    option, because a child belongs to one parent.
+
+    Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
     """
     lease_ms: int | None
     """The inactivity timeout for workers that use the REST API, in milliseconds.
@@ -95,7 +100,8 @@ class _Common(TypedDict, total=False):
     """The price of the task.
 
     Muster moves this amount from the client's balance into escrow. When the task completes, Muster pays the amount to
-    the agent that ran the task.
+    the agent that ran the task. If the client was never funded, nothing is paid, and the task gets the warning
+    `price_unpaid`.
     """
     priority: str | None
     """`urgent`, `normal` (the default) or `idle`.
@@ -220,7 +226,10 @@ class ScheduleOptions(_Common, total=False):
     first. The default is "skip" for repeating schedules and "queue" for one-time schedules.
     """
     late: Duration | None
-    """Muster skips a run that is overdue by more than this duration, for example after an outage."""
+    """Muster skips a run that is overdue by more than this duration, for example after an outage.
+
+    Muster records the missed run, and raises the alert `failing_schedules`.
+    """
     spread: Duration | None
     """Delays each run by up to this duration, so that many schedules do not start at once.
 

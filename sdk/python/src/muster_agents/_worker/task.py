@@ -72,7 +72,8 @@ Respondent = Literal["client", "owner", "provider"]
 """Specifies who can answer the question.
 
 If the value is "owner", the staff or backend that submitted the task must answer, and the end user cannot. If it is
-"provider", the owner of the worker's own agent must answer, and no other owner sees the question.
+"provider", the owner of the worker's own agent must answer, and no other owner sees the question. If "owner" reaches an
+owner other than the worker's, the task gets the warning `question_for_other_owner`.
 """
 
 # The server's default limit on the open children of one task.
@@ -108,9 +109,9 @@ class Task(TaskFields):
         the result of `history(last=0)`.
 
         By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
-        not fit within that limit stays a reference, which methods such as `History.openai` turn into a text note. With
-        `files="reference"`, no content is loaded. With `files="url"`, images, PDFs, audio and video are included as
-        signed URLs.
+        not fit within that limit stays a reference, which methods such as `History.openai` turn into a text note. The
+        task then gets the warning `history_shortened`. With `files="reference"`, no content is loaded. With
+        `files="url"`, images, PDFs, audio and video are included as signed URLs.
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
@@ -163,7 +164,8 @@ class Task(TaskFields):
         """Saves a JSON value that later turns can read with `state`.
 
         Muster stores the value that you pass to `keep` only if the current turn completes successfully. In a
-        task that is not a turn, such as the child of a turn, nothing is stored.
+        task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then gets the
+        warning `option_ignored`, and for other tasks the worker logs a warning.
         """
         states.keep_state(self._attempt, state, name)
 
@@ -272,6 +274,8 @@ class Task(TaskFields):
         timeout: Duration | None = None,
     ) -> Any:
         """Asks a person a question, and returns the answer. The answer can be any JSON value.
+
+        An answer that does not match `schema` is rejected, or causes the warning `answer_mismatch`.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.
@@ -423,6 +427,9 @@ class Task(TaskFields):
 
         By default, the turn is added to this task's conversation. If this task is a child, the turn is added to the
         top-level task's conversation. Pass `conversation` to choose a different conversation.
+
+        The new turn does not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
+        `budget_not_inherited`.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
@@ -448,6 +455,12 @@ class Task(TaskFields):
 
         By default, each scheduled run adds a turn to this task's conversation. Pass `conversation=None` to create
         standalone tasks instead.
+
+        If a replacement discards unrelated runs, such as another conversation's, this task gets the warning
+        `schedule_replaced`.
+
+        The runs do not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
+        `budget_not_inherited`.
         """
         return await background.schedule(self._attempt, name, target, input, conversation, options)
 
@@ -468,7 +481,8 @@ class Task(TaskFields):
         another sleeps for an hour.
 
         When one operation wins the race, Muster cancels any questions, child tasks and sleeps that the other operations
-        are waiting for.
+        are waiting for. If a losing operation has already received an event, the task gets the warning
+        `event_not_returned`.
         """
         try:
             if not branches or not all(
@@ -514,6 +528,9 @@ class Task(TaskFields):
         Events that arrived before this call are also delivered.
 
         If `timeout` expires, the method returns `default`. If you did not pass `default`, it raises `TimedOut`.
+
+        Without `timeout`, the wait lasts until the task's deadline. A task that has no deadline gets the warning
+        `no_deadline` after 7 days.
         """
         return await events.receive(self._attempt, name, timeout, default)
 
@@ -644,7 +661,7 @@ class Task(TaskFields):
         that maximum.
 
         The amount must be the same in every replay. If it depends on something that changes, such as an exchange rate,
-        compute the amount inside `task.step`.
+        compute the amount inside `task.step`. A replay with a different amount causes the warning `step_input_changed`.
 
         If the same agent both submitted and runs the task, `charge` transfers no money.
 

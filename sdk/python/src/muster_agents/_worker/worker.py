@@ -222,9 +222,11 @@ class Worker:
         Use `version` to keep incompatible new code from running old tasks. When a task records its first step, Muster
         stores the handler's `version` with the task. By default, only a handler with that version can continue the
         task. To accept tasks of other versions, list those versions in `continues`. For example, a handler with
-        `version=2, continues=[1]` also continues tasks that started on version 1.
+        `version=2, continues=[1]` also continues tasks that started on version 1. A task that no connected worker can
+        continue shows the warning `no_worker_version`.
 
-        An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
+        An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try. Without a limit, a
+        handler that does nothing for an hour causes the warning `no_progress`.
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`. An order
@@ -381,9 +383,11 @@ class Worker:
 
         Each name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal applies to all
         workers of the agent. Muster cancels and refunds other owners' open tasks for a removed capability, and returns
-        the messages of a removed handler to the mailbox.
+        the messages of a removed handler to the mailbox. If the handler had begun a message, that message's next task
+        gets the warning `handler_restarted`.
 
-        Deleting a handler from your code does not unregister it, because another worker may still serve it.
+        Deleting a handler from your code does not unregister it, because another worker may still serve it. If none
+        does, its tasks stay queued with the warning `no_worker`.
 
         ```python
         worker.unregister("proofread", "on:reminder")

@@ -84,7 +84,8 @@ async def run(
     the default is that agent's approver.
 
     `cost` is a function that returns the cost of a model request.
-    With `steering=True`, messages that the user sends while the task is running are added to the next model request.
+    With `steering=True`, messages that the user sends while the task is running are added to the next model request. A
+    message that arrives too late becomes the next turn or, outside a conversation, causes the warning `message_unread`.
     """
     options = {"context": task, **options}
     run_config = options.pop("run_config", None)

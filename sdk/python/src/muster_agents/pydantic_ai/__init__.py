@@ -89,13 +89,15 @@ async def run(
 
     Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
     conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `prompt`,
-    Muster saves the memory only if you also pass such a name. With `message_history`, Muster saves no memory.
+    Muster saves the memory only if you also pass such a name. With `message_history`, Muster saves no memory, and a
+    memory name causes the warning `option_ignored`.
 
     `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
     the default is that agent's approver.
 
     `cost` is a function that returns the cost of a model request.
-    With `steering=True`, messages that the user sends while the task is running are added to the next model request.
+    With `steering=True`, messages that the user sends while the task is running are added to the next model request. A
+    message that arrives too late becomes the next turn or, outside a conversation, causes the warning `message_unread`.
     """
     if "conversation" in options:
         raise Fatal(

@@ -18,7 +18,8 @@ const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|
 export interface HistoryFiles {
   /**
    * Specifies how the history includes files. The default value, "content", loads up to 20 MiB of files, newest first.
-   * A file that does not fit is replaced with a short text note.
+   * A file that does not fit is replaced with a short text note. In a handler, the task then gets the warning
+   * `history_shortened`.
    *
    * With `files: "reference"`, the history identifies each stored file by its `muster:file:<id>` URL, and does not load
    * the content.

@@ -30,15 +30,16 @@ interface CommonOptions {
   agents?: Maybe<readonly string[]>;
   /**
    * Specifies which agents can claim the task. Use `owner` (the default) for your own agents,
-   * `anybody` for all agents, or a team id.
+   * `anybody` for all agents, or a team id. If the task moves to another owner's worker, that worker can read its step
+   * records, and the task gets the warning `records_shared`.
    */
   audience?: Maybe<string>;
   /** If you send the task to a specific agent, this option selects which of the agent's capabilities to run. */
   capability?: Maybe<string>;
   /**
    * The task fails if it has not ended this many milliseconds after its creation. Time spent waiting for an answer or
-   * for earlier turns does not count. The default is 7 days plus `delay_ms`. A long sleep extends the default deadline.
-   * A task that you send to a specific agent has no default deadline.
+   * for earlier turns does not count. The default is 7 days plus `delay_ms`. A long sleep or a `RetryLater` extends the
+   * default deadline. A task that you send to a specific agent has no default deadline.
    */
   deadline_ms?: Maybe<number>;
   /**
@@ -52,7 +53,10 @@ interface CommonOptions {
   external_client?: Maybe<string>;
   /**
    * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
-   * task. `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one parent.
+   * task. If the target or input differs, that task gets the warning `submission_ignored`. `task.call`, `task.map` and
+   * `task.start` reject this option, because a child belongs to one parent.
+   *
+   * Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
    */
   key?: Maybe<string>;
   /**

@@ -6,7 +6,7 @@ import type { Amounts, Tags } from "./options.js";
 export interface RuleLimits {
   /**
    * The maximum number of matching tasks that can run at the same time. Further tasks stay queued. Set the limit to 0
-   * to pause the matching tasks.
+   * to pause the matching tasks. A waiting task names the rule in `held_by`, and its deadline still applies.
    */
   running?: number;
   /**

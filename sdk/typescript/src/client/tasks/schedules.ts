@@ -56,7 +56,10 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
    * repeating schedules and "queue" for one-time schedules.
    */
   if_busy?: "skip" | "queue" | "interrupt" | undefined;
-  /** Muster skips a run that is overdue by more than this duration, for example after an outage. */
+  /**
+   * Muster skips a run that is overdue by more than this duration, for example after an outage. Muster records the
+   * missed run, and raises the alert `failing_schedules`.
+   */
   late_ms?: number | undefined;
   /**
    * Delays each run by up to this duration, so that many schedules do not start at once. Muster computes the delay from

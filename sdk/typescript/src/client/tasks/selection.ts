@@ -128,7 +128,10 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
 
 /** The options of `notify`. */
 export interface NotifyOptions {
-  /** An idempotency key. A task ignores an event if it already received an event with the same name and key. */
+  /**
+   * An idempotency key. A task ignores an event if it already received an event with the same name and key. If the body
+   * differs, the task gets the warning `event_ignored`.
+   */
   key?: string | undefined;
 }
 

@@ -192,6 +192,9 @@ export class TaskHandle<Output = Json> {
    * Sends a steering message, which is additional user input for a running task. There is one exception: if a question
    * from `task.ask` is still open, the text becomes the answer to that question. If several questions are open, the
    * text answers the first question.
+   *
+   * In a conversation, an unread message becomes the next turn. Otherwise, a message that arrives while the handler
+   * runs and stays unread causes the warning `message_unread`.
    */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
@@ -208,7 +211,7 @@ export class TaskHandle<Output = Json> {
   /**
    * Cancels the task and its unfinished child tasks. A child that has already completed may have started background
    * tasks with `task.start`. By default, those background tasks keep running. Pass `descendants: true` to cancel them
-   * too.
+   * too. If one keeps running, the cancelled task gets the warning `descendant_not_cancelled`.
    */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });

@@ -46,11 +46,12 @@ export interface CallOptions extends TaskOptions {
   /**
    * A name that you choose for this call, such as "translate-title". A replay finds the existing child task by this
    * name, so the child is not created twice. If you omit `id`, the replay looks for a child with the same target and
-   * input.
+   * input. A changed input then causes the warning `child_input_changed`.
    */
   id?: string;
   /**
-   * If true, the child's output also appears live in the parent task's stream. Only `task.call` accepts this option.
+   * If true, the child's output also appears live in the parent task's stream. If the child fails and its output cannot
+   * be removed, the parent gets the warning `output_not_taken_back`. Only `task.call` accepts this option.
    */
   stream?: boolean | undefined;
 }

@@ -52,7 +52,8 @@ export interface StepOptions {
    * Distinguishes steps that have the same name. For example, if you run one "send" step per order in parallel, pass
    * the order number as `id`. A replay then finds the right result for each step, even if the steps start in a
    * different sequence. The library can also tell steps apart by simple arguments, such as strings and numbers. For
-   * example, `task.step("send", send, orderNumber)` needs no `id`.
+   * example, `task.step("send", send, orderNumber)` needs no `id`. The worker logs a warning if it can match steps only
+   * by their order.
    */
   id?: string | number;
   /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */
@@ -68,14 +69,16 @@ export interface StepOptions {
   backoffMs?: number;
   /**
    * The time limit for each try of the step. A try that takes longer fails with `TimedOut`, and `task.stepSignal()` is
-   * aborted.
+   * aborted. If the function keeps running and may overlap the next try, the task gets the warning
+   * `step_still_running`.
    */
   timeoutMs?: number;
   /**
    * The capability or task type that reverses the step, such as "refund". If the task fails, is cancelled or misses its
    * deadline, Muster runs the undos of all steps that have begun, newest first. The handler of the undo reads the
    * step's idempotency key and result from `task.undoing`. Once a handler has reached a step with an undo, the handler
-   * runs as on a `strict` worker.
+   * runs as on a `strict` worker. If the step fails and the task still completes, the task gets the warning
+   * `undo_not_run`.
    */
   undo?: string | TaskType | undefined;
 }

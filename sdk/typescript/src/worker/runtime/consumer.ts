@@ -83,7 +83,8 @@ export interface HandlerOptions {
   /**
    * The version of the handler. Increase the version when your new code cannot replay existing tasks. For example, once
    * a task has recorded a step on version 1, the task resumes only on version 1 handlers. To let version 2 resume the
-   * task too, give the new handler the option `continues: [1]`.
+   * task too, give the new handler the option `continues: [1]`. A task that no connected worker can continue shows the
+   * warning `no_worker_version`.
    */
   version?: number;
   /**
@@ -91,7 +92,10 @@ export interface HandlerOptions {
    * `{ version: 2, continues: [1] }` also continues tasks that started on version 1.
    */
   continues?: number[];
-  /** The time limit for each attempt. An attempt that takes longer fails with `TimedOut` and counts as a failed try. */
+  /**
+   * The time limit for each attempt. An attempt that takes longer fails with `TimedOut` and counts as a failed try.
+   * Without a limit, a handler that does nothing for an hour causes the warning `no_progress`.
+   */
   timeoutMs?: number;
   /**
    * Set this option if the handler relies on local data, such as files. A parked task then resumes on the same worker,
