@@ -9,7 +9,7 @@ import { onQueues } from "../harness/queues.mjs";
 import { sized } from "../harness/size.mjs";
 import { idIn, query } from "../harness/stored.mjs";
 import { a2aMessage, contents, readA2a, say, uiText } from "./lib/doors.mjs";
-import { doorsOf } from "./lib/world.mjs";
+import { doorsOf, withWorker } from "./lib/world.mjs";
 
 const [COUNT, BYTES] = [sized(3, 20), sized(400_000, 5_000_000)];
 /** The short size has an eighth of the default limits, which its attachments exceed together. */
@@ -120,6 +120,14 @@ describe("attachments", () => {
     const messages = [{ id: "m", role: "user", parts: [{ type: "file", mediaType: PDF, url: adas.url }] }];
     const refused = await doors.fetch(`/ai-sdk/${doors.target}?external_client=ben`, { id: "chat", messages });
     assert.equal(refused.json.errors[0].details.file_id, adas.id);
+  });
+
+  test("that are too large to import leave a warning on the conversation's first turn", async () => {
+    const { fleet, doors, worker } = await withWorker(await world.fleet());
+    const said = (id, text) => ({ id, role: "user", parts: [{ type: "text", text }] });
+    const messages = [said("a", "x".repeat(sized(1_300_000, 10_000_000))), said("b", "hi")];
+    await doors.fetch(`/ai-sdk/${doors.target}`, { id: "chat", messages });
+    assert.match((await fleet.show(worker.claims[0].task)).warnings[0].message, /larger than a request may be/);
   });
 
   test("of a worker reach a page as addresses", async () => {

@@ -148,6 +148,49 @@ describe("clients", () => {
     }
   });
 
+  test("a reply in the chat that cannot answer the waiting task causes a warning", async () => {
+    const { doors, fleet, worker } = await setUp("ada");
+    const { chat, responses } = doors.openai();
+    const warnings = async () => (await fleet.show(worker.claims.at(-1).task)).warnings ?? [];
+    await chat.completions.create(doors.completion("ask"));
+
+    await chat.completions.create(doors.completion("another chat", "Which city?", "Oslo"));
+    assert.deepEqual(await warnings(), []);
+    const { model, messages } = doors.completion("ask", "Which city?", "Oslo");
+    await chat.completions.create({ model, messages });
+    assert.match((await warnings())[0].message, new RegExp(`question of the task ${worker.claims[0].task.id}`));
+    await responses.create({ model, input: messages });
+    assert.equal((await warnings())[0].code, "task_restarted");
+  });
+
+  test("an automatic retry, or a reply after the task's end, causes a warning if the task had run a step", async () => {
+    const fleet = await world.fleet();
+    const doors = await doorsOf(fleet);
+    const worker = await fleet.worker({ records: {} });
+    const { responses } = doors.openai();
+    const request = { model: doors.target, input: "pay" };
+    async function warningsAfter(fields, headers) {
+      const creating = responses.create({ ...request, ...fields }, { headers });
+      const claim = await worker.next();
+      await act(worker, "complete", claim, { output: "done" });
+      await creating;
+      return ((await fleet.show(claim.task)).warnings ?? []).map(({ code }) => code);
+    }
+
+    const asking = responses.create(request);
+    const first = await worker.next();
+    await commit(worker, first, [record(1, "charge")]);
+    await act(worker, "release", first, { questions: [{ id: "city", kind: "input" }] });
+    const { id } = await asking;
+    await fleet.ok(fleet.client, `POST /${first.task.id}/cancel`, {});
+
+    const retry = { "x-stainless-retry-count": "1" };
+    assert.deepEqual(await warningsAfter({}, retry), ["task_restarted"]);
+    assert.deepEqual(await warningsAfter({ input: "other" }, retry), []);
+    assert.deepEqual(await warningsAfter({}), []);
+    assert.deepEqual(await warningsAfter({ input: "Oslo", previous_response_id: id }), ["task_restarted"]);
+  });
+
   test("an AI SDK client is told if its decision came after a different one, or after the task's end", async () => {
     const { doors, fleet, worker } = await setUp("ada");
     async function ignoredAfter(closeQuestion, isApproved) {

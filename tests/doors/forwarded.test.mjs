@@ -6,7 +6,7 @@ import { Chat } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { Doors, uuid } from "./lib/doors.mjs";
-import { withWorker } from "./lib/world.mjs";
+import { doorsOf, withWorker } from "./lib/world.mjs";
 
 const world = onQueues();
 const said = (text) => ({ id: "m", role: "user", parts: [{ type: "text", text }] });
@@ -126,4 +126,53 @@ test("a page cannot list, read or cancel the backend's own task about its user",
   const { id } = await fleet.give({ external_client: "ada", capability: "fraud-check" });
   assert.deepEqual((await page.rpc("ListTasks")).result.tasks, []);
   for (const method of ["GetTask", "CancelTask"]) assert.equal((await page.rpc(method, { id })).error.code, -32001);
+});
+
+test("a page is not shown the prompt of a question for staff, and the backend is", async () => {
+  const { fleet, page, target } = await setUp();
+  const backend = new Doors(page.url, target, fleet.client);
+  for (const [caller, isShown] of [
+    [page, false],
+    [backend, true],
+  ]) {
+    const responses = await Promise.all([
+      caller.rpc("SendMessage", { message: { messageId: "m", parts: [{ text: "staff" }] } }),
+      caller.fetch("/openai/v1/chat/completions", caller.completion("staff")),
+      call(caller, { text: "staff" }),
+    ]);
+    for (const response of responses.map((response) => JSON.stringify(response))) {
+      assert.equal(/Do you approve|approval/.test(response), isShown, response);
+      assert.equal(/waits for the app's owner/.test(response), !isShown, response);
+    }
+  }
+});
+
+test("a turn has a warning if its system message is ignored, unless the first turn has the same one", async () => {
+  const { fleet, worker, page, target } = await setUp();
+  const warningsAfter = async (prompt) => {
+    const messages = [
+      { ...said(prompt), id: "s", role: "system" },
+      { ...said("hi"), id: uuid() },
+    ];
+    await page.fetch(`/ai-sdk/${target}`, { id: "chat", messages });
+    return ((await fleet.show(worker.claims.at(-1).task)).warnings ?? []).map(({ code }) => code);
+  };
+  assert.deepEqual(await warningsAfter("It is Monday."), []);
+  assert.deepEqual(await warningsAfter("It is Monday."), []);
+  assert.deepEqual(await warningsAfter("It is Tuesday."), ["option_ignored"]);
+});
+
+test("regenerating a first turn keeps the imported history, although the page sends only its end", async () => {
+  const { fleet, worker, page, target } = await setUp();
+  const imported = [
+    { ...said("old"), id: "a" },
+    { ...said("answer"), id: "b", role: "assistant" },
+  ];
+  for (const caller of [page, new Doors(page.url, target, fleet.client), await doorsOf(fleet, { user: "eve" })]) {
+    await caller.fetch(`/ai-sdk/${target}`, { id: "chat", messages: [...imported, said("hi")] });
+    const messages = [imported[1], said("hi")];
+    await caller.fetch(`/ai-sdk/${target}`, { id: "chat", messages, trigger: "regenerate-message" });
+    const [first, second] = worker.claims.splice(0).map(({ task }) => task.input.context);
+    assert.deepEqual([second, second.length], [first, 2]);
+  }
 });

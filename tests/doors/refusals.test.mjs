@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { act, Chat } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { Doors, uuid } from "./lib/doors.mjs";
@@ -10,6 +11,8 @@ import { doorsOf, withWorker } from "./lib/world.mjs";
 const world = onQueues();
 const setUp = async (user) => withWorker(await world.fleet(), { user });
 const uiMessage = (text) => ({ id: uuid(), role: "user", parts: [{ type: "text", text }] });
+
+const warningsOf = async (fleet, task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
 
 const requestsTo = (target) => ({
   [`/ai-sdk/${target}`]: { id: uuid(), messages: [uiMessage("hi")] },
@@ -85,6 +88,100 @@ test("a second run of a tool call is reported, and a renewal or another call is 
 
   assert.equal(await isAgain("phone", "a", "4"), true);
   assert.deepEqual(await warnings(), ["tool_repeated"]);
+});
+
+test("an AI SDK page's second, different result is reported for a tool and for a question", async () => {
+  const { fleet, doors } = await setUp("ada");
+  async function poster(text) {
+    const chat = doors.chat();
+    await chat.sendMessage({ text });
+    const { id, parts } = chat.lastMessage;
+    return async (output) => {
+      const answered = parts.map((part) => (part.toolCallId ? { ...part, state: "output-available", output } : part));
+      const body = { id: chat.id, messages: [{ id, role: "assistant", parts: answered }] };
+      const response = await doors.fetch(`/ai-sdk/${doors.target}`, body);
+      return [/"questionIds":\["city"\]/.test(response.text), ...(await warningsOf(fleet, { id }))];
+    };
+  }
+
+  for (const [text, expected] of [
+    ["tool", [false, "tool_repeated"]],
+    ["ask", [true]],
+  ]) {
+    const post = await poster(text);
+    assert.deepEqual([await post("Oslo"), await post("Oslo"), await post("Rome")], [[false], [false], expected]);
+  }
+});
+
+test("an AG-UI run with an earlier run's id is refused if it has a new message or answer", async () => {
+  const { doors, worker } = await setUp("ada");
+  const run = async (fields) =>
+    (await doors.fetch(`/ag-ui/${doors.target}`, { threadId: "chat", runId: "r", ...fields })).status;
+  const messages = [{ id: "m", role: "user", content: "approve" }];
+  assert.deepEqual([await run({ messages }), await run({ messages })], [200, 200]);
+  assert.equal(await run({ messages: [...messages, { id: "n", role: "user", content: "hi" }] }), 422);
+  assert.equal(await run({ messages, resume: [{ interruptId: "ok", status: "resolved", payload: true }] }), 422);
+  assert.equal(worker.claims.length, 1);
+});
+
+test("a resent A2A message makes no second task, steers once, and answers no later question", async () => {
+  const fleet = await world.fleet();
+  const [doors, worker] = [await doorsOf(fleet), await fleet.worker()];
+  const send = async (message) =>
+    (await doors.rpc("SendMessage", { message, configuration: { returnImmediately: true } })).result.task;
+  const first = { messageId: uuid(), parts: [{ text: "pay" }] };
+  const { id } = await send(first);
+  assert.equal((await send(first)).id, id);
+
+  const claim = await worker.next();
+  const steering = { messageId: uuid(), taskId: id, parts: [{ text: "hurry" }] };
+  await send(steering);
+  assert.equal((await send(steering)).history.length, 2);
+  await act(worker, "release", claim, { questions: [{ id: "ok", kind: "approval" }] });
+  await send(steering);
+  assert.equal((await fleet.show({ id })).questions.length, 1);
+});
+
+test("an MCP client is told of a late answer, and a repeated answer does not reach the next question", async () => {
+  const fleet = await world.fleet();
+  const [doors, worker] = [await doorsOf(fleet), await fleet.worker()];
+  const { call } = await doors.mcp();
+  async function untilQuestion(args, id) {
+    const calling = call(args);
+    await act(worker, "release", await worker.next(), { questions: [{ id, kind: "approval" }] });
+    return (await calling).content;
+  }
+
+  const [{ text }] = await untilQuestion({ text: "pay" }, "small");
+  const [, id, question] = /task_id "(.*?)".*task_question_id "(.*?)"/s.exec(text);
+  const answer = { task_id: id, task_question_id: question, text: "yes" };
+  assert.equal((await untilQuestion(answer, "large")).length, 1);
+  assert.match((await call(answer)).content[1].text, /had no effect/);
+  assert.equal((await fleet.show({ id })).questions[0].id, "large");
+
+  const { tasks } = await doors.mcp({ tasks: true });
+  await tasks.update(id, { small: { action: "accept" } });
+  await assert.rejects(tasks.update(id, { small: { action: "decline" } }), /already has a different answer/);
+});
+
+test("a turn that inherits its target has a warning if it does not repeat the previous budget", async () => {
+  const { fleet } = await setUp();
+  const chat = new Chat(fleet);
+  const budget = { tokens: 100 };
+  await chat.exchange("hi", { budget });
+  const warningsAfter = async (fields) => warningsOf(fleet, await chat.exchange("hi", { capability: null, ...fields }));
+  assert.deepEqual(await warningsAfter({ budget }), []);
+  assert.deepEqual(await warningsAfter(), ["budget_not_inherited"]);
+  assert.deepEqual(await warningsAfter(), []);
+});
+
+test("an end user's later system message is ignored with a warning", async () => {
+  const { fleet, doors, worker } = await setUp("ada");
+  const { responses } = doors.openai();
+  const { id } = await responses.create({ model: doors.target, input: "hi" });
+  const input = ["system", "user"].map((role) => ({ role, content: "hi" }));
+  await responses.create({ model: doors.target, input, previous_response_id: id });
+  assert.deepEqual(await warningsOf(fleet, worker.claims[1].task), ["option_ignored"]);
 });
 
 test("credentials and targets are refused in each protocol's form", async () => {

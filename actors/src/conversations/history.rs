@@ -243,15 +243,16 @@ impl Conversations {
         ))
     }
 
-    /// Returns the turns before a task, oldest first, up to the size limit of one page.
+    /// Returns the turns before a task, oldest first, up to the size limit of one page. If older
+    /// turns are left out, also returns the cursor for reading them.
     pub async fn turns_before(
         &self,
         requester: TaskRequester<'_>,
         task: &Task,
-    ) -> Result<Vec<Turn>, Refusal> {
+    ) -> Result<(Vec<Turn>, Option<TaskId>), Refusal> {
         let previous = task.queue.as_ref().and_then(|record| record.links.previous);
         let Some((conversation, previous)) = task.conversation_if_turn().zip(previous) else {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), None));
         };
 
         let page = PageRequest {
@@ -262,7 +263,8 @@ impl Conversations {
             .load_path(conversation, previous, HistoryWindow::default(), page)
             .await?;
         let views = self.turn_views(requester, turns, None).await?;
-        Ok(views.items.into_iter().map(Turn::from).collect())
+        let turns = views.items.into_iter().map(Turn::from).collect();
+        Ok((turns, views.next.map(TaskId::from_bytes)))
     }
 
     async fn load_path(

@@ -20,6 +20,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::conversations::context::restored_context;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnPlacement, TurnSelector, hash_turn_key,
     no_such_turn,
@@ -30,12 +31,12 @@ use muster_protocol::conversations::end_user::{
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::view::{AssembledOutput, TurnView};
-use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::conversations::warnings::TurnWarning;
+use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Conversations;
@@ -220,29 +221,18 @@ impl Conversations {
         }
 
         let _quota_guard = self.admit_end_user(sender, &task).await?;
-        self.warn_if_restarted(&mut task, request);
+        for warning in &request.warnings {
+            self.add_warning(&mut task, *warning);
+        }
         self.warn_if_context_shortened(&mut task, sender, request);
         self.submitter.submit(task.into()).await
     }
 
-    /// Warns a new task that starts the work of an earlier task again.
-    fn warn_if_restarted(&self, task: &mut Task, request: &TurnRequest) {
-        let Some(earlier_id) = request.restarted_task else {
-            return;
-        };
-
-        let warning = TaskWarning::from_server(
-            "task_restarted",
-            format!(
-                "The request answered the task {earlier_id}, but that task had ended, or the request \
-                 changed its model or its earlier messages. This task starts from the beginning, so \
-                 the steps of that task may run again."
-            ),
-            "Send the answers with the same model and the same earlier messages, or use the Responses \
-             endpoint with `previous_response_id`.",
-            task.created_at,
-        );
-        self.add_warning(task, warning);
+    /// Gives a stored turn a warning, even if the turn has ended.
+    pub async fn warn_turn(&self, id: TaskId, warning: TurnWarning) -> Result<(), Refusal> {
+        let warning = warning.to_task_warning(self.context.environment.now());
+        let event = JobEvent::Signal(Signal::WarnEvenIfEnded(Box::new(warning)));
+        self.queues.calls.apply(id, event).await.map(drop)
     }
 
     /// Warns a new task that its worker gets only the text of the messages that an end user imported.
@@ -252,21 +242,13 @@ impl Conversations {
         sender: TurnSender<'_>,
         request: &TurnRequest,
     ) {
-        if sender.end_user().is_none() || !request.has_context_beyond_text() {
-            return;
+        if sender.end_user().is_some() && request.has_context_beyond_text() {
+            self.add_warning(task, TurnWarning::EndUserContextShortened);
         }
-
-        let warning = TaskWarning::from_server(
-            "history_shortened",
-            "The end user's request had system messages, or earlier messages with files or tool \
-             results. They were removed, because an end user could forge them.",
-            "Define the system prompt in the worker, and use a conversation, whose history Muster stores.",
-            task.created_at,
-        );
-        self.add_warning(task, warning);
     }
 
-    fn add_warning(&self, task: &mut Task, warning: TaskWarning) {
+    fn add_warning(&self, task: &mut Task, warning: TurnWarning) {
+        let warning = warning.to_task_warning(task.created_at);
         let Some(record) = &mut task.queue else {
             return;
         };
@@ -396,14 +378,16 @@ impl Conversations {
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
 
+        let mut follows_budgeted_turn = false;
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
-            self.inherit_target(
-                id,
-                request.previous_task_id.flatten(),
-                sender.end_user(),
-                &mut task,
-            )
-            .await?;
+            follows_budgeted_turn = self
+                .inherit_target(
+                    id,
+                    request.previous_task_id.flatten(),
+                    sender.end_user(),
+                    &mut task,
+                )
+                .await?;
         }
 
         let is_from_page = sender.end_user().is_some() || request.is_forwarded;
@@ -412,6 +396,8 @@ impl Conversations {
         } else {
             None
         };
+        let has_restored_context =
+            Box::pin(self.restore_context(&mut input, &request, replaced.as_ref())).await?;
         let has_backend_options = match &replaced {
             Some(replaced) if request.replaced.is_some() => {
                 inherit_backend_fields(&mut input, replaced, request.is_forwarded)
@@ -461,8 +447,18 @@ impl Conversations {
             if is_instruction { "" } else { &input.text },
         );
 
-        self.warn_if_restarted(&mut task, &request);
-        self.warn_if_context_shortened(&mut task, sender, &request);
+        for warning in &request.warnings {
+            self.add_warning(&mut task, *warning);
+        }
+        if !has_restored_context {
+            self.warn_if_context_shortened(&mut task, sender, &request);
+        }
+        // An end user cannot set a budget, and an instruction is not part of the user's chat.
+        let should_repeat_budget = follows_budgeted_turn && !is_from_page && !is_instruction;
+        if should_repeat_budget && task.budget().is_none() {
+            self.add_warning(&mut task, TurnWarning::BudgetOmitted);
+        }
+
         let mut job = Job::new_task(Arc::new(task));
         if request.has_ignored_messages {
             job.warn_of_ignored_messages();
@@ -482,6 +478,31 @@ impl Conversations {
             ..NewTurn::new(job, conversation, if_busy)
         };
         Ok((turn, admitted.ok().flatten()))
+    }
+
+    /// Keeps the imported history when a chat client regenerates or edits a first turn, but sends
+    /// only the end of that history. `loaded` is the replaced turn, if the caller has read it.
+    /// Returns whether the input's context was replaced.
+    async fn restore_context(
+        &self,
+        input: &mut TurnInput,
+        request: &TurnRequest,
+        loaded: Option<&Task>,
+    ) -> Result<bool, Refusal> {
+        let (Some(replaced_id), Some(None)) = (request.replaced, request.previous_task_id) else {
+            return Ok(false);
+        };
+
+        let stored = match loaded {
+            Some(replaced) => TurnInput::from_task(replaced),
+            None => TurnInput::from_task(&self.store().task(replaced_id).await?),
+        };
+        let Some(context) = restored_context(input.context.as_ref(), stored.context.as_ref())
+        else {
+            return Ok(false);
+        };
+        input.context = Some(context);
+        Ok(true)
     }
 
     /// Loads the turn that the request regenerates or edits. A REST request identifies that turn
@@ -509,14 +530,15 @@ impl Conversations {
     }
 
     /// Copies the target (the capability or agent) of the turn `previous` into `task`. If
-    /// `previous` is `None`, copies the target of the conversation's last turn.
+    /// `previous` is `None`, copies the target of the conversation's last turn. Returns whether
+    /// the user's previous turn has a budget, which is not copied.
     async fn inherit_target(
         &self,
         id: ConversationId,
         previous: Option<TaskId>,
         user: Option<&EndUser>,
         task: &mut TaskRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let previous = match previous {
             None => self
                 .store()
@@ -532,7 +554,7 @@ impl Conversations {
                 user.and_then(EndUser::default_target).ok_or_else(missing)?;
             task.capability = capability;
             task.provider_agent_id = provider;
-            return Ok(());
+            return Ok(false);
         };
 
         match self.context.store.task_without_input(previous).await {
@@ -544,6 +566,7 @@ impl Conversations {
                 } else {
                     Some(previous.clone())
                 };
+                let has_budget = last_user_turn.as_ref().and_then(Task::budget).is_some();
                 match (last_user_turn, user.and_then(EndUser::default_target)) {
                     (None, Some((capability, provider))) => {
                         task.capability = capability;
@@ -553,7 +576,7 @@ impl Conversations {
                         task.copy_target_from(last_user_turn.unwrap_or(previous))
                     }
                 }
-                Ok(())
+                Ok(has_budget)
             }
             Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),
             Err(error) => Err(error.into()),

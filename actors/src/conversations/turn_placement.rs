@@ -5,12 +5,14 @@
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::context::has_new_system_text;
 use muster_protocol::conversations::conversation::{Conversation, TurnEntry, TurnSelector};
-use muster_protocol::conversations::request::{TurnBusyPolicy, TurnRequest};
+use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput, TurnRequest};
+use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::protocol_endpoints::history::NewUserMessage;
 
 use super::Conversations;
-use crate::ports::store::StoreResult;
+use crate::ports::store::{StoreError, StoreResult};
 
 impl Conversations {
     /// Tries the selectors in `names` in order, and returns the first turn that matches.
@@ -68,13 +70,41 @@ impl Conversations {
             _ => false,
         };
 
+        let has_new_system_message =
+            !is_first_turn && Box::pin(self.has_new_system_message(id, &message)).await?;
+
         let mut request = message.request;
+        if has_new_system_message {
+            request.warnings.push(TurnWarning::SystemMessageChanged);
+        }
         request.has_ignored_messages = has_ignored_messages;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
         request.context = context;
         request.if_busy.get_or_insert(if_busy);
         Ok(request)
+    }
+
+    /// Returns whether the request has a system message that the first turn has not stored. The
+    /// store is read only if the request has a system message.
+    async fn has_new_system_message(
+        &self,
+        id: ConversationId,
+        message: &NewUserMessage,
+    ) -> StoreResult<bool> {
+        let sent_texts = message.system_texts();
+        if sent_texts.is_empty() {
+            return Ok(false);
+        }
+
+        let Some(first_turn) = self.find_turn(id, [TurnSelector::After(None)]).await? else {
+            return Ok(false);
+        };
+        let context = match self.store().task(first_turn.position.task).await {
+            Err(StoreError::NotFound) => return Ok(false),
+            found => TurnInput::from_task(&found?).context,
+        };
+        Ok(has_new_system_text(&sent_texts, context.as_ref()))
     }
 
     /// Returns whether a new message must wait for the running turn instead of interrupting it.

@@ -108,8 +108,8 @@ impl TaskNotes {
         self.publish_note(task, note).await
     }
 
-    /// Returns the note that an interrupted request with the same key and text has stored.
-    pub(crate) async fn find_by_key(
+    /// Returns the note that an earlier request with the same key and text has stored.
+    pub async fn find_by_key(
         &self,
         task: TaskId,
         key: &RequestHash,

@@ -42,9 +42,14 @@ const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 /// to file storage.
 pub const CHAT_BODY_LIMIT_FACTOR: usize = 32;
 
-/// A request extension that marks a chat request whose oldest messages were dropped.
-#[derive(Clone, Copy)]
-pub struct HistoryTrimmed;
+/// A request extension that marks a chat request from which earlier messages were dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HistoryTrimmed {
+    /// The oldest messages were dropped to make room for newer ones.
+    OldestMessages,
+    /// Only messages that exceed the size limit by themselves were dropped.
+    OversizedMessage,
+}
 
 /// A connection's byte budget for small bodies.
 #[derive(Clone)]
@@ -96,8 +101,8 @@ pub async fn read(
     let mut collected = BodyBuffer::new(limit, kind == BodyLimit::WithHistory);
     let (body, mut memory_permit) =
         collect(app, body, small_body_budget, tenant, &mut collected).await?;
-    if collected.has_lost_history {
-        head.extensions.insert(HistoryTrimmed);
+    if let Some(trimmed) = collected.trimmed {
+        head.extensions.insert(trimmed);
     }
 
     // A compressed body can expand up to the limit, so reserve that much memory first.
@@ -147,7 +152,7 @@ struct BodyBuffer {
     /// trimmer instead of in `bytes`. The trimmer drops the chat's oldest messages.
     trimmer: Option<HistoryTrimmer>,
     received_bytes: usize,
-    has_lost_history: bool,
+    trimmed: Option<HistoryTrimmed>,
     limit: Limit,
     received_bytes_max: usize,
 }
@@ -162,7 +167,7 @@ impl BodyBuffer {
             bytes: Vec::new(),
             trimmer: None,
             received_bytes: 0,
-            has_lost_history: false,
+            trimmed: None,
             limit,
             received_bytes_max: received_max,
         }
@@ -185,10 +190,13 @@ impl BodyBuffer {
     }
 
     fn finish(&mut self) -> Bytes {
-        self.has_lost_history = self
-            .trimmer
-            .as_ref()
-            .is_some_and(|trimmer| trimmer.has_lost_history);
+        self.trimmed = match &self.trimmer {
+            Some(trimmer) if trimmer.has_lost_history => Some(HistoryTrimmed::OldestMessages),
+            Some(trimmer) if trimmer.has_oversized_message => {
+                Some(HistoryTrimmed::OversizedMessage)
+            }
+            _ => None,
+        };
         self.trimmer
             .take()
             .map_or_else(|| std::mem::take(&mut self.bytes), HistoryTrimmer::finish)

@@ -138,28 +138,20 @@ async fn run_in_span<T>(
     span.instrument(catch_panic(Box::pin(method))).await?
 }
 
-/// Starts the work of a tool call. If the arguments name a task, the call answers that task's first
-/// open question. Otherwise the call submits a new task.
+/// Starts the work of a tool call. If the arguments name a task, the call answers that task.
+/// Otherwise the call submits a new task.
 async fn start_call(
     client: &EndpointClient,
     target: &str,
+    arguments: &ToolCallArguments,
     raw_arguments: &Object,
 ) -> Result<ResponseStart, Refusal> {
     let _permit = client
         .store_permit(Some(raw_arguments.estimated_bytes()))
         .await?;
-    let arguments = ToolCallArguments::parse(raw_arguments)?;
     if let Some(task) = &arguments.task_id {
         let task = client.get_task_by_text_id(task).await?;
-        let open_questions: Vec<TaskQuestion> = task.open_questions().cloned().collect();
-        let first_question = first_question_for(&open_questions, client.respondent());
-        let answer = |question: &TaskQuestion| {
-            if first_question != Some(question) {
-                return None;
-            }
-            Some(text_answer(question, arguments.text.as_ref()?))
-        };
-        return client.answer_open_questions(task.id, None, answer).await;
+        return answer_with_text(client, &task, arguments).await;
     }
 
     let turn = match schema_of(client, target).await? {
@@ -179,17 +171,49 @@ async fn start_call(
         .0)
 }
 
+/// Answers the question that the arguments name, or else the task's first open question.
+async fn answer_with_text(
+    client: &EndpointClient,
+    task: &Task,
+    arguments: &ToolCallArguments,
+) -> Result<ResponseStart, Refusal> {
+    let open_questions: Vec<TaskQuestion> = task.open_questions().cloned().collect();
+    let first_id = first_question_for(&open_questions, client.respondent()).map(|first| &first.id);
+    let question_id = arguments.question_id.as_ref().or(first_id);
+
+    let answer = |question: &TaskQuestion| {
+        if question_id != Some(&question.id) {
+            return None;
+        }
+        Some(text_answer(question, arguments.text.as_ref()?))
+    };
+    client.answer_open_questions(task.id, None, answer).await
+}
+
 async fn call_target(
     client: &Arc<EndpointClient>,
     target: &str,
     raw_arguments: &Object,
     context: &RequestContext<RoleServer>,
 ) -> Result<CallToolResponse, Refusal> {
-    let supports_tasks = context
-        .client_capabilities()
-        .is_some_and(|capabilities| capabilities.supports_tasks());
-    let start = Box::pin(start_call(client, target, raw_arguments)).await?;
+    let arguments = ToolCallArguments::parse(raw_arguments)?;
+    let start = Box::pin(start_call(client, target, &arguments, raw_arguments)).await?;
     let task_id = start.task_id;
+    let is_text_ignored = arguments.task_id.is_some()
+        && arguments.text.is_some()
+        && start.answered_question_ids.is_empty();
+    let complete = |mut result| -> Result<CallToolResponse, Refusal> {
+        if is_text_ignored {
+            result = mcp::with_ignored_text_note(result);
+        }
+        Ok(CallToolResponse::Complete(to_rmcp_type(&result)?))
+    };
+
+    // A task handle has no room for the note about an ignored text.
+    let supports_tasks = !is_text_ignored
+        && context
+            .client_capabilities()
+            .is_some_and(|capabilities| capabilities.supports_tasks());
 
     let wait_max = if supports_tasks {
         WAIT_BEFORE_TASK_HANDLE
@@ -206,12 +230,10 @@ async fn call_target(
     {
         // The task keeps running, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
-            return Ok(match supports_tasks {
-                true => task_handle_response(&client.get_task(task_id).await?)?,
-                false => {
-                    CallToolResponse::Complete(to_rmcp_type(&mcp::interrupted_result(task_id))?)
-                }
-            });
+            return match supports_tasks {
+                true => task_handle_response(&client.get_task(task_id).await?),
+                false => complete(mcp::interrupted_result(task_id)),
+            };
         }
         output => output?,
     };
@@ -235,9 +257,7 @@ async fn call_target(
         }
     }
 
-    Ok(CallToolResponse::Complete(to_rmcp_type(
-        &mcp::call_result(task_id, &output),
-    )?))
+    complete(mcp::call_result(task_id, &output, client.respondent()))
 }
 
 fn task_handle_response(task: &Task) -> Result<CallToolResponse, Refusal> {
@@ -350,10 +370,11 @@ impl ServerHandler for TargetTools {
                 }
             }
 
-            client
-                .answer_open_questions(task.id, None, |question| answer(question)?.ok())
-                .await
-                .map(drop)
+            let valid_answer = |question: &TaskQuestion| answer(question)?.ok();
+            let start = client
+                .answer_open_questions(task.id, None, valid_answer)
+                .await?;
+            mcp::check_no_late_answer(start.output.parts(), valid_answer)
         };
         run_in_span(*span, Box::pin(update))
             .await

@@ -146,7 +146,13 @@ async fn load_view(
     let tasks = &client.app.core.tasks;
     let context = context_of(client, task).await?;
     if history_length == Some(0) {
-        return Ok(A2aTaskView::for_task(task, context, &[], history_length));
+        return Ok(A2aTaskView::for_task(
+            task,
+            context,
+            client.respondent(),
+            &[],
+            history_length,
+        ));
     }
 
     Ok(A2aTaskView::for_task(
@@ -154,6 +160,7 @@ async fn load_view(
             .requester()
             .visible_task(tasks.queries.with_input(task).await?.into_owned()),
         context,
+        client.respondent(),
         &tasks.notes.steering_messages(task.id).await?,
         history_length,
     ))
@@ -215,16 +222,23 @@ async fn send_turn(
 ) -> Result<(ResponseStart, A2aTaskView), Refusal> {
     let environment = &client.app.core.environment;
     let context = call.context_id.clone().unwrap_or_else(|| {
-        ConversationId::new(environment.now(), environment.id_entropy()).to_string()
+        let new_id = || ConversationId::new(environment.now(), environment.id_entropy());
+        call.derived_context_id(target)
+            .unwrap_or_else(new_id)
+            .to_string()
     });
     client.conversation_id(&context, "contextId")?;
     let (start, turn) = client
         .send_turn(target, &context, call.to_turn_request())
         .await?;
     let view = match turn {
-        Some(turn) => {
-            A2aTaskView::for_new_task(turn.into(), context, environment.now(), call.history_length)
-        }
+        Some(turn) => A2aTaskView::for_new_task(
+            turn.into(),
+            context,
+            client.respondent(),
+            environment.now(),
+            call.history_length,
+        ),
         None => {
             load_view(
                 client,
@@ -271,13 +285,16 @@ async fn send_to_task(
                 core.conversations.check_end_user_rate(user)?;
             }
 
-            Box::pin(
-                core.tasks
-                    .replies
-                    .send_message(client.requester(), task.id, call.text()),
-            )
+            Box::pin(core.tasks.replies.send_message_with_key(
+                client.requester(),
+                task.id,
+                call.text(),
+                Some(call.steering_key()),
+            ))
             .await?;
         }
+        // A resent steering message must not answer a question that has opened meanwhile.
+        _ if has_steered(client, task.id, call).await? => {}
         answers => {
             start.answered_question_ids = client
                 .answer(task.id, answers, Some((A2A, &call.options)))
@@ -286,6 +303,19 @@ async fn send_to_task(
     }
 
     Ok((start, load_view(client, &task, call.history_length).await?))
+}
+
+/// Returns whether the task has already received this message as a steering message.
+async fn has_steered(
+    client: &EndpointClient,
+    task: TaskId,
+    call: &SendCall,
+) -> Result<bool, Refusal> {
+    let notes = &client.app.core.tasks.notes;
+    let earlier = notes
+        .find_by_key(task, &call.steering_key(), &call.text())
+        .await?;
+    Ok(earlier.is_some())
 }
 
 /// Responds to a blocking call. It sends spaces to keep the connection alive until the task ends or

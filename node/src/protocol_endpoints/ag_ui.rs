@@ -11,7 +11,7 @@ use bytes::Bytes;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::conversation::TurnSelector;
-use muster_protocol::conversations::request::TurnBusyPolicy;
+use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
 use muster_protocol::protocol_endpoints::ag_ui::AG_UI;
 use muster_protocol::protocol_endpoints::ag_ui::encoder::{RunEncoder, empty_run, is_up_to_date};
 use muster_protocol::protocol_endpoints::ag_ui::request::RunInput;
@@ -98,9 +98,9 @@ async fn start_run(
         .find_turn(conversation_id, [TurnSelector::Key(run.id.clone())])
         .await?
     {
-        return join_turn(client, existing_turn.position.task)
-            .await
-            .map(Some);
+        let joined = join_turn(client, existing_turn.position.task).await?;
+        Box::pin(check_is_retry(client, conversation_id, run, &joined)).await?;
+        return Ok(Some(joined));
     }
 
     let mut new_message = run.new_message()?;
@@ -171,6 +171,35 @@ async fn start_run(
         return Ok(None);
     };
     join_turn(client, task).await.map(Some)
+}
+
+/// Rejects a run that reuses the id of an earlier run, but has a new message or answer. The run would
+/// otherwise only join the earlier run's turn, and its content would be lost.
+async fn check_is_retry(
+    client: &EndpointClient,
+    conversation: ConversationId,
+    run: &RunInput,
+    joined: &AgUiRunStart,
+) -> Result<(), Refusal> {
+    // A retry may change either the message's id or its text, for example if a backend adds the
+    // time. Only a message that differs in both is new.
+    let conversations = &client.app.core.conversations;
+    let has_other_text = match (run.last_user_text(), &joined.snapshot_task) {
+        (Some(text), Some(turn)) => text != TurnInput::from_task(turn).text,
+        _ => false,
+    };
+    let has_new_message = has_other_text
+        && conversations
+            .find_turn(conversation, run.last_turn())
+            .await?
+            .is_none();
+
+    if has_new_message || run.answers_own_turn(&joined.start.output.open_questions()) {
+        let message = "belongs to an earlier run, so this run's new message or answer would be \
+                       ignored. Send a new `runId`";
+        return Err(Refusal::invalid(message).for_field("runId"));
+    }
+    Ok(())
 }
 
 /// Answers the open questions of the current turn. Returns `None` if the run answers none of them.

@@ -15,6 +15,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::TurnSelector;
+use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::protocol_endpoints::ai_sdk::AI_SDK;
 use muster_protocol::protocol_endpoints::ai_sdk::encoder::MessageEncoder;
 use muster_protocol::protocol_endpoints::ai_sdk::lease::{LeaseRequest, LeaseResponse};
@@ -96,10 +97,31 @@ pub async fn send(
                     |question| client_message.answer_for(question),
                 )
                 .await?;
+            Box::pin(warn_of_second_tool_result(&client, &client_message, &start)).await;
             (start, Some(client_message))
         }
     };
     Ok(stream_response(client, start, continued))
+}
+
+/// Warns a turn if two pages have each run one of its client-side tool calls. A failure is only
+/// logged, because the request's other answers have already been stored.
+async fn warn_of_second_tool_result(
+    client: &EndpointClient,
+    message: &ContinuedMessage,
+    start: &ResponseStart,
+) {
+    if !message.has_second_tool_result(start.output.parts()) {
+        return;
+    }
+
+    let conversations = &client.app.core.conversations;
+    if let Err(refusal) = conversations
+        .warn_turn(start.task_id, TurnWarning::ToolResultDiffers)
+        .await
+    {
+        tracing::warn!(task = %start.task_id, cause = refusal.message_or_default(), "cannot store the warning tool_repeated");
+    }
 }
 
 /// Resumes the stream of the conversation's current turn. The stream is sent even if the turn has
@@ -228,12 +250,16 @@ fn stream_response(
     start: ResponseStart,
     continued: Option<ContinuedMessage>,
 ) -> Response {
+    let (parts, accepted_ids) = (start.output.parts(), &start.answered_question_ids);
     let ignored_ids = continued.as_ref().map(|message| {
-        message.ignored_approval_ids(start.output.parts(), &start.answered_question_ids)
+        (
+            message.ignored_approval_ids(parts, accepted_ids),
+            message.ignored_input_ids(parts, accepted_ids),
+        )
     });
     let mut encoder =
         MessageEncoder::new(start.task_id.to_string(), client.respondent(), continued);
-    encoder.ignored_approval_ids = ignored_ids.unwrap_or_default();
+    (encoder.ignored_approval_ids, encoder.ignored_input_ids) = ignored_ids.unwrap_or_default();
 
     let mut response = TaskStreamReader::new(client, start, encoder).respond();
     response.headers_mut().insert(

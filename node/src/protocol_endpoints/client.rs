@@ -18,16 +18,17 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput, TurnRequest};
 use muster_protocol::conversations::view::TurnView;
+use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::limit;
 use muster_protocol::protocol_endpoints::extra::ProtocolName;
 use muster_protocol::protocol_endpoints::follower::TaskOutput;
 use muster_protocol::protocol_endpoints::history::NewUserMessage;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::questions::{
     AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
-use muster_protocol::tasks::record::{Task, TaskStatus};
 use serde::Deserialize;
 
 use crate::app::App;
@@ -59,8 +60,8 @@ pub struct EndpointClient {
     pub address: PublicAddress,
     pub headers: HeaderMap,
     if_busy: Option<TurnBusyPolicy>,
-    /// Whether the oldest messages were dropped because the request was too large.
-    is_trimmed: bool,
+    /// Set if earlier messages were dropped because the request was too large.
+    trimmed: Option<HistoryTrimmed>,
 }
 
 /// The point in a task's output at which a response starts.
@@ -107,7 +108,7 @@ impl FromRequestParts<Arc<App>> for EndpointClient {
         }) = Params::from_request_parts(parts, app).await?;
         let owner = party.conversation_owner(app, external_client)?;
         let origin = RequestOrigin::from_request_parts(parts, app).await?;
-        let is_trimmed = parts.extensions.get::<HistoryTrimmed>().is_some();
+        let trimmed = parts.extensions.get::<HistoryTrimmed>().copied();
         Ok(Self {
             app: app.clone(),
             party,
@@ -116,7 +117,7 @@ impl FromRequestParts<Arc<App>> for EndpointClient {
             address: PublicAddress::from_request_parts(parts, app).await?,
             headers: parts.headers.clone(),
             if_busy,
-            is_trimmed,
+            trimmed,
         })
     }
 }
@@ -189,7 +190,7 @@ impl EndpointClient {
     }
 
     /// Checks that the client may use the target and the files, and fills in the request's sender
-    /// and recipient.
+    /// and recipient. Adds a warning if the request is an automatic retry that may repeat work.
     async fn prepare_request(
         &self,
         target: &TaskTarget,
@@ -219,6 +220,10 @@ impl EndpointClient {
         }
 
         let mut request = target.apply_to(request);
+        if let Some(task) = Box::pin(self.find_retried_task(target, &request)).await? {
+            request.warnings.push(TurnWarning::RequestRetried(task));
+        }
+
         request
             .external_client
             .clone_from(&self.owner.external_client);
@@ -257,13 +262,20 @@ impl EndpointClient {
         let id = self.owner.conversation_id(name)?;
 
         // A new conversation imports the request's earlier messages as its history. Reject the
-        // request if some of those messages were dropped to fit the size limit.
-        if self.is_trimmed && conversations.current_turn(id).await?.is_none() {
+        // request if its oldest messages were dropped to fit the size limit. A single oversized
+        // message causes only a warning, because a page keeps posting a message that was rejected.
+        let is_import_trimmed =
+            self.trimmed.is_some() && conversations.current_turn(id).await?.is_none();
+        if is_import_trimmed && self.trimmed == Some(HistoryTrimmed::OldestMessages) {
             return Err(limit!(self.app.config.limits, http_body_bytes_max)
                 .refusal(ErrorCode::PayloadTooLarge));
         }
 
-        let request = conversations.request_for_message(id, new_message).await?;
+        let mut request = conversations.request_for_message(id, new_message).await?;
+        if is_import_trimmed {
+            request.warnings.push(TurnWarning::OversizedMessageDropped);
+        }
+
         let (start, turn) = Box::pin(self.send_turn(target, name, request)).await?;
         Ok((start, turn.is_some()))
     }
@@ -395,22 +407,6 @@ impl EndpointClient {
             Err(refusal) if !is_too_late(&refusal) => Err(refusal),
             _ => Ok(()),
         }
-    }
-
-    /// Returns whether a new task that takes the place of this one could repeat its effects. A task
-    /// without steps or children, such as a relayed model's, loses nothing when it starts again. The
-    /// id comes from the client's history, so the task may not exist.
-    pub async fn has_work_to_repeat(&self, id: TaskId) -> Result<bool, Refusal> {
-        let task = match self.get_task(id).await {
-            Err(refusal) if refusal.code == ErrorCode::NotFound => return Ok(false),
-            task => task?,
-        };
-        // A client that edits the history of a completed task asks for new work on purpose.
-        if task.status == TaskStatus::Completed {
-            return Ok(false);
-        }
-
-        Ok(self.app.core.tasks.queries.has_steps_or_calls(id).await?)
     }
 
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {

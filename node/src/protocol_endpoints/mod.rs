@@ -6,6 +6,7 @@
 //!   [`crate::mcp`].
 //! * [`client`] identifies the caller, and has the task operations that all endpoints share.
 //! * `files` handles the files that a client sends and receives.
+//! * `restarts` finds the task whose work a new request starts again.
 //! * [`task_stream`] reads a task's stream for one HTTP response.
 
 mod a2a;
@@ -16,6 +17,7 @@ pub mod client;
 mod files;
 mod openai;
 mod responses;
+mod restarts;
 pub mod task_stream;
 
 use axum::body::Body;

@@ -15,6 +15,7 @@ use axum::response::Response;
 use http::HeaderValue;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::protocol_endpoints::follower::{Encoder, SilentEncoder, TaskOutput};
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::openai;
@@ -73,6 +74,7 @@ pub async fn complete(
         &request,
         start.task_id,
         after_seq,
+        client.respondent(),
         client.app.core.environment.now(),
     );
 
@@ -181,10 +183,15 @@ async fn find_or_create_task(
     if let Some(task) = request.continued_task_id()
         && Box::pin(client.has_work_to_repeat(task)).await?
     {
-        turn.restarted_task = Some(task);
+        turn.warnings.push(TurnWarning::AnswerRestarted(task));
     }
     if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
+    }
+    if let Some(reply) = request.text_reply()
+        && let Some(task) = Box::pin(client.find_asking_task(&target, &reply)).await?
+    {
+        turn.warnings.push(TurnWarning::QuestionUnanswered(task));
     }
 
     let start = client.send_standalone(&target, turn).await?;

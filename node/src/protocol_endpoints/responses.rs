@@ -19,6 +19,7 @@ use axum::response::Response;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnRequest};
+use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::limit;
 use muster_protocol::protocol_endpoints::follower::TaskOutput;
 use muster_protocol::protocol_endpoints::history::Turn;
@@ -455,13 +456,17 @@ async fn handle_full_history(
     if let Some(task) = request.answered_task_id()
         && Box::pin(client.has_work_to_repeat(task)).await?
     {
-        turn.restarted_task = Some(task);
+        turn.warnings.push(TurnWarning::AnswerRestarted(task));
     }
 
     if let Some(task) = abandoned_task {
         client.cancel_if_open(&task).await?;
     } else if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
+    } else if let Some(reply) = request.text_reply()
+        && let Some(task) = Box::pin(client.find_asking_task(target, &reply)).await?
+    {
+        turn.warnings.push(TurnWarning::QuestionUnanswered(task));
     }
 
     let start = match request.begins_conversation() {
@@ -491,6 +496,7 @@ async fn handle_new_items(
     let ResponseContinuation {
         answers,
         next_response: response,
+        is_missed_reply,
     } = request.continue_from(&task, output.parts())?;
     if let Some(response) = response {
         let options = request.options_for_answers(
@@ -504,6 +510,8 @@ async fn handle_new_items(
     }
 
     let name = conversation_name(client, &task).await?;
+    let is_restart = is_missed_reply && Box::pin(client.has_work_to_repeat(task.id)).await?;
+    let restart_warning = is_restart.then_some(TurnWarning::ReplyRestarted(task.id));
 
     // The request starts a new turn, but it can also carry tool results for the old task. Those
     // results are stored so that they appear in the history. The new turn then interrupts the old
@@ -511,16 +519,18 @@ async fn handle_new_items(
     let has_answered =
         !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
     let Some(name) = name else {
-        let turn = request.later_turn(
+        let mut turn = request.later_turn(
             is_trusted,
             Some(Box::pin(standalone_task_as_turn(client, task)).await?),
         );
+        turn.warnings.extend(restart_warning);
         return Ok(ResponseId::first(
             client.start_conversation(target, turn).await?.task_id,
         ));
     };
 
     let mut turn = request.later_turn(is_trusted, None);
+    turn.warnings.extend(restart_warning);
     turn.previous_task_id = request
         .previous_response_id
         .map(|previous| Some(previous.task_id));

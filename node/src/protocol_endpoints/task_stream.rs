@@ -71,12 +71,12 @@ pub async fn load_history(
     encoder: &mut impl Encoder,
 ) -> Result<(), Refusal> {
     let requester = client.requester();
-    let mut earlier =
+    let (mut earlier, cursor) =
         Box::pin(client.app.core.conversations.turns_before(requester, &task)).await?;
     let mut current = Turn::from_task(&requester.visible_task(task));
     Box::pin(client.make_files_readable(earlier.iter_mut().chain([&mut current]).collect()))
         .await?;
-    encoder.set_history(earlier, current);
+    encoder.set_history(earlier, current, cursor);
     Ok(())
 }
 

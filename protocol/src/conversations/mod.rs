@@ -5,6 +5,8 @@
 //! * [`conversation`] defines the record, and decides where a new turn goes.
 //! * [`request`] defines what clients send, and [`view`] defines what they receive.
 //! * [`state`] stores the data that a turn saves for later turns.
+//! * [`context`] compares a request with the imported history, and [`warnings`] reports what a
+//!   request has lost.
 //! * [`window`] selects the part of a history to read.
 //! * [`attachments`] finds a turn's files, and [`listing`] searches conversations.
 //! * [`steering`] creates a new turn from messages that a running turn did not read.
@@ -12,6 +14,7 @@
 //!   may store.
 
 pub mod attachments;
+pub mod context;
 pub mod conversation;
 pub mod end_user;
 pub mod end_user_quota;
@@ -23,4 +26,5 @@ pub mod state;
 pub mod steering;
 pub(crate) mod unseen_questions;
 pub mod view;
+pub mod warnings;
 pub mod window;

@@ -10,6 +10,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::warnings::TurnWarning;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, AgreementId, TaskId};
@@ -89,11 +90,10 @@ macro_rules! turn_request {
             #[serde(skip)]
             #[schema(ignore)]
             pub has_ignored_messages: bool,
-            /// The task whose steps this turn may repeat, because a protocol endpoint's client has
-            /// answered that task but could not continue it.
+            /// The warnings that a protocol endpoint has found for the new task.
             #[serde(skip)]
             #[schema(ignore)]
-            pub restarted_task: Option<TaskId>,
+            pub warnings: Vec<TurnWarning>,
             /// This field is parsed only so that it can be rejected with a helpful error.
             #[schema(ignore)]
             input: Option<Json>,

@@ -10,6 +10,7 @@
 use super::history::{Turn, with_unique_seqs};
 use super::object::Object;
 use super::questions::{answered_ids, open_questions, questions_in};
+use crate::base::ids::TaskId;
 use crate::streams::chunk::{Chunk, ChunkHeader};
 use crate::streams::fold::{FoldedChunk, PartFolder};
 use crate::streams::part::{PartKind, StreamPart};
@@ -50,7 +51,8 @@ pub trait Encoder {
 
     /// Gives the encoder the conversation's history. `_earlier` has the turns before this task, and
     /// `_current` is this task's turn without its output.
-    fn set_history(&mut self, _earlier: Vec<Turn>, _current: Turn) {}
+    /// The cursor is set if older turns are left out.
+    fn set_history(&mut self, _earlier: Vec<Turn>, _current: Turn, _cursor: Option<TaskId>) {}
 
     /// Returns whether [`Self::set_usage`] must be called before [`Self::end`] for this output.
     fn needs_usage(&self, _parts: &[StreamPart]) -> bool {

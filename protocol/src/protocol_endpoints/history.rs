@@ -30,6 +30,9 @@ use crate::tasks::record::{Task, TaskStatus};
 /// messages are searched.
 const SEARCHED_MESSAGES_MAX: usize = 200;
 
+/// An imported message without an id is shown with this prefix and its position as its id.
+const CONTEXT_ID_PREFIX: &str = "context-";
+
 /// The fields that a message's `extra` must not set, because they could be used to forge history.
 const RESERVED_MESSAGE_FIELDS: &[&str] = &[
     "id",
@@ -70,8 +73,22 @@ impl ChatMessage {
         )
     }
 
-    pub(super) fn is_system(&self) -> bool {
+    pub(crate) fn is_system(&self) -> bool {
         matches!(self.role.as_str(), "system" | "developer")
+    }
+
+    /// Returns the texts of the message's parts, joined.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.parts.iter().map(StreamPart::text).collect()
+    }
+
+    /// Returns whether this is a page's copy of a message in a turn's context.
+    pub(crate) fn is_copy_of(&self, stored: &Self) -> bool {
+        match &stored.id {
+            Some(id) => self.id() == id,
+            None => self.id().starts_with(CONTEXT_ID_PREFIX) && self.role == stored.role,
+        }
     }
 
     /// Builds the request that submits this message as a new turn.
@@ -185,7 +202,9 @@ impl Turn {
             .flatten()
             .enumerate()
             .map(|(index, message)| ChatMessage {
-                id: message.id.or_else(|| Some(format!("context-{index}"))),
+                id: message
+                    .id
+                    .or_else(|| Some(format!("{CONTEXT_ID_PREFIX}{index}"))),
                 ..message
             });
 
@@ -338,6 +357,22 @@ impl NewUserMessage {
         }
 
         turn_name(previous)
+    }
+
+    /// Returns the texts of the system messages among the earlier messages.
+    #[must_use]
+    pub fn system_texts(&self) -> Vec<String> {
+        let mut texts = Vec::new();
+        for raw_message in &self.earlier_messages {
+            if matches!(&*raw_message.text("role"), "system" | "developer")
+                && let Ok(message) = (self.parse_message)(raw_message)
+            {
+                texts.push(message.text());
+            }
+        }
+
+        texts.retain(|text| !text.trim().is_empty());
+        texts
     }
 
     /// Parses the earlier messages into the context for the first turn of a conversation.

@@ -21,8 +21,11 @@ use self::typed::TypedInput;
 use super::follower::{INTERRUPTED, TaskOutput, error_type_and_message};
 use super::history::{ChatMessage, data_part, split_base64_url, text_or_data};
 use super::object::{Object, as_text, object};
-use super::questions::{describe_questions, error_answer, text_answer, value_answer};
-use crate::base::error_code::Refusal;
+use super::questions::{
+    WAITS_FOR_OWNER, describe_questions, differs_from_stored, error_answer, questions_for,
+    questions_in, stored_answers, text_answer, value_answer,
+};
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -36,6 +39,9 @@ const POLL_INTERVAL_MS: u32 = 1_000;
 const INTERNAL_ERROR: i32 = -32_603;
 /// The longest tool name that model providers accept.
 const NAME_CHARS_MAX: usize = 64;
+/// The argument that names the question that `text` answers. Without it, a repeated call would answer
+/// the task's next question. The name is long so that no typed input has such a field.
+const QUESTION_ARGUMENT: &str = "task_question_id";
 
 /// Checks whether a JSON Schema is allowed in an elicitation form. MCP allows only flat objects.
 pub type FormSchemaCheck = fn(&Json) -> bool;
@@ -125,7 +131,8 @@ fn tool(name: &str, target: &str, typed_input: Option<TypedInput>) -> Object {
         "text": string_property(text_description),
         "conversation": string_property("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
         "task_id": string_property("Only if an earlier result has asked for it: waits for that task again."),
-    };
+    }
+    .with(QUESTION_ARGUMENT, &string_property("Only if an earlier result has asked for it: the question that text answers."));
 
     let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
     if let Some(input_description) = typed_input.as_ref().and_then(TypedInput::description) {
@@ -146,6 +153,7 @@ pub struct ToolCallArguments {
     pub text: Option<String>,
     pub conversation: Option<String>,
     pub task_id: Option<String>,
+    pub question_id: Option<String>,
     other_arguments: Object,
 }
 
@@ -158,12 +166,14 @@ impl ToolCallArguments {
                 .optional::<String>(name)
                 .map(|text| text.filter(|text| !text.is_empty()))
         };
-        let others = arguments.filter(|name| !["text", "conversation", "task_id"].contains(&name));
+        let others = arguments
+            .filter(|name| !["text", "conversation", "task_id", QUESTION_ARGUMENT].contains(&name));
 
         Ok(Self {
             text: non_empty_string("text")?,
             conversation: non_empty_string("conversation")?,
             task_id: non_empty_string("task_id")?,
+            question_id: non_empty_string(QUESTION_ARGUMENT)?,
             other_arguments: others,
         })
     }
@@ -265,9 +275,10 @@ fn file_content(part: &StreamPart) -> Option<Object> {
 /// Returns the result of a tool call. If the task is still open, the result tells the model how to
 /// continue.
 #[must_use]
-pub fn call_result(task_id: TaskId, output: &TaskOutput) -> Object {
+pub fn call_result(task_id: TaskId, output: &TaskOutput, respondent: Respondent) -> Object {
     let call_again = format!("Call this tool again with task_id \"{task_id}\"");
-    let open_questions = output.open_questions();
+    let all_questions = output.open_questions();
+    let open_questions = questions_for(&all_questions, respondent);
 
     let text = match (output.ending(), open_questions.first()) {
         (Some(ending), _) if ending.status != TaskStatus::Completed => {
@@ -285,6 +296,9 @@ pub fn call_result(task_id: TaskId, output: &TaskOutput) -> Object {
                 .collect();
             return text_result(&text, false, output.parts().iter().filter_map(file_content));
         }
+        (None, None) if !all_questions.is_empty() => {
+            format!("{WAITS_FOR_OWNER} {call_again} and no text later.")
+        }
         (None, None) => {
             format!("The task is still running. {call_again} and no text to wait for it.")
         }
@@ -301,12 +315,44 @@ pub fn call_result(task_id: TaskId, output: &TaskOutput) -> Object {
             };
 
             format!(
-                "{}\n\n{call_again} and the answer{which} as text.{hint}",
-                describe_questions(&open_questions, output.parts())
+                "{}\n\n{call_again} and the answer{which} as text.{hint} Also pass {QUESTION_ARGUMENT} {}.",
+                describe_questions(&open_questions, output.parts()),
+                Json::from_value(&first.id).as_str()
             )
         }
     };
     text_result(&text, false, [])
+}
+
+/// Adds a note to the result of a call whose `text` has answered no question.
+#[must_use]
+pub fn with_ignored_text_note(result: Object) -> Object {
+    let note = "Note: the text of this call had no effect, because the task was not waiting for that answer.";
+    let mut content = result.objects("content");
+    content.push(object! { "type": "text", "text": note });
+    result.with("content", &content)
+}
+
+/// Fails if `find_answer` has an answer to a question that the task's output answers differently.
+pub fn check_no_late_answer(
+    parts: &[StreamPart],
+    find_answer: impl Fn(&TaskQuestion) -> Option<TaskAnswer>,
+) -> Result<(), Refusal> {
+    let stored = stored_answers(parts);
+    for question in parts.iter().flat_map(questions_in) {
+        if let Some(stored) = stored.get(&question.id)
+            && let Some(answer) = find_answer(&question)
+            && differs_from_stored(&question, &answer, stored)
+        {
+            let message = format!(
+                "the question \"{}\" already has a different answer, so this response to it has no effect",
+                question.id
+            );
+            return Err(Refusal::with_message(ErrorCode::AlreadyAnswered, message));
+        }
+    }
+
+    Ok(())
 }
 
 /// How an elicitation form asks for the answer to a question.
@@ -432,7 +478,9 @@ pub fn task_state(
             let error = object! { "code": INTERNAL_ERROR, "message": message, "data": object! { "reason": kind } };
             object! { "status": "failed", "statusMessage": message, "error": error }
         }
-        Some(_) => object! { "status": "completed", "result": call_result(task.id, output) },
+        Some(_) => {
+            object! { "status": "completed", "result": call_result(task.id, output, respondent) }
+        }
         None => {
             let mut requests = Object::default();
             for question in task.open_questions() {

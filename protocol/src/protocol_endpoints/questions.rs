@@ -13,7 +13,36 @@ use super::object::{Object, as_text};
 use crate::base::json::Json;
 use crate::base::schema_input::ScalarSchema;
 use crate::streams::part::{PartKind, StreamPart};
-use crate::tasks::record::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion};
+use crate::tasks::record::questions::{
+    QuestionKind, Respondent, TaskAnswer, TaskQuestion, fingerprint,
+};
+
+/// What a client is told if it may answer none of a task's open questions.
+pub(super) const WAITS_FOR_OWNER: &str = "The task waits for the app's owner.";
+
+/// A text that starts with one of these words sounds like a yes.
+const YES_WORDS: &[&str] = &["yes", "yeah", "yep", "yup"];
+/// A short text that starts with one of these words sounds like a yes. A longer one may be the
+/// reason for a denial, such as "approved budget is used up".
+const CONSENT_WORDS: &[&str] = &[
+    "accept",
+    "accepted",
+    "agree",
+    "agreed",
+    "allow",
+    "allowed",
+    "approve",
+    "approved",
+    "confirm",
+    "confirmed",
+    "ok",
+    "okay",
+    "proceed",
+    "sure",
+];
+const CONSENT_WORDS_MAX: usize = 3;
+/// These words make a yes into an objection, as in "yes, but less".
+const OBJECTION_WORDS: &[&str] = &["but", "except", "however", "no", "not", "nothing", "only"];
 
 /// Returns the questions of a `wait` part. Any other part has none.
 pub(super) fn questions_in(part: &StreamPart) -> Vec<TaskQuestion> {
@@ -93,6 +122,47 @@ pub(super) fn describe_questions(questions: &[TaskQuestion], parts: &[StreamPart
     descriptions.collect::<Vec<_>>().join("\n")
 }
 
+/// Returns the questions that a response may show. The prompt of a question for the app's owner can
+/// contain internal notes, which an end user must not see.
+pub(super) fn questions_for(open: &[TaskQuestion], respondent: Respondent) -> Vec<TaskQuestion> {
+    let mut shown = open.to_vec();
+    shown.retain(|question| question.is_answerable_by(respondent));
+    shown
+}
+
+/// Like [`describe_questions`], for the result of [`questions_for`] while a task is waiting.
+pub(super) fn describe_wait(shown: &[TaskQuestion], parts: &[StreamPart]) -> String {
+    if shown.is_empty() {
+        WAITS_FOR_OWNER.to_owned()
+    } else {
+        describe_questions(shown, parts)
+    }
+}
+
+/// Returns the `answer` parts, by the ids of their questions.
+pub(super) fn stored_answers(parts: &[StreamPart]) -> HashMap<String, &StreamPart> {
+    parts
+        .iter()
+        .filter(|part| part.kind == PartKind::Answer)
+        .filter_map(|part| Some((part.string("question")?, part)))
+        .collect()
+}
+
+/// Returns whether an answer has another value than the `answer` part that the task has received.
+pub(super) fn differs_from_stored(
+    question: &TaskQuestion,
+    answer: &TaskAnswer,
+    stored: &StreamPart,
+) -> bool {
+    let stored_value = stored.get("value").cloned().unwrap_or_else(Json::null);
+    let sent_value = answer.value.clone().unwrap_or_else(Json::null);
+
+    // The stored value may have been converted to the question's schema.
+    let stored_fingerprint = fingerprint(&stored_value);
+    fingerprint(&sent_value) != stored_fingerprint
+        && fingerprint(&question.converted_answer(&sent_value)) != stored_fingerprint
+}
+
 pub(super) fn value_answer(
     question: &TaskQuestion,
     value: &(impl Serialize + ?Sized),
@@ -117,7 +187,26 @@ pub(super) fn error_answer(question: &TaskQuestion, error: &str) -> TaskAnswer {
 pub(super) fn sounds_like_yes(text: &str) -> bool {
     let schema = serde_json::json!({ "type": "boolean" });
     let decision = ScalarSchema::of(&schema).and_then(|boolean| boolean.parse(text));
-    decision == Some(serde_json::Value::Bool(true))
+    decision == Some(serde_json::Value::Bool(true)) || starts_with_consent(text)
+}
+
+/// Returns whether the text starts with a word of consent, and raises no objection after it.
+fn starts_with_consent(text: &str) -> bool {
+    let text = text.trim().to_lowercase();
+    let words: Vec<&str> = text
+        .strip_prefix("i ")
+        .unwrap_or(&text)
+        .split(|letter: char| !letter.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let Some(first) = words.first() else {
+        return false;
+    };
+
+    let is_consent = YES_WORDS.contains(first)
+        || CONSENT_WORDS.contains(first) && words.len() <= CONSENT_WORDS_MAX;
+    // A text that starts with a brace is JSON, and its first word is the name of a field.
+    is_consent && !text.starts_with('{') && !words.iter().any(|word| OBJECTION_WORDS.contains(word))
 }
 
 /// Converts the text that a person has typed into an answer. For an approval, only `yes` approves.

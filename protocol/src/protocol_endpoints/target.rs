@@ -6,6 +6,7 @@
 
 use crate::base::ids::AgentId;
 use crate::conversations::request::TurnRequest;
+use crate::tasks::record::Task;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskTarget {
@@ -19,6 +20,14 @@ impl TaskTarget {
     pub fn parse(text: &str) -> Self {
         text.parse()
             .map_or_else(|_| Self::Capability(text.to_owned()), Self::Agent)
+    }
+
+    #[must_use]
+    pub fn is_target_of(&self, task: &Task) -> bool {
+        match self {
+            Self::Capability(capability) => *capability == task.capability,
+            Self::Agent(agent) => *agent == task.provider,
+        }
     }
 
     /// Sets this target as the recipient of the request.

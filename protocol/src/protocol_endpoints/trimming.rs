@@ -35,6 +35,8 @@ pub struct HistoryTrimmer {
     /// Whether an old message was dropped to make room for newer ones. The flag is not set when a
     /// message is dropped because that single message is too large.
     pub has_lost_history: bool,
+    /// Whether a message was dropped because that single message is too large.
+    pub has_oversized_message: bool,
     depth: usize,
     is_in_string: bool,
     is_escaped: bool,
@@ -72,6 +74,7 @@ impl HistoryTrimmer {
                 None if self.position == ListPosition::Inside && !self.tail.is_empty() => {
                     self.tail.clear();
                     self.is_dropping = true;
+                    self.has_oversized_message = true;
                 }
                 None => return false,
             }

@@ -228,7 +228,13 @@ fn follow_at_all_doors(stream: &[Chunk]) -> TaskOutput {
     )
     .unwrap();
     let now = Timestamp::default();
-    let view = a2a::view::A2aTaskView::for_new_task(turn(Vec::new()), "context".into(), now, None);
+    let view = a2a::view::A2aTaskView::for_new_task(
+        turn(Vec::new()),
+        "context".into(),
+        Respondent::Client,
+        now,
+        None,
+    );
     follow(
         a2a::encoder::TaskEncoder::new(Json::null(), view, ResponseFlow::End),
         stream,
@@ -239,6 +245,7 @@ fn follow_at_all_doors(stream: &[Chunk]) -> TaskOutput {
             &openai::request::CompletionRequest::parse(&body).unwrap(),
             TASK,
             0,
+            Respondent::Client,
             now,
         ),
         stream,

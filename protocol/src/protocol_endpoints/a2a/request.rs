@@ -16,15 +16,18 @@ use super::error::{
 use super::view::A2aTaskState;
 use super::{A2A, VERSION};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::TaskId;
+use crate::base::idempotency::{derive_id, hash};
+use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::{Json, parse_object};
 use crate::base::time::Timestamp;
 use crate::conversations::request::TurnRequest;
 use crate::protocol_endpoints::history::{ChatMessage, text_or_data};
 use crate::protocol_endpoints::object::{Object, as_text, invalid_field_error, object};
 use crate::protocol_endpoints::questions::{first_question_for, text_answer, value_answer};
+use crate::protocol_endpoints::target::TaskTarget;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::Task;
+use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::questions::{
     AnswersRequest, QuestionKind, Respondent, TaskAnswer, TaskQuestion,
 };
@@ -203,6 +206,30 @@ impl SendCall {
             .to_turn_request(A2A.wrap(self.options.clone()), &[]);
         request.key.clone_from(&self.message.id);
         request
+    }
+
+    /// Returns the context id for a message that names no context. A resent message gets the same
+    /// id, and therefore finds its task. Returns `None` unless `messageId` is a UUID, because scripts
+    /// often send a constant id such as "1" with every message.
+    #[must_use]
+    pub fn derived_context_id(&self, target: &TaskTarget) -> Option<ConversationId> {
+        uuid::Uuid::try_parse(self.message.id()).ok()?;
+
+        let target = match target {
+            TaskTarget::Capability(capability) => capability.as_bytes(),
+            TaskTarget::Agent(agent) => agent.as_bytes().as_slice(),
+        };
+        let message = Json::from_value(&self.message);
+        Some(ConversationId::from_bytes(derive_id(&[
+            target,
+            message.as_bytes(),
+        ])))
+    }
+
+    /// Returns the key by which a task recognises a resent steering message.
+    #[must_use]
+    pub fn steering_key(&self) -> RequestHash {
+        hash(&[A2A.0.as_bytes(), self.message.id().as_bytes()])
     }
 
     /// Returns the message as text, for steering a task that is already running.

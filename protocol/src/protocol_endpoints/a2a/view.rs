@@ -19,9 +19,9 @@ use crate::base::time::Timestamp;
 use crate::protocol_endpoints::follower::{TaskOutput, error_type_and_message};
 use crate::protocol_endpoints::history::{Turn, seq_of};
 use crate::protocol_endpoints::object::{Object, object};
-use crate::protocol_endpoints::questions::describe_questions;
+use crate::protocol_endpoints::questions::{describe_wait, questions_for};
 use crate::streams::part::{PartKind, StreamPart};
-use crate::tasks::record::questions::TaskQuestion;
+use crate::tasks::record::questions::{Respondent, TaskQuestion};
 use crate::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
 
 /// The error type for a task that was rejected by the A2A server to which `muster connect`
@@ -109,6 +109,7 @@ impl A2aTaskState {
 pub struct A2aTaskView {
     pub(super) id: TaskId,
     pub context_id: String,
+    respondent: Respondent,
     /// The state to report while the task is neither waiting for input nor ended.
     pub(super) running_state: A2aTaskState,
     pub updated_at: Timestamp,
@@ -124,6 +125,7 @@ impl A2aTaskView {
     pub fn for_new_task(
         turn: Turn,
         context: String,
+        respondent: Respondent,
         now: Timestamp,
         history_length: Option<usize>,
     ) -> Self {
@@ -141,6 +143,7 @@ impl A2aTaskView {
         Self {
             id,
             context_id: context,
+            respondent,
             running_state: A2aTaskState::Submitted,
             updated_at: now,
             message,
@@ -153,6 +156,7 @@ impl A2aTaskView {
     pub fn for_task(
         task: &Task,
         context: String,
+        respondent: Respondent,
         steering: &[TaskMessage],
         history_length: Option<usize>,
     ) -> Self {
@@ -163,6 +167,7 @@ impl A2aTaskView {
             ..Self::for_new_task(
                 Turn::from_task(task),
                 context,
+                respondent,
                 task.updated_at,
                 history_length,
             )
@@ -195,13 +200,15 @@ impl A2aTaskView {
             return object! { "state": self.running_state.as_str() };
         };
 
-        let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
+        let shown = questions_for(open, self.respondent);
+        let extra = shown.first().and_then(|question| question.extra.as_ref());
+        let relayed = A2A.fields_in(extra).object("message");
         let mut message_parts = relayed.objects("parts");
         if message_parts.is_empty() {
-            message_parts.push(object! { "text": describe_questions(open, parts) });
+            message_parts.push(object! { "text": describe_wait(&shown, parts) });
         }
 
-        let questions: Vec<TaskQuestion> = open
+        let questions: Vec<TaskQuestion> = shown
             .iter()
             .map(|question| TaskQuestion {
                 extra: None,

@@ -89,6 +89,8 @@ pub struct RunEncoder {
     options: Option<Json>,
     /// The messages that precede the task's output.
     history: Vec<ChatMessage>,
+    /// The cursor for the older turns, if `history` is only the end of the conversation.
+    history_cursor: Option<TaskId>,
     /// The events that rebuild the shared state of the earlier turns.
     earlier_state: Vec<Object>,
     /// The message ids of the tool results that the client sent in its request.
@@ -150,6 +152,7 @@ impl RunEncoder {
             task_id: task_id.to_string(),
             options: None,
             history: Vec::new(),
+            history_cursor: None,
             earlier_state: Vec::new(),
             client_result_ids: ids_of("tool").collect(),
             stale_reasoning_ids: ids_of("reasoning").collect(),
@@ -261,9 +264,13 @@ impl RunEncoder {
         let activity_metadata = Object::default().with_nullable("authoritativeActivityTypes", None);
         let custom_events = std::mem::take(&mut messages.custom_events);
         let lists_custom_events = self.replays_calls && !custom_events.is_empty();
+        let muster_metadata = object! {
+            "customEvents": lists_custom_events.then_some(custom_events),
+            "cursor": self.history_cursor,
+        };
         let metadata = object! {
             "@ag-ui/client": drops_activity.then_some(activity_metadata),
-            "muster": lists_custom_events.then(|| object! { "customEvents": custom_events }),
+            "muster": muster_metadata.unless_empty(),
         };
         events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": metadata.unless_empty() });
 
@@ -404,7 +411,8 @@ pub fn empty_run(run: &RunInput) -> [Object; 2] {
 impl Encoder for RunEncoder {
     const NEEDS_HISTORY: bool = true;
 
-    fn set_history(&mut self, earlier: Vec<Turn>, current: Turn) {
+    fn set_history(&mut self, earlier: Vec<Turn>, current: Turn, cursor: Option<TaskId>) {
+        self.history_cursor = cursor;
         self.earlier_state = state::events_for_turns(earlier.iter());
         self.options.clone_from(&current.options);
         self.history = earlier

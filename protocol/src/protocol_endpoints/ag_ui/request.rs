@@ -26,6 +26,24 @@ use crate::protocol_endpoints::questions::{
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion, fingerprint};
 
+/// The fields of a payload in which pages put a decision. Only `approved` can grant an approval.
+const DECISION_FIELDS: &[&str] = &[
+    "approved",
+    "confirmed",
+    "approve",
+    "confirm",
+    "accepted",
+    "accept",
+    "decision",
+    "action",
+    "answer",
+    "response",
+    "choice",
+    "status",
+    "value",
+    "type",
+];
+
 pub struct RunInput {
     pub thread_id: String,
     pub id: String,
@@ -65,9 +83,9 @@ fn asked_questions(parts: &[StreamPart]) -> HashMap<String, AskedQuestion<'_>> {
 /// Returns whether an entry of `resume` seems meant to grant an approval, but has the wrong form.
 fn is_malformed_approval(entry: &Object) -> bool {
     let payload = entry.object("payload");
-    let decision = payload
-        .get("approved")
-        .or(payload.get("confirmed"))
+    let decision = DECISION_FIELDS
+        .iter()
+        .find_map(|name| payload.get(name))
         .or(entry.get("payload"));
     entry.text("status") == "resolved"
         && !approves(entry)
@@ -190,6 +208,26 @@ impl RunInput {
         )?;
         new_message.request.key = Some(self.id.clone());
         Ok(Some(new_message))
+    }
+
+    /// Returns the text of the last message, if that message is from the user.
+    #[must_use]
+    pub fn last_user_text(&self) -> Option<String> {
+        let last = self.messages.last().filter(|last| starts_turn(last))?;
+        Some(parse_message(last).ok()?.text())
+    }
+
+    /// Returns whether the run answers one of the open questions of the turn that its id has
+    /// created. If the run ends with a follow-up message, it may be a retry whose answers were meant
+    /// for the previous turn. Those answers do not count, because turns can share question ids.
+    #[must_use]
+    pub fn answers_own_turn(&self, open: &[TaskQuestion]) -> bool {
+        let has_follow_up =
+            self.messages.len() > 1 && self.messages.last().is_some_and(starts_turn);
+        !has_follow_up
+            && open
+                .iter()
+                .any(|question| self.answer_for(question).is_some())
     }
 
     /// Returns the run's answer to a question, if it has one.

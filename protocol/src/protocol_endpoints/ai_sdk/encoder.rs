@@ -74,6 +74,8 @@ pub struct MessageEncoder {
     continued: Option<ContinuedMessage>,
     /// The approvals that the request answered too late. The client is told when the response starts.
     pub ignored_approval_ids: Vec<String>,
+    /// The same for the questions that ask for other input.
+    pub ignored_input_ids: Vec<String>,
     client_copy: ClientCopy,
     open_texts: BTreeMap<u64, OpenText>,
     /// The sequence number of an open text that has no id. Such a text ends when the next part
@@ -116,6 +118,7 @@ impl MessageEncoder {
             respondent,
             continued,
             ignored_approval_ids: Vec::new(),
+            ignored_input_ids: Vec::new(),
             is_history: false,
             client_copy: ClientCopy::default(),
             open_texts: BTreeMap::new(),
@@ -547,8 +550,10 @@ impl Encoder for MessageEncoder {
             .map(|client_message| ClientCopy::new(client_message, parts))
             .unwrap_or_default();
         events.push(object! { "type": "start", "messageId": self.message_id });
-        if !self.ignored_approval_ids.is_empty() {
-            let data = object! { "approvalIds": self.ignored_approval_ids };
+        if !self.ignored_approval_ids.is_empty() || !self.ignored_input_ids.is_empty() {
+            let question_ids = Some(&self.ignored_input_ids).filter(|ids| !ids.is_empty());
+            let data =
+                object! { "approvalIds": self.ignored_approval_ids, "questionIds": question_ids };
             events.push(object! { "type": "data-answer-ignored", "data": data, "transient": true });
         }
         if self.client_copy.is_stale {

@@ -10,7 +10,7 @@
 //! * A *question* is a request from the task to its client, for an input, an approval or a tool
 //!   result.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::calls::question_call_id;
 use super::{AI_SDK, REGENERATE_TRIGGER, REQUEST_FIELDS, SUBMIT_TRIGGER, is_tool_part};
@@ -19,7 +19,9 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::protocol_endpoints::history::{ChatMessage, NewUserMessage, data_part, file_part};
 use crate::protocol_endpoints::object::{Object, invalid_field_error};
-use crate::protocol_endpoints::questions::{error_answer, own_call_id, questions_in, value_answer};
+use crate::protocol_endpoints::questions::{
+    differs_from_stored, error_answer, own_call_id, questions_in, stored_answers, value_answer,
+};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion};
 
@@ -169,6 +171,67 @@ impl ContinuedMessage {
         }
 
         ignored_ids
+    }
+
+    /// Like [`Self::ignored_approval_ids`], for the questions that ask for other input.
+    #[must_use]
+    pub fn ignored_input_ids(&self, parts: &[StreamPart], accepted_ids: &[String]) -> Vec<String> {
+        let stored = stored_answers(parts);
+        let mut ignored_ids = Vec::new();
+        for (question, answer) in self.sent_values(parts, QuestionKind::Input) {
+            let is_ignored = match stored.get(&question.id) {
+                Some(stored) => differs_from_stored(&question, &answer, stored),
+                None => !accepted_ids.contains(&question.id),
+            };
+            if is_ignored {
+                ignored_ids.push(question.id);
+            }
+        }
+
+        ignored_ids
+    }
+
+    /// Returns whether the page has its own result for a client-side tool call that another page has
+    /// already answered differently. `parts` is the task's output before this request.
+    #[must_use]
+    pub fn has_second_tool_result(&self, parts: &[StreamPart]) -> bool {
+        let stored = stored_answers(parts);
+        // The page may have a result from the worker, which can differ from the stored answer.
+        let calls_with_result: HashSet<String> = parts
+            .iter()
+            .filter(|part| part.kind == PartKind::ToolResult)
+            .filter_map(|part| part.string("call"))
+            .collect();
+
+        for (question, answer) in self.sent_values(parts, QuestionKind::Tool) {
+            if own_call_id(&question).is_some_and(|call| !calls_with_result.contains(call))
+                && let Some(stored) = stored.get(&question.id)
+                && stored.string("by").as_deref() == Some("client")
+                && differs_from_stored(&question, &answer, stored)
+            {
+                return true;
+            }
+        }
+
+        false
+    }
+
+    /// Returns the questions of one kind for which the message has a value, each with that answer.
+    fn sent_values(
+        &self,
+        parts: &[StreamPart],
+        kind: QuestionKind,
+    ) -> Vec<(TaskQuestion, TaskAnswer)> {
+        let mut sent = Vec::new();
+        for question in parts.iter().flat_map(questions_in) {
+            if question.kind == kind
+                && let Some(answer) = self.answer_for(&question)
+                && answer.value.is_some()
+            {
+                sent.push((question, answer));
+            }
+        }
+        sent
     }
 
     #[must_use]

@@ -23,7 +23,11 @@ fn is_form(schema: &Json) -> bool {
 }
 
 fn result_of(outputs: &[Value], ending: Option<&TaskOutcome>) -> Value {
-    value(super::call_result(TASK, &output_of(outputs, ending)))
+    value(super::call_result(
+        TASK,
+        &output_of(outputs, ending),
+        Respondent::Owner,
+    ))
 }
 
 fn with_schema(schema: Value) -> Value {
@@ -154,7 +158,8 @@ fn the_result_of_an_open_task_says_how_to_go_on() {
     assert_eq!(
         said(&[call("c"), wait(approval())]),
         "Do you approve? pay({\"eur\":10})\n\n\
-         Call this tool again with task_id \"T\" and the answer as text. Only \"yes\" approves."
+         Call this tool again with task_id \"T\" and the answer as text. Only \"yes\" approves. \
+         Also pass task_question_id \"ok\"."
     );
 }
 

@@ -1,9 +1,9 @@
 //! Maps between an MCP tool's arguments and a task's input, for a target that has declared an input
 //! schema.
 //!
-//! Every tool has the standard arguments `text`, `conversation` and `task_id`. If the input is an
-//! object whose fields do not conflict with the standard arguments, each field becomes an argument
-//! of the tool. Otherwise, the whole input is nested in the argument `input`.
+//! Every tool has standard arguments, such as `text`, `conversation` and `task_id`. If the input is
+//! an object whose fields do not conflict with the standard arguments, each field becomes an
+//! argument of the tool. Otherwise, the whole input is nested in the argument `input`.
 //!
 //! A *target* is the agent, or the capability (a named kind of work), to which a client sends its
 //! tasks.
@@ -13,7 +13,7 @@ use crate::protocol_endpoints::object::{Object, object};
 
 /// The argument that holds the input when the input's fields cannot be top-level arguments.
 const NESTED_INPUT_ARGUMENT: &str = "input";
-const RESERVED_ARGUMENTS: [&str; 2] = ["conversation", "task_id"];
+const RESERVED_ARGUMENTS: [&str; 3] = ["conversation", "task_id", super::QUESTION_ARGUMENT];
 
 /// The JSON Schema of a target's input.
 pub(super) struct TypedInput(Object);

@@ -38,18 +38,19 @@ use crate::protocol_endpoints::follower::{
 };
 use crate::protocol_endpoints::history::{seq_of, text_or_data};
 use crate::protocol_endpoints::object::{Object, object};
-use crate::protocol_endpoints::questions::describe_questions;
+use crate::protocol_endpoints::questions::{describe_wait, questions_for};
 use crate::protocol_endpoints::relay::EarlyEnd;
 use crate::protocol_endpoints::tokens::{TokenCounts, chat_usage};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::amounts::MeterAmounts;
-use crate::tasks::record::questions::TaskQuestion;
+use crate::tasks::record::questions::{Respondent, TaskQuestion};
 use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 pub struct CompletionEncoder {
     task_id: TaskId,
     /// The fields that every chunk has.
     common_fields: Object,
+    respondent: Respondent,
     wants_usage: bool,
     /// This completion contains only the parts after this sequence number. The task's earlier
     /// completions have already delivered the others.
@@ -80,6 +81,7 @@ impl CompletionEncoder {
         request: &CompletionRequest,
         task_id: TaskId,
         after_seq: u64,
+        respondent: Respondent,
         now: Timestamp,
     ) -> Self {
         let id = if after_seq == 0 {
@@ -92,6 +94,7 @@ impl CompletionEncoder {
         Self {
             task_id,
             common_fields,
+            respondent,
             wants_usage,
             after_seq,
             sent_bytes: HashMap::new(),
@@ -367,7 +370,8 @@ impl Encoder for CompletionEncoder {
         if calls.is_empty() {
             // The protocol has no way to ask a question, so the question is appended as text.
             let separator = if self.has_content { "\n\n" } else { "" };
-            let text = format!("{}{}", separator, describe_questions(open, parts));
+            let shown = questions_for(open, self.respondent);
+            let text = format!("{}{}", separator, describe_wait(&shown, parts));
             self.write_token("content", &text, events);
             self.finish("stop", parts, events);
         } else {

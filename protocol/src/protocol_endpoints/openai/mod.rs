@@ -11,6 +11,7 @@
 //! # Layout
 //! * [`request`] parses what a client posts. `client_calls` tracks the tool calls that the client
 //!   runs, and `messages` converts messages in both directions.
+//! * [`text_reply`] recognises a reply to a question that was shown as text.
 //! * [`encoder`] converts parts into chunks, or into one completion. `deltas` merges chunks into
 //!   one message.
 //! * [`decoder`] lets `muster connect` call a model server, and converts that server's chunks into
@@ -22,6 +23,7 @@ mod deltas;
 pub mod encoder;
 pub(super) mod messages;
 pub mod request;
+pub mod text_reply;
 
 use super::extra::ProtocolName;
 use super::follower::error_type_and_message;

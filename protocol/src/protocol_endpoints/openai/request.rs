@@ -13,6 +13,7 @@
 use std::collections::HashMap;
 
 use super::client_calls::{comparable_content, digest_of, matches_task_history, parse_call_id};
+use super::text_reply::TextReply;
 use super::{CONTEXT_COPY_KEY, OPENAI, REQUEST_FIELDS, is_context_copy, messages};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
@@ -91,6 +92,13 @@ impl CompletionRequest {
         let mut parts =
             answer_before_new_message(&self.messages).flat_map(|message| &message.parts);
         Some(parts.find_map(parse_call_id)?.0)
+    }
+
+    /// Returns the exchange before the new message, if that message may reply to a question that
+    /// was shown as text.
+    #[must_use]
+    pub fn text_reply(&self) -> Option<TextReply> {
+        TextReply::find(&self.messages)
     }
 
     /// Returns whether the request differs from the task that it continues, either in its `model`
@@ -198,10 +206,7 @@ impl CompletionRequest {
 }
 
 pub(in crate::protocol_endpoints) fn is_target_of(model: &str, task: &Task) -> bool {
-    match TaskTarget::parse(model) {
-        TaskTarget::Capability(capability) => capability == task.capability,
-        TaskTarget::Agent(agent) => agent == task.provider,
-    }
+    TaskTarget::parse(model).is_target_of(task)
 }
 
 /// Splits messages into a new task's message and its context. Returns `None` if an end user's

@@ -11,10 +11,24 @@ fn only_yes_approves_and_other_text_is_the_reason() {
     for text in ["yes", " Yes! ", "YES."] {
         assert_eq!(answer(text), json!({ "question": "ok", "value": true }));
     }
-    for text in ["sure", "true"] {
+    for text in [
+        "sure",
+        "true",
+        "approve",
+        "Approved.",
+        "I confirm",
+        "yes, do it",
+    ] {
         assert_eq!(answer(text), json!({ "question": "ok", "value": text }));
     }
-    for text in ["no", "yes, but less", ""] {
+    for text in [
+        "no",
+        "yes, but less",
+        "",
+        "not approved",
+        "approved budget is used up",
+        r#"{"approve":false}"#,
+    ] {
         assert_eq!(
             answer(text),
             json!({ "question": "ok", "value": false, "reason": text })

@@ -28,6 +28,7 @@ use crate::protocol_endpoints::openai::client_calls::{
     digest_of, normalized_content, text_without_whitespace,
 };
 use crate::protocol_endpoints::openai::request::is_target_of;
+use crate::protocol_endpoints::openai::text_reply::TextReply;
 use crate::protocol_endpoints::questions::text_answer;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{TaskAnswer, fingerprint};
@@ -40,6 +41,9 @@ pub struct ResponseContinuation {
     pub answers: Vec<TaskAnswer>,
     /// The id of the task's next response, or `None` if the request starts a new turn.
     pub next_response: Option<ResponseId>,
+    /// Whether the request replies to a prompt, but starts a new turn because it has another
+    /// `model` or because the task has ended without completing.
+    pub is_missed_reply: bool,
 }
 
 /// The questions that a task has asked, and the answers that it has received.
@@ -166,6 +170,7 @@ impl<'a> QuestionLog<'a> {
                 task_id: self.task.id,
                 number: round_index + 1,
             }),
+            is_missed_reply: false,
         })
     }
 
@@ -279,6 +284,13 @@ impl ResponsesRequest {
         })
     }
 
+    /// Returns the exchange before the new message, if that message may reply to a question that
+    /// was shown as text.
+    #[must_use]
+    pub fn text_reply(&self) -> Option<TextReply> {
+        TextReply::find(&self.messages)
+    }
+
     /// Continues a task from a request that repeats the whole history. `task` must have been loaded
     /// with its input.
     ///
@@ -386,6 +398,7 @@ impl ResponsesRequest {
             _ if !user_parts.is_empty() => Ok(ResponseContinuation {
                 answers: question_log.only_new_answers(request_answers)?,
                 next_response: None,
+                is_missed_reply: self.is_missed_reply(task, asked),
             }),
             (Some(round_index), None) if !request_answers.is_empty() && is_same_target => {
                 question_log.continue_after(round_index, request_answers)
@@ -400,6 +413,22 @@ impl ResponsesRequest {
                  you used to start the task",
             )),
         }
+    }
+
+    /// Returns whether a user message that follows these questions comes too late for the task, or
+    /// is addressed to another target.
+    fn is_missed_reply(&self, task: &Task, asked: &[RoundQuestion<'_>]) -> bool {
+        let follows_prompt = asked
+            .first()
+            .is_some_and(|asked| asked.format == QuestionFormat::Prompt);
+        follows_prompt
+            && match task.status {
+                TaskStatus::Pending | TaskStatus::InProgress => !is_target_of(&self.model, task),
+                TaskStatus::Failed => true,
+                // In a named conversation, the message after a stop is an ordinary new turn.
+                TaskStatus::Cancelled => self.previous_response_id.is_some(),
+                TaskStatus::Completed => false,
+            }
     }
 
     fn new_answers(&self, question_log: &QuestionLog<'_>) -> Result<AnswersByIndex, Refusal> {

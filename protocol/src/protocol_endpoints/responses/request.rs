@@ -12,6 +12,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::FileId;
 use crate::base::json::Json;
 use crate::conversations::request::{TurnInput, TurnRequest};
+use crate::conversations::warnings::TurnWarning;
 use crate::files::references::FileReference;
 use crate::protocol_endpoints::history::{ChatMessage, Turn};
 use crate::protocol_endpoints::object::{Object, invalid_field_error, object};
@@ -272,10 +273,15 @@ impl ResponsesRequest {
             extra: RESPONSES.wrap(self.fields_to_store()),
             ..ChatMessage::default()
         };
-        message.to_turn_request(
+        let mut turn = message.to_turn_request(
             RESPONSES.wrap(self.later_options(is_trusted)),
             &earlier.collect::<Vec<_>>(),
-        )
+        );
+
+        if !is_trusted && self.messages.iter().any(ChatMessage::is_system) {
+            turn.warnings.push(TurnWarning::EndUserSystemMessage);
+        }
+        turn
     }
 }
 

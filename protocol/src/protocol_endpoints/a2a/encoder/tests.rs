@@ -9,11 +9,13 @@ use crate::protocol_endpoints::a2a::card::ServerInterface;
 use crate::protocol_endpoints::a2a::decoder::build_request;
 use crate::protocol_endpoints::fixture::*;
 use crate::protocol_endpoints::relay::RelayOutcome;
+use crate::tasks::record::questions::Respondent;
 
 fn view(history_length: Option<usize>) -> A2aTaskView {
     A2aTaskView::for_new_task(
         turn(TASK_ID, "hi", json!([])),
         "context".into(),
+        Respondent::Owner,
         Timestamp::from_unix_ms(0),
         history_length,
     )

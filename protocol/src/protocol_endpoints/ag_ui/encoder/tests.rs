@@ -247,7 +247,7 @@ fn a_run_that_joins_begins_with_the_history_the_state_and_the_open_text() {
         &json!({ "ag-ui": { "state": { "n": 1 } } }),
     ));
     let mut encoder = joining();
-    encoder.set_history(vec![earlier], turn(TASK_ID, "two", json!([])));
+    encoder.set_history(vec![earlier], turn(TASK_ID, "two", json!([])), None);
     let patch =
         json!({ "type": "STATE_DELTA", "delta": [{ "op": "replace", "path": "/n", "value": 2 }] });
     let messages = json!([
@@ -424,4 +424,19 @@ proptest! {
         prop_assert_eq!(Transcript::from_outputs(&decoded.parts), Transcript::from_outputs(&outputs));
         prop_assert_eq!(decoded.outcome, RelayOutcome::Completed(None));
     }
+}
+
+#[test]
+fn a_snapshot_that_omits_older_turns_has_their_cursor() {
+    let mut encoder = joining();
+    encoder.set_history(
+        Vec::new(),
+        turn(TASK_ID, "two", json!([])),
+        EARLIER_ID.parse().ok(),
+    );
+    let events = join(encoder, &[json!("first")], None, 1);
+    assert_eq!(
+        events[1]["metadata"],
+        json!({ "muster": { "cursor": EARLIER_ID } })
+    );
 }

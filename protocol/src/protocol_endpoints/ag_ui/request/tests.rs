@@ -143,6 +143,12 @@ fn only_resolved_with_true_or_approved_true_approves() {
         ("resolved", json!({ "approved": true }), true),
         ("resolved", json!("no"), false),
         ("resolved", json!({}), false),
+        ("resolved", json!({ "decision": "reject" }), false),
+        (
+            "resolved",
+            json!({ "approved": false, "status": "ok" }),
+            false,
+        ),
         ("resolved", json!(null), false),
         ("cancelled", json!(true), false),
     ] {
@@ -200,4 +206,18 @@ fn langgraphs_command_answers_only_langgraphs_interrupt() {
         "yes"
     );
     assert_eq!(run.answer_for(&parsed(input())), None);
+}
+
+#[test]
+fn a_payload_that_only_sounds_like_a_yes_is_no_decision() {
+    for payload in [
+        json!("approve"),
+        json!({ "decision": "approve" }),
+        json!({ "accepted": true }),
+    ] {
+        assert_eq!(
+            resumed(approval(), "resolved", payload.clone())["value"],
+            payload
+        );
+    }
 }

@@ -15,6 +15,7 @@ fn encoder_with(mut options: Value, after_seq: u64) -> CompletionEncoder {
         &CompletionRequest::parse(&parsed(options)).unwrap(),
         TASK,
         after_seq,
+        Respondent::Owner,
         Timestamp::from_unix_ms(5_000),
     )
 }
