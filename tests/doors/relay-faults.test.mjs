@@ -90,6 +90,19 @@ test("an A2A task that waits for an answer is cancelled with its task, or by the
   assert.deepEqual(server.methods.slice(2), ["CancelTask", "SendStreamingMessage"]);
 });
 
+test("a running A2A task gets a cleanup, which cancels it when the task's last try has failed", async () => {
+  const working = { result: { statusUpdate: { taskId: "t", status: { state: "TASK_STATE_WORKING" } } } };
+  const server = await recording(world.open, (response, { text }) =>
+    text.includes("slow") ? response.write(sse(working)) : response.end(sse(working)),
+  );
+  const { fleet } = await behind("a2a", server);
+  const slow = await fleet.give({ input: "slow" });
+
+  await cleanedUp(fleet, (await fleet.give({ input: "cut", tries_max: 1 })).id);
+  assert.equal(server.requests.at(-1).body.method, "CancelTask");
+  await until("the cleanup", async () => (await fleet.ok(fleet.client, `GET /${slow.id}/cleanups`)).cleanups[0]);
+});
+
 test("a relay's cleanup is no capability, causes no warning after an answer, and allows a retry", async () => {
   const { fleet, server } = await behind("a2a", await a2aServer(world.open));
   const agent = await fleet.node.ok("GET", `/api/v1/agents/${fleet.relayAgent.id}`, { key: fleet.relayAgent.key });
@@ -184,6 +197,33 @@ test("a task has a warning if the relay uses up --steps", async () => {
   const site = await behind("ai-sdk", server, "--steps", "2");
   await site.fleet.reaches(await site.fleet.give({ input: "hi" }), "completed");
   assert.match(String(await warningsOf(site)), /^answer_truncated: .*--steps/);
+});
+
+test("a task has a warning if an AI SDK server gives no text, or fails while it runs a tool", async () => {
+  const call = { type: "tool-input-available", toolCallId: "c", toolName: "pay", input: {} };
+  const output = { type: "tool-output-available", toolCallId: "c", output: 1 };
+  const text = [
+    { type: "text-start", id: "0" },
+    { type: "text-delta", id: "0", delta: "Paid." },
+  ];
+  const end = [{ type: "finish-step" }, { type: "finish" }, "[DONE]"];
+  let firstReply;
+  const server = await recording(world.open, (response, { headers }) =>
+    response.end(sse({ type: "start-step" }, ...(headers["muster-attempt"] === "1" ? firstReply : [...text, ...end]))),
+  );
+  const site = await behind("ai-sdk", server);
+
+  for (const [reply, expected] of [
+    [[call, output, ...end], /^answer_truncated: .*had no text/],
+    [[...text, call, output, ...end], /^$/],
+    [[call, { type: "error", errorText: "Overloaded" }], /^tool_repeated: /],
+    [[call, output], /^$/],
+  ]) {
+    firstReply = reply;
+    await site.fleet.reaches(await site.fleet.give({ input: "hi" }), "completed");
+    assert.match(String(await warningsOf(site)), expected);
+  }
+  assert.equal(server.requests[0].headers["muster-client"], site.fleet.client.id);
 });
 
 test("the task has a warning for dropped request fields, a truncated answer and missing usage", async () => {

@@ -609,10 +609,8 @@ impl ResponseDecoder for RunDecoder {
                 let code = event
                     .string("code")
                     .unwrap_or_else(|| "server_error".into());
-                return Ok(Some(RelayOutcome::Failed(RelayFailure::permanent(
-                    &code,
-                    event.text("message"),
-                ))));
+                let failure = RelayFailure::permanent(&code, event.text("message"));
+                return Ok(Some(RelayOutcome::Failed(failure.retried_if_overloaded())));
             }
             ("TOOL_CALL", "RESULT") => {
                 self.decode_tool_result(&event.clone().with("id", &event.get("messageId")), parts)?

@@ -436,7 +436,8 @@ impl ResponseDecoder for UiStreamDecoder {
             }
             ("reset", "step") => {}
             ("error", "") => {
-                return failed(RelayFailure::from_server_error(&event.json("errorText")));
+                let failure = RelayFailure::from_server_error(&event.json("errorText"));
+                return failed(failure.retried_if_overloaded());
             }
             ("abort", "") => {
                 return failed(RelayFailure::permanent(

@@ -15,11 +15,13 @@
 //! # Layout
 //! * `messages` prepares the history for a request, and `files` prepares the files in that history.
 //! * [`response`] splits a response into events.
+//! * [`running_tools`] tracks the tools that an agent server may be running.
 //! * [`warnings`] reports what a request or a response has lost on the way.
 
 pub(super) mod files;
 pub(super) mod messages;
 pub mod response;
+pub mod running_tools;
 pub mod warnings;
 
 use std::collections::HashSet;
@@ -100,6 +102,14 @@ const TRANSIENT_ERROR_CODES: &[&str] = &[
     "server_is_overloaded",
     "stream_interrupted",
     "stream_restarted",
+];
+/// An agent server passes its model's error on as free text. These phrases mark an overload or a
+/// rate limit in that text, or in its code.
+const OVERLOAD_PHRASES: &[&str] = &[
+    "overloaded",
+    "rate limit",
+    "rate_limit",
+    "too many requests",
 ];
 /// The error codes and types in a model's stream that are equivalent to HTTP status 400.
 const INVALID_REQUEST_CODES: &[&str] = &[
@@ -259,6 +269,17 @@ impl RelayFailure {
                 .string("message")
                 .unwrap_or_else(|| as_text(error)),
         )
+    }
+
+    /// Allows a retry if an agent server's error event reports an overload or a rate limit.
+    pub(super) fn retried_if_overloaded(self) -> Self {
+        let text = format!("{} {}", self.kind, self.message).to_lowercase();
+        let is_overload = matches!(self.kind.as_str(), "429" | "503" | "529")
+            || OVERLOAD_PHRASES.iter().any(|phrase| text.contains(phrase));
+        Self {
+            retry: is_overload && !text.contains(NO_CREDIT),
+            ..self
+        }
     }
 
     /// Creates the failure for an error in a model's stream. Gateways put the provider's HTTP

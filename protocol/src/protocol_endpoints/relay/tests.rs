@@ -407,3 +407,16 @@ fn deltas_are_joined_only_up_to_32_kib() {
         [32_768, 32_768, 1024]
     );
 }
+
+#[test]
+fn an_agent_servers_error_is_retried_only_if_it_reports_an_overload() {
+    for (code, message, is_retried) in [
+        ("server_error", "Overloaded", true),
+        ("rate_limit_error", "Slow down.", true),
+        ("429", "insufficient_quota", false),
+        ("server_error", "An error occurred.", false),
+    ] {
+        let failure = RelayFailure::permanent(code, message).retried_if_overloaded();
+        assert_eq!((failure.kind.as_str(), failure.retry), (code, is_retried));
+    }
+}

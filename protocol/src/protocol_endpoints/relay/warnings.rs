@@ -124,6 +124,34 @@ impl RelayWarning {
         }
     }
 
+    /// The warning for a task that ends with tool results and no text, if `--steps` was not given.
+    #[must_use]
+    pub fn ended_without_text() -> Self {
+        Self {
+            code: "answer_truncated",
+            message:
+                "The server's response ended with tool results and had no text. The relay sends \
+                      no follow-up request by default, so the model has not answered."
+                    .into(),
+            remedy: "Set `stopWhen` in your route, or run `muster connect` with a higher --steps. If \
+                     the tool results are the answer, pass --steps 1.",
+        }
+    }
+
+    /// The warning for an attempt that fails while an agent server may be running a tool.
+    #[must_use]
+    pub fn tool_interrupted() -> Self {
+        Self {
+            code: "tool_repeated",
+            message:
+                "The server's response failed after a tool call and before its result. The tool \
+                      may have run, and the task's next try can run it again."
+                    .into(),
+            remedy: "Check whether the tool's effect has happened twice. Build the tool's idempotency \
+                     key from the header Muster-Work-Id, the tool's name and its arguments.",
+        }
+    }
+
     /// Returns a warning if this part of a response shows that clients get a damaged answer.
     #[must_use]
     pub fn for_part(part: &StreamPart) -> Option<Self> {

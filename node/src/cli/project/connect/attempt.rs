@@ -30,6 +30,7 @@ use muster_protocol::protocol_endpoints::a2a::decoder::{
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
+use muster_protocol::protocol_endpoints::relay::running_tools::RunningTools;
 use muster_protocol::protocol_endpoints::relay::warnings::RelayWarning;
 use muster_protocol::protocol_endpoints::relay::{
     RelayFailure, RelayOutcome, RelayRequest, RelayedTask, merge_into_chunks,
@@ -43,7 +44,7 @@ use muster_protocol::streams::part::StreamPart;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{UpstreamProtocol, UpstreamRelay};
 use crate::cli::common::output;
@@ -58,6 +59,9 @@ const DELTA_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for background work after an attempt, such as cancelling an A2A task.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
+/// An A2A task that runs for this long gets a cleanup, in case the relay is killed. A shorter task is
+/// spared that request to the node.
+const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 /// The characters to percent-encode in an end user's name, which may contain characters that are
 /// not valid in a header.
 const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
@@ -77,6 +81,10 @@ struct RelayAttempt {
     /// The id of the matching task on the upstream A2A (Agent2Agent protocol) server. If the Muster
     /// task is cancelled or fails, `drop` uses this id to cancel the upstream task too.
     remote_task_id: Option<String>,
+    /// When to register the cleanup for a running A2A task. It is `None` once that has been done.
+    cleanup_due_at: Option<Instant>,
+    /// Whether the task's output has any text of an answer.
+    has_answer_text: bool,
     /// The warnings that this attempt has stored. Their number is small, because their texts do not
     /// depend on the response.
     warnings: Vec<RelayWarning>,
@@ -88,11 +96,18 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
         relay,
         claim,
         remote_task_id: None,
+        cleanup_due_at: Some(Instant::now() + CLEANUP_DELAY),
+        has_answer_text: false,
         warnings: Vec::new(),
     };
     let outcome = Box::pin(attempt.run_to_outcome())
         .await
         .unwrap_or_else(RelayOutcome::Failed);
+    // The upstream task keeps running for the next try, but this try may have been the last one.
+    if matches!(&outcome, RelayOutcome::Failed(failure) if failure.retry) {
+        // The attempt's own failure matters more than a failure of this request.
+        let _ = Box::pin(attempt.defer_remote_cancellation()).await;
+    }
     // The attempt has run to its end, so `drop` must not try to cancel the upstream task.
     attempt.remote_task_id = None;
 
@@ -175,6 +190,7 @@ impl RelayAttempt {
     /// always enough. A response that ends with tool results may need a follow-up request, and a
     /// server that does not stream must be polled.
     async fn run_to_outcome(&mut self) -> Result<RelayOutcome, RelayFailure> {
+        let requests_max = self.relay.requests_max.unwrap_or(1);
         let mut request_count = 0_u16;
         loop {
             let claimed = self.load_input().await?;
@@ -184,6 +200,7 @@ impl RelayAttempt {
                 .iter()
                 .rev()
                 .find_map(parse_remote_task_id);
+            self.has_answer_text = claimed.turn.parts.iter().any(StreamPart::is_answer_text);
             if request_count == 0 {
                 Box::pin(self.warn_of_omissions(&claimed)).await?;
                 Box::pin(self.cancel_abandoned_task(&claimed)).await;
@@ -193,7 +210,7 @@ impl RelayAttempt {
             request_count = request_count.saturating_add(1);
 
             match outcome {
-                RelayOutcome::EndedWithToolResults if request_count < self.relay.requests_max => {}
+                RelayOutcome::EndedWithToolResults if request_count < requests_max => {}
                 RelayOutcome::NeedsPolling if request_count == 1 => {}
                 RelayOutcome::NeedsPolling => tokio::time::sleep(POLL_INTERVAL).await,
                 RelayOutcome::NeedsAnswers(questions) => {
@@ -204,10 +221,8 @@ impl RelayAttempt {
                 }
                 RelayOutcome::Failed(failure) => return Err(failure),
                 outcome => {
-                    // With one request, the answer ends as it would over a direct connection.
-                    if outcome == RelayOutcome::EndedWithToolResults && self.relay.requests_max > 1
-                    {
-                        self.warn(RelayWarning::steps_used_up()).await?;
+                    if outcome == RelayOutcome::EndedWithToolResults {
+                        self.warn_of_unseen_tool_results().await?;
                     }
                     self.warn_if_budget_is_unused().await?;
                     return Ok(outcome);
@@ -216,8 +231,18 @@ impl RelayAttempt {
         }
     }
 
-    /// Registers a cleanup task that cancels the upstream A2A task. No relay runs a task while it
-    /// waits for an answer, so no relay would otherwise notice that the task has ended.
+    /// Warns that the model has not seen the last tool results. A route may end with them on purpose,
+    /// so there is no warning with `--steps 1`, or by default if the answer has text.
+    async fn warn_of_unseen_tool_results(&mut self) -> Result<(), RelayFailure> {
+        match self.relay.requests_max {
+            Some(2..) => self.warn(RelayWarning::steps_used_up()).await,
+            None if !self.has_answer_text => self.warn(RelayWarning::ended_without_text()).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Registers a cleanup task that cancels the upstream A2A task. A task can end while no relay runs
+    /// it, for example while it waits for an answer or after its relay was killed.
     async fn defer_remote_cancellation(&self) -> Result<(), RelayFailure> {
         let Some(remote_task_id) = &self.remote_task_id else {
             return Ok(());
@@ -243,11 +268,11 @@ impl RelayAttempt {
         let deferred = self.claim.defer_if_unsuccessful(&handler, input).await;
         match deferred {
             Err(error) if error.is_retryable() => Err(failure_from_node_error(error)),
-            // The question must still be asked if the node allows no cleanup for this task.
+            // The attempt must go on even if the node allows no cleanup for this task.
             Err(error) => {
                 output::print_to_stderr(&output::escape_for_terminal(&format!(
-                    "if the question of the server's task {remote_task_id} stays unanswered, only \
-                     the conversation's next turn will cancel that task: {error}"
+                    "the server's task {remote_task_id} may not be cancelled if Muster's task ends \
+                     while no relay runs it: {error}"
                 )));
                 Ok(())
             }
@@ -352,6 +377,10 @@ impl RelayAttempt {
             ("muster-work-id", Some(self.claim.work_id().to_owned())),
             ("muster-attempt", Some(self.claim.attempt().to_string())),
             (
+                "muster-client",
+                task["client_agent_id"].as_str().map(str::to_owned),
+            ),
+            (
                 "muster-end-user",
                 task["external_client"]
                     .as_str()
@@ -441,10 +470,16 @@ impl RelayAttempt {
         let reading = async {
             Ok(read_response(response, ResponseReader::new(decoder), idle_timeout, sender).await)
         };
-        let (outcome, has_usage) = tokio::try_join!(reading, self.write_parts(receiver))?;
+        let mut running_tools = RunningTools::approved_in(&claimed.turn.parts);
+        let writing = self.write_parts(receiver, &mut running_tools);
+        let (outcome, has_usage) = tokio::try_join!(reading, writing)?;
 
         if is_model_server && !has_usage {
             self.warn(RelayWarning::usage_missing()).await?;
+        }
+        let is_retried = matches!(&outcome, RelayOutcome::Failed(failure) if failure.retry);
+        if is_retried && !is_model_server && !running_tools.is_empty() {
+            self.warn(RelayWarning::tool_interrupted()).await?;
         }
         Ok(outcome)
     }
@@ -484,10 +519,11 @@ impl RelayAttempt {
     async fn write_parts(
         &mut self,
         mut receiver: mpsc::Receiver<Vec<StreamPart>>,
+        running_tools: &mut RunningTools,
     ) -> Result<bool, RelayFailure> {
         let mut has_usage = false;
         let mut frames = Vec::new();
-        while receiver.recv_many(&mut frames, BUFFERED_FRAMES_MAX).await > 0 {
+        while self.receive_frames(&mut receiver, &mut frames).await? > 0 {
             let batch_interval = tokio::time::sleep(DELTA_BATCH_INTERVAL);
             let has_deltas = frames.iter().flatten().any(|part| part.text.is_some());
             self.remote_task_id = frames
@@ -495,6 +531,11 @@ impl RelayAttempt {
                 .flatten()
                 .find_map(parse_remote_task_id)
                 .or(self.remote_task_id.take());
+
+            for part in frames.iter().flatten() {
+                self.has_answer_text |= part.is_answer_text();
+                running_tools.track(part);
+            }
 
             // Report the model's token counts as the task's usage.
             let usage_reports: Vec<_> = frames.iter().flatten().filter_map(token_meters).collect();
@@ -529,6 +570,29 @@ impl RelayAttempt {
         }
 
         Ok(has_usage)
+    }
+
+    /// Waits for more frames, and returns their number, which is 0 at the end of the response.
+    /// Meanwhile, registers the cleanup for the upstream A2A task when that is due.
+    async fn receive_frames(
+        &mut self,
+        receiver: &mut mpsc::Receiver<Vec<StreamPart>>,
+        frames: &mut Vec<Vec<StreamPart>>,
+    ) -> Result<usize, RelayFailure> {
+        if self.remote_task_id.is_some()
+            && let Some(due_at) = self.cleanup_due_at
+        {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(due_at) => {}
+                count = receiver.recv_many(frames, BUFFERED_FRAMES_MAX) => return Ok(count),
+            }
+
+            self.cleanup_due_at = None;
+            Box::pin(self.defer_remote_cancellation()).await?;
+        }
+
+        Ok(receiver.recv_many(frames, BUFFERED_FRAMES_MAX).await)
     }
 
     /// Stores a warning with the task, unless this attempt has already done so.

@@ -79,8 +79,9 @@ pub(crate) struct ConnectArguments {
     #[arg(long)]
     model: Option<String>,
     /// For the `ai-sdk` protocol: send a follow-up request after tool results, up to this total number of requests.
-    #[arg(long, default_value = "1")]
-    steps: NonZero<u16>,
+    /// Default: 1.
+    #[arg(long)]
+    steps: Option<NonZero<u16>>,
     /// The maximum number of earlier turns to send. System messages are always sent. Default: all turns.
     #[arg(long, value_name = "TURNS")]
     history: Option<u32>,
@@ -135,7 +136,8 @@ struct UpstreamRelay {
     server: UpstreamServer,
     protocol: UpstreamProtocol,
     model: Option<String>,
-    requests_max: u16,
+    /// The value of `--steps`, if it was given.
+    requests_max: Option<u16>,
     history_turns_max: Option<u32>,
     idle_timeout: Duration,
     end_user_fields: Option<Vec<String>>,
@@ -173,7 +175,7 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         server,
         protocol,
         model,
-        requests_max: steps.get(),
+        requests_max: steps.map(NonZero::get),
         history_turns_max: history,
         idle_timeout: Duration::from_secs(idle_timeout.get().into()),
         end_user_fields: end_user_fields

@@ -1,0 +1,80 @@
+//! Tracks the tools that an agent server may be running. If the response fails meanwhile, the next
+//! attempt has no result for such a tool, and can run it again.
+//!
+//! A *part* is one item of a task's output, such as a tool call or its result.
+
+use std::collections::HashSet;
+
+use crate::protocol_endpoints::questions::{
+    calls_without_result, own_call_id, questions_in, stored_answers,
+};
+use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::record::questions::QuestionKind;
+
+const CALLS_MAX: usize = 1_000;
+
+/// The ids of the complete tool calls that have no result.
+pub struct RunningTools(HashSet<String>);
+
+impl RunningTools {
+    /// Starts with the approved calls in a task's output, which the next request lets the server run.
+    #[must_use]
+    pub fn approved_in(parts: &[StreamPart]) -> Self {
+        let answers = stored_answers(parts);
+        let mut approved_calls = HashSet::new();
+        for question in parts.iter().flat_map(questions_in) {
+            let is_approved = question.kind == QuestionKind::Approval
+                && answers
+                    .get(&question.id)
+                    .is_some_and(|answer| answer.is_true("value"));
+            if is_approved && let Some(call) = own_call_id(&question) {
+                approved_calls.insert(call.to_owned());
+            }
+        }
+
+        let open_calls = calls_without_result(parts).into_iter();
+        Self(
+            open_calls
+                .filter(|call| approved_calls.contains(call))
+                .collect(),
+        )
+    }
+
+    /// Call this for each part of the response, in order.
+    pub fn track(&mut self, part: &StreamPart) {
+        if part.kind == PartKind::ToolCall && part.is_true("done") && self.0.len() < CALLS_MAX {
+            self.0.extend(part.string("id"));
+        } else if part.kind == PartKind::ToolResult
+            && let Some(call) = part.string("call")
+        {
+            self.0.remove(&call);
+        }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::protocol_endpoints::fixture::*;
+
+    #[test]
+    fn an_approved_call_runs_until_its_result_and_a_denied_one_never() {
+        let after = |decision| {
+            let output = json!([call("c"), wait(approval()), answered("ok", json!(decision))]);
+            RunningTools::approved_in(&parts(output))
+        };
+        assert!(after(false).is_empty());
+
+        let mut running = after(true);
+        assert!(!running.is_empty());
+        running.track(&parsed(result("c", "paid")));
+        assert!(running.is_empty());
+    }
+}
