@@ -20,7 +20,6 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::conversations::context::restored_context;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnPlacement, TurnSelector, hash_turn_key,
     no_such_turn,
@@ -32,6 +31,7 @@ use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::view::{AssembledOutput, TurnView};
 use muster_protocol::conversations::warnings::TurnWarning;
+use muster_protocol::protocol_endpoints::context::restored_context;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::links::TaskLinks;
@@ -495,7 +495,10 @@ impl Conversations {
 
         let stored = match loaded {
             Some(replaced) => TurnInput::from_task(replaced),
-            None => TurnInput::from_task(&self.store().task(replaced_id).await?),
+            None => match self.store().task(replaced_id).await {
+                Err(StoreError::NotFound) => return Ok(false),
+                found => TurnInput::from_task(&found?),
+            },
         };
         let Some(context) = restored_context(input.context.as_ref(), stored.context.as_ref())
         else {

@@ -5,10 +5,10 @@
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::conversations::context::has_new_system_text;
 use muster_protocol::conversations::conversation::{Conversation, TurnEntry, TurnSelector};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput, TurnRequest};
 use muster_protocol::conversations::warnings::TurnWarning;
+use muster_protocol::protocol_endpoints::context::has_new_system_text;
 use muster_protocol::protocol_endpoints::history::NewUserMessage;
 
 use super::Conversations;

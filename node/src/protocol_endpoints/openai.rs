@@ -189,7 +189,7 @@ async fn find_or_create_task(
         Box::pin(client.cancel_if_waiting(task)).await?;
     }
     if let Some(reply) = request.text_reply()
-        && let Some(task) = Box::pin(client.find_asking_task(&target, &reply)).await?
+        && let Some(task) = Box::pin(client.find_asking_task(&target, &reply)).await
     {
         turn.warnings.push(TurnWarning::QuestionUnanswered(task));
     }

@@ -464,7 +464,7 @@ async fn handle_full_history(
     } else if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
     } else if let Some(reply) = request.text_reply()
-        && let Some(task) = Box::pin(client.find_asking_task(target, &reply)).await?
+        && let Some(task) = Box::pin(client.find_asking_task(target, &reply)).await
     {
         turn.warnings.push(TurnWarning::QuestionUnanswered(task));
     }

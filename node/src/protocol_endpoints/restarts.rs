@@ -44,10 +44,12 @@ impl EndpointClient {
         &self,
         target: &TaskTarget,
         reply: &TextReply,
-    ) -> Result<Option<TaskId>, Refusal> {
-        let waiting = self.newest_tasks(target, TaskStatus::Pending).await?;
-        let asking = waiting.iter().find(|task| reply.is_meant_for(task));
-        Ok(asking.map(|task| task.id))
+    ) -> Option<TaskId> {
+        let waiting = self.newest_tasks(target, TaskStatus::Pending).await;
+        let asking = waiting
+            .iter()
+            .find(|task| reply.is_meant_for(task, self.respondent()));
+        asking.map(|task| task.id)
     }
 
     /// If the request is an automatic retry, returns the task that was cancelled when the earlier
@@ -71,7 +73,7 @@ impl EndpointClient {
 
         let text = message.text();
         let now = self.app.core.environment.now();
-        for task in self.newest_tasks(target, TaskStatus::Cancelled).await? {
+        for task in self.newest_tasks(target, TaskStatus::Cancelled).await {
             let is_recent = task
                 .ended_at
                 .is_some_and(|at| now.ms_since(at) <= RETRY_DELAY_MS_MAX);
@@ -87,11 +89,8 @@ impl EndpointClient {
     }
 
     /// Returns the newest chat tasks that this caller has given to the target, with their inputs.
-    async fn newest_tasks(
-        &self,
-        target: &TaskTarget,
-        status: TaskStatus,
-    ) -> Result<Vec<Task>, Refusal> {
+    /// A failure is only logged, because a search for a warning must not fail the request.
+    async fn newest_tasks(&self, target: &TaskTarget, status: TaskStatus) -> Vec<Task> {
         let filter = TaskFilter {
             client: Some(self.owner.client),
             external_client: self.owner.external_client.clone(),
@@ -103,12 +102,20 @@ impl EndpointClient {
             after: None,
         };
 
-        let mut tasks = self.app.core.tasks.queries.list(filter, page).await?.items;
+        let mut tasks = match self.app.core.tasks.queries.list(filter, page).await {
+            Ok(page) => page.items,
+            Err(error) => {
+                tracing::warn!(%error, "cannot search for the task that a request restarts");
+                return Vec::new();
+            }
+        };
+
         tasks.retain(|task| {
             task.has_chat_input()
+                && self.requester().is_task_listed(task)
                 && task.external_client == self.owner.external_client
                 && target.is_target_of(task)
         });
-        Ok(tasks)
+        tasks
     }
 }

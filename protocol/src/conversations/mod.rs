@@ -5,8 +5,7 @@
 //! * [`conversation`] defines the record, and decides where a new turn goes.
 //! * [`request`] defines what clients send, and [`view`] defines what they receive.
 //! * [`state`] stores the data that a turn saves for later turns.
-//! * [`context`] compares a request with the imported history, and [`warnings`] reports what a
-//!   request has lost.
+//! * [`warnings`] reports what a request has lost.
 //! * [`window`] selects the part of a history to read.
 //! * [`attachments`] finds a turn's files, and [`listing`] searches conversations.
 //! * [`steering`] creates a new turn from messages that a running turn did not read.
@@ -14,7 +13,6 @@
 //!   may store.
 
 pub mod attachments;
-pub mod context;
 pub mod conversation;
 pub mod end_user;
 pub mod end_user_quota;

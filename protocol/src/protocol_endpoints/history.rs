@@ -73,7 +73,7 @@ impl ChatMessage {
         )
     }
 
-    pub(crate) fn is_system(&self) -> bool {
+    pub(super) fn is_system(&self) -> bool {
         matches!(self.role.as_str(), "system" | "developer")
     }
 
@@ -84,7 +84,7 @@ impl ChatMessage {
     }
 
     /// Returns whether this is a page's copy of a message in a turn's context.
-    pub(crate) fn is_copy_of(&self, stored: &Self) -> bool {
+    pub(super) fn is_copy_of(&self, stored: &Self) -> bool {
         match &stored.id {
             Some(id) => self.id() == id,
             None => self.id().starts_with(CONTEXT_ID_PREFIX) && self.role == stored.role,

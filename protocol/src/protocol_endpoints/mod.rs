@@ -12,6 +12,7 @@
 //!   decoder.
 //! * [`history`], [`questions`], [`target`], [`extra`] and [`object`] are shared by all protocols.
 //! * [`tokens`] and `citations` translate a model's token usage and sources between protocols.
+//! * [`context`] compares a request with the history that a conversation has imported.
 //! * [`trimming`] drops the oldest messages of a request that is too large.
 //!
 //! # Design
@@ -35,6 +36,7 @@ pub mod a2a;
 pub mod ag_ui;
 pub mod ai_sdk;
 mod citations;
+pub mod context;
 pub mod extra;
 #[cfg(test)]
 mod fixture;

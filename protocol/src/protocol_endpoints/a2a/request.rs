@@ -208,9 +208,9 @@ impl SendCall {
         request
     }
 
-    /// Returns the context id for a message that names no context. A resent message gets the same
-    /// id, and therefore finds its task. Returns `None` unless `messageId` is a UUID, because scripts
-    /// often send a constant id such as "1" with every message.
+    /// Returns the context id for a message that names no context. A message that is resent with the
+    /// same options gets the same id, and therefore finds its task. Returns `None` unless `messageId`
+    /// is a UUID, because scripts often send a constant id such as "1".
     #[must_use]
     pub fn derived_context_id(&self, target: &TaskTarget) -> Option<ConversationId> {
         uuid::Uuid::try_parse(self.message.id()).ok()?;
@@ -220,9 +220,11 @@ impl SendCall {
             TaskTarget::Agent(agent) => agent.as_bytes().as_slice(),
         };
         let message = Json::from_value(&self.message);
+        let options = Json::from_value(&self.options);
         Some(ConversationId::from_bytes(derive_id(&[
             target,
             message.as_bytes(),
+            options.as_bytes(),
         ])))
     }
 

@@ -224,7 +224,12 @@ impl RunInput {
     pub fn answers_own_turn(&self, open: &[TaskQuestion]) -> bool {
         let has_follow_up =
             self.messages.len() > 1 && self.messages.last().is_some_and(starts_turn);
+        // A page dismisses the previous turn's questions along with a follow-up. When it reconnects,
+        // the start of the new answer may already follow that message.
+        let is_dismissal = !self.resume.is_empty() && self.cancels_all_interrupts();
+
         !has_follow_up
+            && !is_dismissal
             && open
                 .iter()
                 .any(|question| self.answer_for(question).is_some())

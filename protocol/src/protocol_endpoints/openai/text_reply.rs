@@ -5,6 +5,7 @@ use crate::conversations::request::TurnInput;
 use crate::protocol_endpoints::history::ChatMessage;
 use crate::protocol_endpoints::questions::prompt_of;
 use crate::tasks::record::Task;
+use crate::tasks::record::questions::Respondent;
 
 /// The exchange that precedes a user's new message.
 pub struct TextReply {
@@ -36,11 +37,14 @@ impl TextReply {
         })
     }
 
-    /// Returns whether the exchange has started this task, and shows one of its open questions.
-    /// `task` must have been loaded with its input.
+    /// Returns whether the exchange has started this task, and shows an open question that
+    /// `respondent` may answer. `task` must have been loaded with its input.
     #[must_use]
-    pub fn is_meant_for(&self, task: &Task) -> bool {
-        let mut prompts = task.open_questions().map(prompt_of);
+    pub fn is_meant_for(&self, task: &Task, respondent: Respondent) -> bool {
+        let mut prompts = task
+            .open_questions()
+            .filter(|question| question.is_answerable_by(respondent))
+            .map(prompt_of);
         prompts.any(|prompt| self.assistant_text.contains(prompt.trim()))
             && TurnInput::from_task(task).text.trim() == self.user_text.trim()
     }

@@ -11,6 +11,7 @@
 //! module sends `release`, which pauses the task until the question is answered.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -44,7 +45,7 @@ use muster_protocol::streams::part::StreamPart;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Sleep, timeout};
 
 use super::{UpstreamProtocol, UpstreamRelay};
 use crate::cli::common::output;
@@ -81,8 +82,8 @@ struct RelayAttempt {
     /// The id of the matching task on the upstream A2A (Agent2Agent protocol) server. If the Muster
     /// task is cancelled or fails, `drop` uses this id to cancel the upstream task too.
     remote_task_id: Option<String>,
-    /// When to register the cleanup for a running A2A task. It is `None` once that has been done.
-    cleanup_due_at: Option<Instant>,
+    /// Fires when a running A2A task needs its cleanup. It is `None` once it has fired.
+    cleanup_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the task's output has any text of an answer.
     has_answer_text: bool,
     /// The warnings that this attempt has stored. Their number is small, because their texts do not
@@ -96,7 +97,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
         relay,
         claim,
         remote_task_id: None,
-        cleanup_due_at: Some(Instant::now() + CLEANUP_DELAY),
+        cleanup_timer: Some(Box::pin(tokio::time::sleep(CLEANUP_DELAY))),
         has_answer_text: false,
         warnings: Vec::new(),
     };
@@ -580,15 +581,15 @@ impl RelayAttempt {
         frames: &mut Vec<Vec<StreamPart>>,
     ) -> Result<usize, RelayFailure> {
         if self.remote_task_id.is_some()
-            && let Some(due_at) = self.cleanup_due_at
+            && let Some(timer) = &mut self.cleanup_timer
         {
             tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(due_at) => {}
+                () = timer => {}
                 count = receiver.recv_many(frames, BUFFERED_FRAMES_MAX) => return Ok(count),
             }
 
-            self.cleanup_due_at = None;
+            self.cleanup_timer = None;
             Box::pin(self.defer_remote_cancellation()).await?;
         }
 

@@ -221,3 +221,13 @@ fn a_payload_that_only_sounds_like_a_yes_is_no_decision() {
         );
     }
 }
+
+#[test]
+fn a_resent_dismissal_is_no_answer_to_the_runs_own_turn() {
+    for (status, is_answer) in [("resolved", true), ("cancelled", false)] {
+        let resume = json!([{ "interruptId": "ok", "status": status }]);
+        let body = json!({ "threadId": "t", "runId": "r", "resume": resume });
+        let run = RunInput::parse(&parsed(body)).unwrap();
+        assert_eq!(run.answers_own_turn(&[parsed(approval())]), is_answer);
+    }
+}

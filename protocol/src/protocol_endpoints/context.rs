@@ -3,8 +3,8 @@
 
 use std::collections::HashSet;
 
+use super::history::ChatMessage;
 use crate::base::json::Json;
-use crate::protocol_endpoints::history::ChatMessage;
 
 /// Returns each message of a context, both as it is stored and parsed.
 fn messages_of(context: Option<&Json>) -> Vec<(Json, ChatMessage)> {
