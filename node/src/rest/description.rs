@@ -59,10 +59,8 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
                 // Endpoints under `/v1` have their own responses.
                 if path.starts_with("/api/") {
                     add_body_errors(operation);
-                    if ["post", "put"].contains(&method.as_str())
-                        && !PATHS_WITHOUT_IDEMPOTENCY_KEY.contains(&path.as_str())
-                    {
-                        add_idempotency_key_parameter(operation, limits);
+                    if ["post", "put"].contains(&method.as_str()) {
+                        add_idempotency_key_parameter(operation, path, limits);
                     }
                 }
                 share_errors(path, operation, &mut shared);
@@ -121,8 +119,9 @@ fn describe_responses(operation: &mut Map<String, Value>) {
     }
 }
 
-/// The routes that ignore `Idempotency-Key`. Their options have `IdempotencyMode::None`.
-const PATHS_WITHOUT_IDEMPOTENCY_KEY: [&str; 4] = [
+/// The routes that ignore `Idempotency-Key`. Their options have `IdempotencyMode::None`. They still
+/// list the header, because generated clients of earlier releases pass it.
+const PATHS_THAT_IGNORE_IDEMPOTENCY_KEY: [&str; 4] = [
     "/api/v1/files",
     "/api/v1/files/{id}/url",
     "/api/v1/tasks/{id}/callbacks",
@@ -130,7 +129,7 @@ const PATHS_WITHOUT_IDEMPOTENCY_KEY: [&str; 4] = [
 ];
 
 /// Adds `Idempotency-Key` to mutating operations that have an authenticated caller.
-fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, limits: &Limits) {
+fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, path: &str, limits: &Limits) {
     if operation
         .get("security")
         .is_some_and(|security| *security == json!([{}]))
@@ -138,11 +137,16 @@ fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, limits: &Li
         return;
     }
 
+    let description = if PATHS_THAT_IGNORE_IDEMPOTENCY_KEY.contains(&path) {
+        "This route ignores the header. A repeated request runs again."
+    } else {
+        "A request repeated with the same key runs once and gets the original response."
+    };
     let parameters = operation.entry("parameters").or_insert_with(|| json!([]));
     if let Some(parameters) = parameters.as_array_mut() {
         parameters.push(json!({
             "name": "idempotency-key", "in": "header", "required": false,
-            "description": "A request repeated with the same key runs once and gets the original response.",
+            "description": description,
             "schema": { "type": "string", "minLength": 1, "maxLength": limits.idempotency_key_bytes_max },
         }));
     }
