@@ -126,8 +126,11 @@ describe("typed input", () => {
       const [served, charset] = response.headers.get("content-type").split("; charset=");
       const bytes = Buffer.from(await response.arrayBuffer());
       assert.deepEqual([served, bytes, Boolean(charset)], [type, input, type.startsWith("text/")], name);
+      if (!charset) continue;
+
       // Without `stream`, some versions of Node decode Windows-1252 as Latin-1.
-      if (charset) assert.equal(new TextDecoder(charset).decode(bytes, { stream: true }), text, name);
+      const decoder = new TextDecoder(charset);
+      assert.equal(decoder.decode(bytes, { stream: true }) + decoder.decode(), text, name);
     }
   });
 

@@ -61,4 +61,6 @@ def test_typed_calls(muster, caplog):
     caplog.clear()
     for day in (1, 2):
         muster.run("due", {"ofMonth": day}, conversaton="c")
-    assert caplog.messages == ["'conversaton' is not an option of a task. Did you mean 'conversation'?"]
+    suggestion, from_server = caplog.messages
+    assert suggestion == "'conversaton' is not an option of a task. Did you mean 'conversation'?"
+    assert from_server.startswith("The server ignored `conversaton`")
