@@ -265,6 +265,30 @@ describe("channels that keep their messages", () => {
     );
   });
 
+  test("a subscriber that falls behind the history is disconnected, and skips no message", async () => {
+    const slow = await peer("slower");
+    await slow.join("kept/slow");
+    const seqs = [];
+    const outcome = new Promise((resolve) => {
+      slow.socket.on("close", () => resolve("closed"));
+      slow.socket.on("message", (frame) => {
+        const { type, seq } = JSON.parse(frame);
+        if (type === "message") seqs.push(seq);
+        if (seq === 400) resolve("received the last message");
+      });
+    });
+
+    slow.socket.pause();
+    const data = "x".repeat(30_000);
+    for (let sent = 0; sent < 400; sent += 20) {
+      await Promise.all(Array.from({ length: 20 }, () => publish("kept/slow", data)));
+    }
+    slow.socket.resume();
+
+    assert.equal(await outcome, "closed");
+    assert.equal(seqs.at(-1), seqs.length);
+  });
+
   test("the history survives a restart", async () => {
     await world.app.namespace("stays/", { history_messages: 1_000 });
     const writer = await peer("writer");

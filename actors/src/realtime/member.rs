@@ -67,8 +67,8 @@ struct MemberCatchUp {
     /// Tracks which stored messages have been sent, and which are still to be sent. The unsent
     /// range ends where `buffer` begins.
     cursor: DeliveryCursor,
-    /// Whether the subscriber was told `recovered: true`. That reply promises that the replay skips
-    /// no message.
+    /// Whether the subscriber expects the replay to skip no message. It does if it was told
+    /// `recovered: true`, or if it was receiving live messages and has fallen behind.
     is_promised_complete: bool,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
@@ -315,7 +315,8 @@ impl RoomMember {
                 outcome => return outcome,
             }
             if let Some(stored_range) = stored_range {
-                self.schedule_replay(stored_range, None);
+                // A live subscriber gets no reply that could report a gap, so it must miss nothing.
+                self.schedule_replay(stored_range, Some(true));
                 return WriteOutcome::Full;
             }
         }
