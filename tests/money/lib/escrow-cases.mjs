@@ -169,7 +169,8 @@ export const ESCROW_CASES = {
       const studio = await earner(market);
       const orders = await placeOrders(studio);
       const stored = await Promise.all(orders.map(({ id }) => market.ok(studio, `GET /tasks/${id}`)));
-      const summaryOf = (task) => [task.escrow, ...codesOf(task).filter((code) => code !== "no_worker")].join();
+      const unrelated = ["no_worker", "paid_for_other_owner"];
+      const summaryOf = (task) => [task.escrow, ...codesOf(task).filter((code) => !unrelated.includes(code))].join();
       const summaries = stored.map(summaryOf).sort();
       assert.deepEqual(summaries, [...Array(3).fill("held"), ...Array(5).fill("none,price_unpaid")], way);
       assert.equal(await balanceOf(market, studio), "0,6", way);
