@@ -53,6 +53,22 @@ test("a page is not offered a question for staff, and cannot answer it at any en
   await until("the staff's answer has completed the task", async () => (await fleet.show(task)).status === "completed");
 });
 
+test("a new message does not cancel a turn that has asked the provider's owner", async () => {
+  const { fleet, worker, page, target } = await setUp();
+  const send = (text) => page.fetch(`/ai-sdk/${target}`, { id: "help", messages: [{ ...said(text), id: text }] });
+  const listTasks = () => fleet.node.ok("GET", "/api/v1/tasks", { key: fleet.client.key });
+
+  const first = send("seller");
+  const { task } = await until("the claim", () => worker.claims[0]);
+  await until("the question", async () => (await fleet.show(task)).waiting_for?.includes("provider"));
+  const second = send("result");
+  await until("the second turn", async () => (await listTasks()).length === 2);
+  assert.equal((await fleet.show(task)).status, "pending");
+
+  await fleet.ask(fleet.client, `POST /${task.id}/cancel`);
+  await Promise.all([first, second]);
+});
+
 test("a page gets a general error at every endpoint, and the backend still gets the worker's by REST", async () => {
   const { fleet, worker, page, target } = await setUp();
   const messages = [{ id: "m", role: "user", content: "fail" }];

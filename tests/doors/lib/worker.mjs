@@ -42,6 +42,8 @@ const SCRIPTS = {
     write(call).then(() => end("release", { questions: [{ id: "ok", kind: "approval", call: call.id }] })),
   staff: ({ write, end, answer }) =>
     answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "owner" }] }),
+  seller: ({ write, end, answer }) =>
+    answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "provider" }] }),
   result: ({ write, call }) => write(call, { type: "tool_result", call: call.id, output: "paid" }),
   fail: ({ end }) => end("fail", { error: "It broke.", retry: false }),
 };

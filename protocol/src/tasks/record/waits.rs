@@ -245,12 +245,13 @@ impl TaskWaits {
             || self.has_stored_answers && self.question(id).is_none()
     }
 
-    /// Returns whether the task is waiting for an answer that only the owner may give, or has ever
-    /// asked for one.
+    /// Returns whether the task has ever asked a question that only the client's or the provider's
+    /// owner may answer.
     #[must_use]
-    pub fn involves_owner(&self) -> bool {
+    pub fn involves_staff(&self) -> bool {
         // Earlier releases did not set `has_asked_owner`, so check the open questions too.
         self.has_asked_owner
+            || self.asked_provider.is_some()
             || self
                 .questions()
                 .any(|question| question.to == Some(Respondent::Owner))
