@@ -1,5 +1,6 @@
 //! Tracks the tools that an agent server may be running. If the response fails meanwhile, the next
-//! attempt has no result for such a tool, and can run it again.
+//! attempt has no result for such a tool, and can run it again. The next attempt also discards the
+//! output after the last `step` part, so a tool counts as running until such a part follows its result.
 //!
 //! A *part* is one item of a task's output, such as a tool call or its result.
 
@@ -13,8 +14,12 @@ use crate::tasks::record::questions::QuestionKind;
 
 const CALLS_MAX: usize = 1_000;
 
-/// The ids of the complete tool calls that have no result.
-pub struct RunningTools(HashSet<String>);
+pub struct RunningTools {
+    /// The ids of the complete tool calls that have no result.
+    open_calls: HashSet<String>,
+    /// Whether one of those calls has received its result since the last `step` part.
+    has_discardable_result: bool,
+}
 
 impl RunningTools {
     /// Starts with the approved calls in a task's output, which the next request lets the server run.
@@ -32,28 +37,35 @@ impl RunningTools {
             }
         }
 
-        let open_calls = calls_without_result(parts).into_iter();
-        Self(
-            open_calls
-                .filter(|call| approved_calls.contains(call))
-                .collect(),
-        )
+        let open_calls = calls_without_result(parts)
+            .into_iter()
+            .filter(|call| approved_calls.contains(call))
+            .collect();
+        Self {
+            open_calls,
+            has_discardable_result: false,
+        }
     }
 
     /// Call this for each part of the response, in order.
     pub fn track(&mut self, part: &StreamPart) {
-        if part.kind == PartKind::ToolCall && part.is_true("done") && self.0.len() < CALLS_MAX {
-            self.0.extend(part.string("id"));
-        } else if part.kind == PartKind::ToolResult
-            && let Some(call) = part.string("call")
-        {
-            self.0.remove(&call);
+        match part.kind {
+            PartKind::ToolCall if part.is_true("done") && self.open_calls.len() < CALLS_MAX => {
+                self.open_calls.extend(part.string("id"));
+            }
+            PartKind::ToolResult => {
+                if let Some(call) = part.string("call") {
+                    self.has_discardable_result |= self.open_calls.remove(&call);
+                }
+            }
+            PartKind::Step => self.has_discardable_result = false,
+            _ => {}
         }
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.open_calls.is_empty() && !self.has_discardable_result
     }
 }
 
@@ -65,7 +77,7 @@ mod tests {
     use crate::protocol_endpoints::fixture::*;
 
     #[test]
-    fn an_approved_call_runs_until_its_result_and_a_denied_one_never() {
+    fn an_approved_call_runs_until_a_step_follows_its_result_and_a_denied_one_never() {
         let after = |decision| {
             let output = json!([call("c"), wait(approval()), answered("ok", json!(decision))]);
             RunningTools::approved_in(&parts(output))
@@ -75,6 +87,8 @@ mod tests {
         let mut running = after(true);
         assert!(!running.is_empty());
         running.track(&parsed(result("c", "paid")));
+        assert!(!running.is_empty());
+        running.track(&parsed(step()));
         assert!(running.is_empty());
     }
 }

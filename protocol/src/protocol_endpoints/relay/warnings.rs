@@ -144,8 +144,8 @@ impl RelayWarning {
         Self {
             code: "tool_repeated",
             message:
-                "The server's response failed after a tool call and before its result. The tool \
-                      may have run, and the task's next try can run it again."
+                "The server's response failed before a tool's result was saved. The tool may have \
+                 run, and the task's next try can run it again."
                     .into(),
             remedy: "Check whether the tool's effect has happened twice. Build the tool's idempotency \
                      key from the header Muster-Work-Id, the tool's name and its arguments.",
