@@ -99,10 +99,9 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
  * Warns about the classes that anyone can access, unless their code shows that somebody has thought about access.
  * `onBeforeConnect` protects only WebSockets, and `onBeforeRequest` protects only HTTP requests.
  */
-export function warnIfPublicByDefault(
-  classes: HostedClass[],
-  { onBeforeConnect, onBeforeRequest, router }: HostOptions,
-): void {
+export function warnIfPublicByDefault(classes: HostedClass[], hostOptions: HostOptions): void {
+  const { onBeforeConnect, onBeforeRequest, router } = hostOptions;
+
   const names: string[] = [];
   for (const { Class, className, options } of classes) {
     const prototype = Class.prototype as Agent;
