@@ -82,6 +82,25 @@ def test_a_message_that_a_guardrail_has_blocked_is_in_no_later_turn(bench, is_ca
     assert bench.turn("two").result == ["two", "Hi."]
 
 
+@pytest.mark.parametrize("is_subgraph", [False, True])
+def test_a_blocked_message_does_not_reach_a_graph_without_memory(bench, is_subgraph):
+    agent = create_agent(saying("Hi."), middleware=[PIIMiddleware("email", strategy="block")])
+
+    async def handler(task):
+        async def inner(_state):
+            return await run(task, agent, stream=False)
+
+        graph = sequence(inner=inner).compile() if is_subgraph else agent
+        return said(await run(task, graph, memory=None))
+
+    bench.use(handler)
+    bench.failure("I am a@example.com")
+    turn = bench.turn("two")
+    assert turn.result[-2:] == ["two", "Hi."]
+    assert "example.com" not in str(turn.result)
+    assert codes(turn) == (["option_ignored"] if is_subgraph else [])
+
+
 @pytest.mark.parametrize(("stop", "depth"), [("question", 0), ("error", 0), ("question", 2), ("error", 1)])
 def test_a_replay_fails_if_the_node_that_is_due_has_been_renamed(bench, stop, depth):
     def send(state):

@@ -395,6 +395,10 @@ def nested_memory_ignored() -> WorkerWarning:
     return option_ignored("memory", "run() was called inside a step or another run")
 
 
+def subgraph_option_ignored(option: str) -> WorkerWarning:
+    return option_ignored(option, "run() was called inside a node, where the outer run's option applies")
+
+
 def handoff_filter_bypassed(option: str) -> WorkerWarning:
     return WorkerWarning(
         "option_ignored",

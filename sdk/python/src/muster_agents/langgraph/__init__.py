@@ -30,7 +30,7 @@ from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
 from ._context import NodeContexts
 from ._invocation import GraphRun, Invocation
-from ._memory import Graph, Memory
+from ._memory import Graph, Memory, subgraph_input
 from ._questions import Questions
 from ._saver import Saver
 from ._steering import SteeringInbox, steering
@@ -87,6 +87,11 @@ async def run(
     if node_output.get():
         if isinstance(memory, str) and task._attempt.task.get("conversation_id"):
             task._attempt.warn(warnings.nested_memory_ignored())
+        if not stream:
+            task._attempt.warn(warnings.subgraph_option_ignored("stream"))
+        if not approvals:
+            task._attempt.warn(warnings.subgraph_option_ignored("approvals"))
+
         with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)
 
@@ -138,7 +143,7 @@ async def _run_as_subgraph(
     task: Task, graph: Graph, input: Any, config: RunnableConfig, options: Object
 ) -> Any:
     """Runs a graph inside a node of another graph, whose checkpointer records it."""
-    graph_input = {"messages": (await task.history()).openai()} if input is None else input
+    graph_input = await subgraph_input(task._attempt) if input is None else input
     try:
         return await graph.ainvoke(graph_input, config, **options)
     except GraphInterrupt:

@@ -158,7 +158,7 @@ class Memory:
     async def conversation(self) -> Object:
         """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
-        turns = without_refused(self._turns)
+        turns = _without_rejected(self._turns)
         if not self._has_earlier_messages:
             return {"messages": self._history_of(turns).openai()}
         history = self._unseen_history(turns)
@@ -184,9 +184,7 @@ class Memory:
         return self._history_of([*earlier, current])
 
     def _was_blocked(self, turn: Turn) -> bool:
-        return object_at(turn, "error").get("type") == _BLOCKED_ERROR_TYPE or turn[
-            "id"
-        ] in self._saved_state.get("blocked", ())
+        return _failed_by_blocking(turn) or turn["id"] in self._saved_state.get("blocked", ())
 
     async def save(self, saver: Saver, state: Any) -> None:
         # If the state has only messages, the next turn can pass them again.
@@ -245,6 +243,21 @@ class Memory:
             self._task.keep(
                 {**saved_state, "blocked": [*saved_state.get("blocked", ()), self._task.id]}, self._name
             )
+
+
+async def subgraph_input(attempt: Attempt) -> Object:
+    """Returns the default input of a graph that runs inside a node, and therefore has no memory."""
+    turns = _without_rejected(await read_turns(attempt, after=None))
+    return {"messages": history_of(attempt, turns).openai()}
+
+
+def _failed_by_blocking(turn: Turn) -> bool:
+    return object_at(turn, "error").get("type") == _BLOCKED_ERROR_TYPE
+
+
+def _without_rejected(turns: list[Turn]) -> list[Turn]:
+    """Hides the messages that the application has refused, or that have failed in `PIIMiddleware`."""
+    return [without_message(turn) if _failed_by_blocking(turn) else turn for turn in without_refused(turns)]
 
 
 def _has_answers(input: Any) -> bool:
