@@ -277,7 +277,9 @@ test("a restored node reports what may be repeated or missing", async (t) => {
 
   // A schedule stays due while its owner's queues are full.
   const schedules = new Schedules(fleet);
-  const blockers = await Promise.all(Array.from({ length: OPEN_MAX }, () => fleet.give()));
+  // The count of open tasks is an estimate, which can count simultaneous submissions twice.
+  const blockers = [];
+  while (blockers.length < OPEN_MAX) blockers.push(await fleet.give());
   await schedules.set("billing", { after_ms: 1 });
 
   const recipient = await fleet.agent();
