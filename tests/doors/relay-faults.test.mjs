@@ -217,7 +217,9 @@ test("a task has a warning if an AI SDK server gives no text, or fails while it 
     [[call, output, ...end], /^answer_truncated: .*had no text/],
     [[...text, call, output, ...end], /^$/],
     [[call, { type: "error", errorText: "Overloaded" }], /^tool_repeated: /],
-    [[call, output], /^$/],
+    // The next try discards a result unless the step has finished.
+    [[call, output], /^tool_repeated: /],
+    [[call, output, { type: "finish-step" }], /^$/],
   ]) {
     firstReply = reply;
     await site.fleet.reaches(await site.fleet.give({ input: "hi" }), "completed");
