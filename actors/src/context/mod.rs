@@ -26,6 +26,8 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::{EstimatedTotal, Limits};
 use muster_protocol::step_records::writes::StepWrites;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::warnings::TaskWarning;
 use tokio::sync::{Notify, broadcast};
 
 use crate::context::expiry_backlog::ExpiryBacklog;
@@ -149,5 +151,16 @@ impl Context {
         bytes.add(added_bytes);
         self.step_bytes.insert(task_id, bytes);
         Ok(())
+    }
+
+    /// Gives a warning to a task that is not stored yet, and counts the warning.
+    pub(crate) fn warn_new_task(&self, task: &mut Task, warning: TaskWarning) {
+        let Some(record) = &mut task.queue else {
+            return;
+        };
+
+        let label = [("code", warning.metric_label())];
+        self.metrics.task_warnings.get_or_create(&label).inc();
+        record.warnings.push(warning);
     }
 }

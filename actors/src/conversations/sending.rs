@@ -249,14 +249,7 @@ impl Conversations {
 
     fn add_warning(&self, task: &mut Task, warning: TurnWarning) {
         let warning = warning.to_task_warning(task.created_at);
-        let Some(record) = &mut task.queue else {
-            return;
-        };
-
-        let label = [("code", warning.metric_label())];
-        let counters = &self.context.metrics.task_warnings;
-        counters.get_or_create(&label).inc();
-        record.warnings.push(warning);
+        self.context.warn_new_task(task, warning);
     }
 
     /// Builds the task request for a turn. If the request names no capability or agent, the caller

@@ -370,7 +370,7 @@ impl ChildTasks {
                     .await?
                 {
                     let warning = revived_child_warning(&child, &previous);
-                    self.continuation.warn(&mut child, warning);
+                    self.context.warn_new_task(&mut child, warning);
                 }
 
                 let continued = Box::pin(self.continuation.prepare(

@@ -74,7 +74,7 @@ impl TaskContinuation {
         if let Some(inherited) = &inheritance {
             let kept_records = records.iter().filter(|step| inherited.reuses(step));
             if let Some(warning) = repeat_warning(&cleanups, kept_records, task.created_at) {
-                self.warn(&mut task, warning);
+                self.context.warn_new_task(&mut task, warning);
             }
         }
 
@@ -92,7 +92,7 @@ impl TaskContinuation {
         } else if request.from.is_none()
             && let Some(warning) = repeated_charges_warning(&task, previous)
         {
-            self.warn(&mut task, warning);
+            self.context.warn_new_task(&mut task, warning);
         }
 
         Box::pin(self.check_retry_chain_length(&task, previous)).await?;
@@ -139,21 +139,9 @@ impl TaskContinuation {
         });
         if repeats_work {
             let warning = restarted_child_warning(&child, previous);
-            self.warn(&mut child, warning);
+            self.context.warn_new_task(&mut child, warning);
         }
         Ok(child.into())
-    }
-
-    /// Gives a warning to a task that is not stored yet.
-    pub(super) fn warn(&self, task: &mut Task, warning: TaskWarning) {
-        let Some(record) = &mut task.queue else {
-            return;
-        };
-
-        let label = [("code", warning.metric_label())];
-        let counters = &self.context.metrics.task_warnings;
-        counters.get_or_create(&label).inc();
-        record.warnings.push(warning);
     }
 
     /// Warns `task` if a hiring or handoff of `previous` has not finished. No step record names such
@@ -183,7 +171,8 @@ impl TaskContinuation {
              separately. A child from `task.call` is resumed automatically.",
             task.created_at,
         );
-        self.warn(task, warning.private_to(client_side));
+        self.context
+            .warn_new_task(task, warning.private_to(client_side));
         Ok(())
     }
 

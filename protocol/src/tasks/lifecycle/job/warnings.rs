@@ -160,7 +160,7 @@ impl Job {
         };
         let is_parking = |effect: &JobEffect| matches!(effect, JobEffect::Parked(_));
 
-        !self.awaited_events().is_empty()
+        !self.state.waits.awaited_events.is_empty()
             && !self.state.has_external_events
             && self.task().is_some_and(is_own_new_child)
             && self.effects.iter().any(is_parking)
