@@ -2,10 +2,10 @@
 //! the timers of earlier starts are still stored.
 
 use std::collections::HashSet;
-use std::time::{Duration, UNIX_EPOCH};
 
 use super::agent::{Agent, Context};
 use super::timer::{Timer, TimerOfStart};
+use crate::time::now_ms;
 
 /// Logs a line if an earlier timer does the same work as one of this start. Call this function when
 /// `on_start` has returned.
@@ -49,8 +49,7 @@ const fn repeats(timer: &Timer) -> bool {
 
 /// A one-time timer that is due may have woken the instance. A new timer is then its successor.
 fn is_upcoming(timer: &Timer) -> bool {
-    let due_at = Duration::from_millis(timer.at.unsigned_abs());
-    repeats(timer) || UNIX_EPOCH.elapsed().is_ok_and(|now| now < due_at)
+    repeats(timer) || now_ms() < timer.at.unsigned_abs()
 }
 
 fn does_same_work(one: &Timer, other: &Timer) -> bool {

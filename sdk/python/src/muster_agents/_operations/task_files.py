@@ -23,12 +23,17 @@ def transfers_of(attempt: Attempt) -> Transfers:
     return Transfers(attempt.api, attempt.task["id"])
 
 
+async def fetch_turns(attempt: Attempt, *, after: str | None, last: int | None) -> list[Turn]:
+    """Returns the turns up to the current one, without the content of their files."""
+    path = f"{path_of('tasks', attempt.task['id'])}/history"
+    return await attempt.api.turns(path, after=after, last=last, files="reference")
+
+
 async def read_turns(
     attempt: Attempt, attachments: Attachments | None = None, *, after: str | None, last: int | None = None
 ) -> list[Turn]:
     """Returns the earlier turns, followed by the current turn without its output."""
-    path = f"{path_of('tasks', attempt.task['id'])}/history"
-    *earlier, current = await attempt.api.turns(path, after=after, last=last, files="reference")
+    *earlier, current = await fetch_turns(attempt, after=after, last=last)
     attachments = attachments or Attachments(transfers_of(attempt))
     return await attachments.load_turns([*earlier, {**current, "parts": []}])
 

@@ -6,14 +6,13 @@ run a task.
 """
 
 import difflib
-import functools
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, tzinfo
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
 from .file_values import Files
+from .notices import warn_once
 from .values import Duration, Object
 from .warnings import WorkerWarning, unknown_option
 
@@ -261,7 +260,6 @@ def unknown_option_warnings(kind: str, names: Iterable[str]) -> Iterator[WorkerW
             yield unknown_option(name, kind, next(iter(nearest), None))
 
 
-@functools.cache
 def log_once(warning: WorkerWarning) -> None:
     """Logs a warning that belongs to no task."""
-    logging.getLogger("muster_agents").warning("%s %s", warning.message, warning.remedy)
+    warn_once(f"{warning.message} {warning.remedy}")

@@ -23,8 +23,7 @@ from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import history_of, read_turns
-from .._rest.api import path_of
+from .._operations.task_files import fetch_turns, history_of, read_turns
 from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
@@ -215,8 +214,7 @@ class Memory:
                 attempt.warn(warnings.graph_state_rolled_back())
         # Usually the previous turn has saved the state, so the history need not be read.
         elif attempt.task.get("previous_task_id") not in (None, self.upto):
-            path = f"{path_of('tasks', self._task.id)}/history"
-            turns = await attempt.api.turns(path, after=self.upto, last=_CHECKED_TURNS_MAX, files="reference")
+            turns = await fetch_turns(attempt, after=self.upto, last=_CHECKED_TURNS_MAX)
             if self._follows_unfinished_turn(turns):
                 attempt.warn(unfinished_turn_missing())
 
