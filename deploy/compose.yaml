@@ -10,7 +10,7 @@
 name: muster
 
 x-node: &node
-  image: muster:0.2.0
+  image: muster:0.3.0
   build:
     context: ..
     dockerfile: deploy/Dockerfile
@@ -58,7 +58,7 @@ services:
   # stays beside them, which is for one machine; elsewhere a node gets the three files it is told, and no more.
   certificates:
     profiles: ["setup"]
-    image: muster:0.2.0
+    image: muster:0.3.0
     build:
       context: ..
       dockerfile: deploy/Dockerfile

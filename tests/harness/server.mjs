@@ -17,7 +17,6 @@ export function binary() {
   const candidates = [
     process.env.TEST_MUSTER_BIN,
     path.join(root, "target/debug/muster"),
-    path.join(root, "target/quick/muster"),
     path.join(root, "target/release/muster"),
   ];
   const found = candidates.find((candidate) => candidate && existsSync(candidate));

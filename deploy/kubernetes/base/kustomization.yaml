@@ -19,4 +19,4 @@ labels:
 images:
   # Where it was pushed is for an overlay to say; see deploy/README.md.
   - name: muster
-    newTag: 0.2.0
+    newTag: 0.3.0
