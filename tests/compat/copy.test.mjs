@@ -6,17 +6,16 @@ import { once } from "node:events";
 import { readdirSync } from "node:fs";
 import path from "node:path";
 import { test } from "node:test";
-import { fileURLToPath } from "node:url";
 import { WEBHOOKS_HERE, plantUser } from "../harness/canaries.mjs";
 import { filesIn, muster, scratch } from "../harness/cli.mjs";
 import { Server, binary, freshDatabase, until } from "../harness/server.mjs";
 import { dump, pgDump, query } from "../harness/stored.mjs";
 import { describeUnless } from "../harness/skips.mjs";
+import { ARCHIVES, archiveOf } from "./archives.mjs";
 import { todaysLibraries } from "./libraries.mjs";
 import { compare, restored, startOn, unpack } from "./store.mjs";
 import { finish } from "./story/index.mjs";
 
-const releases = fileURLToPath(new URL("releases", import.meta.url));
 const isUrl = (store) => store.startsWith("postgres");
 const tryCopy = (from, to, options) => muster(["store", "copy", "--from", from, "--to", to], options);
 /** Without the key that each dump draws, and the mark that a copy leaves. */
@@ -27,7 +26,7 @@ const contentOf = async (store) =>
 
 /** A copy treats the step records of all libraries alike, so only the library that takes the least CPU replays them. */
 function withOneLibrary({ stepValues, ...parts } = {}) {
-  for (const name of ["stepRecords", "market", "cleanups"])
+  for (const name of ["stepRecords", "market", "cleanups", "undos"])
     parts[name] = parts[name]?.filter(({ language }) => language === "rust");
   return parts;
 }
@@ -42,10 +41,10 @@ async function copy(from, to) {
 }
 
 describeUnless(!process.env.TEST_MUSTER_STORE_URL && "needs PostgreSQL", "a copy", () => {
-  for (const archive of readdirSync(releases)) {
+  for (const archive of ARCHIVES) {
     for (const kind of ["sqlite", "postgres"]) {
       test(`of ${archive} from ${kind} gives the recorded answers, and its work goes on`, async (t) => {
-        const release = await unpack(path.join(releases, archive));
+        const release = await unpack(archiveOf(archive));
         const recorded = path.join(release.root, kind);
         const from = kind === "sqlite" ? path.join(recorded, "data") : await restored(path.join(recorded, "dump.sql"));
         const target =

@@ -1,7 +1,5 @@
 // How an answer differs from what a release answered.
 
-import { withUuidsInCallIds } from "./corrections.mjs";
-
 /** What changes by itself, with time or because nobody is connected any more. */
 const MOVING = new Set([
   "last_seen_at",
@@ -43,6 +41,8 @@ export function differences(then, now, at = "") {
 }
 
 const UUID = /[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}/g;
+/** The id of a tool call at OpenAI's door has its task's id in base64. */
+const CALL_ID = /(?<="call_)[\w-]{22}(?=_\d+")/g;
 const TIMESTAMP = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
 
 /** A value with fixed tokens for its conversation's name, its times and its ids. Ids that were equal stay equal. */
@@ -52,9 +52,10 @@ export function withFixedTokens(value, conversation) {
     if (!ids.includes(id)) ids.push(id);
     return `<id ${ids.indexOf(id) + 1}>`;
   }
-  const text = withUuidsInCallIds(JSON.stringify(value))
+  const text = JSON.stringify(value)
     .replaceAll(conversation, "<conversation>")
     .replaceAll(UUID, tokenOf)
+    .replaceAll(CALL_ID, tokenOf)
     .replaceAll(TIMESTAMP, "<time>")
     // OpenAI's time is in seconds.
     .replaceAll(/"created":\d+/g, '"created":"<seconds>"');

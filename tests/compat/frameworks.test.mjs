@@ -2,24 +2,20 @@
 // the frameworks takes seconds.
 
 import assert from "node:assert/strict";
-import { readdirSync } from "node:fs";
-import path from "node:path";
 import { test } from "node:test";
+import { ARCHIVES, archiveOf } from "./archives.mjs";
 import { todaysLibraries } from "./libraries.mjs";
 import { open, unpack } from "./store.mjs";
 import { continueFrameworks } from "./story/frameworks.mjs";
 
-const RELEASES = path.join(import.meta.dirname, "releases");
 /** These archives have no conversations of framework modules. */
-const WITHOUT_FRAMEWORKS = ["8cc93a5", "92300d0", "d5bd1ff"];
-const names = readdirSync(RELEASES)
-  .map((archive) => path.basename(archive, ".tar.gz"))
-  .filter((name) => !WITHOUT_FRAMEWORKS.includes(name));
+const WITHOUT_FRAMEWORKS = ["8cc93a5", "92300d0", "d5bd1ff", "339bff3-unfinalized"];
+const names = ARCHIVES.filter((name) => !WITHOUT_FRAMEWORKS.includes(name));
 assert.ok(names.length > 0);
 
 for (const name of names) {
   test(`agents of the release ${name} keep their memory, and repeat no request or tool call`, async (t) => {
-    const release = await unpack(path.join(RELEASES, `${name}.tar.gz`));
+    const release = await unpack(archiveOf(name));
     const { server, unfinished } = await open(release.root);
     t.after(() => server.end().then(release.remove));
     for (const left of unfinished.frameworks)

@@ -3,28 +3,33 @@
 import { cp, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
-import { fileURLToPath } from "node:url";
 import { Server } from "../harness/server.mjs";
 import { query } from "../harness/stored.mjs";
+import { archiveOf } from "./archives.mjs";
 import { keepLibrary, librariesOf } from "./libraries.mjs";
-import { run } from "./store.mjs";
+import { copyOfStore, run, unpack } from "./store.mjs";
 import { ask } from "./story/ask.mjs";
 import { tell } from "./story/index.mjs";
 import { assertPacked, killWithTails } from "./story/packed-streams.mjs";
 import { surface } from "./surface.mjs";
 
-const [checkout, name] = process.argv.slice(2);
+/** What a release adds to a store that it has upgraded. The other parts are slow, or need what an upgrade may leave off. */
+const PARTS_AFTER_UPGRADE =
+  "packedStreams stepValues cleanups rules usage schedules events files first conversations waits parked".split(" ");
+
+const [checkout, name, upgradedFrom] = process.argv.slice(2);
 const libraries = librariesOf(checkout);
-const releases = path.join(path.dirname(fileURLToPath(import.meta.url)), "releases");
 const folder = await mkdtemp(path.join(os.tmpdir(), "muster-record-"));
 const root = path.join(folder, name);
+const earlier = upgradedFrom && (await unpack(archiveOf(upgradedFrom)));
 
 /** One store's part of the archive. */
 async function record(kind) {
-  const server = await Server.start();
+  const { url, dataDir } = earlier ? await copyOfStore(earlier.root) : {};
+  const server = await Server.start({ dataDir, env: url && { MUSTER_STORE_URL: url } });
   try {
-    const { who, asked, unfinished, close } = await tell(server, libraries);
-    const seen = kind === "sqlite" ? await surface(server, libraries) : undefined;
+    const { who, asked, unfinished, close } = await tell(server, libraries, earlier && PARTS_AFTER_UPGRADE);
+    const seen = kind === "sqlite" && !earlier ? await surface(server, libraries) : undefined;
     const answers = [];
     for (const [as, asking, sent] of asked) {
       const { status, data } = await ask(server, who[as], { path: asking, ...sent });
@@ -58,19 +63,27 @@ async function record(kind) {
   }
 }
 
+/** Keeps what programs and installations of the release were written against. */
+async function keepInterfaces(seen) {
+  await mkdir(path.join(root, "api"));
+  for (const [file, text] of Object.entries(seen)) await writeFile(path.join(root, "api", file), text);
+  await keepLibrary(libraries.typescript, path.join(root, "library"));
+  for (const part of ["deploy/helm", "deploy/kubernetes"])
+    await cp(path.join(checkout, part), path.join(root, part), { recursive: true, dereference: true });
+}
+
 try {
   const postgres = await record("postgres");
   // Without the variable the harness has nodes keep their own store.
   delete process.env.TEST_MUSTER_STORE_URL;
   const { seen, answers } = await record("sqlite");
-  await mkdir(path.join(root, "api"));
-  for (const [file, text] of Object.entries(seen)) await writeFile(path.join(root, "api", file), text);
-  await keepLibrary(libraries.typescript, path.join(root, "library"));
-  const archive = path.join(releases, `${name}.tar.gz`);
+  if (seen) await keepInterfaces(seen);
+  const archive = archiveOf(name);
   await run("tar", ["-czf", archive, "-C", folder, name]);
   console.log(
-    `${path.relative(process.cwd(), archive)}: ${answers.length + postgres.answers.length} answers on two stores, and what it served`,
+    `${path.relative(process.cwd(), archive)}: ${answers.length + postgres.answers.length} answers on two stores`,
   );
 } finally {
   await rm(folder, { recursive: true, force: true });
+  await earlier?.remove();
 }

@@ -7,10 +7,10 @@ import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
 import { Server, freshDatabase } from "../harness/server.mjs";
+import { PREVIOUS_RELEASE } from "./archives.mjs";
 import { clockAt } from "./clock.mjs";
-import { withoutCorrections } from "./corrections.mjs";
 import { differences } from "./differences.mjs";
-import { ask } from "./story/ask.mjs";
+import { ask, isAtDoor } from "./story/ask.mjs";
 
 export const run = promisify(execFile);
 
@@ -26,13 +26,18 @@ export async function unpack(archive) {
 
 const read = async (file) => JSON.parse(await readFile(file, "utf8"));
 
-/** Starts today's binary on what a release stored, in PostgreSQL where the tests have one. */
-export async function open(root) {
-  if (process.env.TEST_MUSTER_STORE_URL)
-    return startOn(path.join(root, "postgres"), { url: await restored(path.join(root, "postgres/dump.sql")) });
+/** A copy of what a release stored, in PostgreSQL where the tests have one: { url } or { dataDir }. */
+export async function copyOfStore(root) {
+  if (process.env.TEST_MUSTER_STORE_URL) return { url: await restored(path.join(root, "postgres/dump.sql")) };
   const dataDir = await mkdtemp(path.join(root, "opened-"));
   await cp(path.join(root, "sqlite/data"), dataDir, { recursive: true });
-  return startOn(path.join(root, "sqlite"), { dataDir });
+  return { dataDir };
+}
+
+/** Starts today's binary on such a copy. */
+export async function open(root) {
+  const store = await copyOfStore(root);
+  return startOn(path.join(root, store.url ? "postgres" : "sqlite"), store);
 }
 
 /** Starts it on a store, with what was recorded in the folder `kind`, and at the time of that recording. */
@@ -45,7 +50,8 @@ export async function startOn(kind, { url, dataDir }) {
   const unfinished = existsSync(left) ? await read(left) : undefined;
   // A worker's socket has to come back within the grace, however long the comparison takes.
   const set = ["drills.enabled=true", "queue.grace_ms=600000"];
-  return { server: await Server.start({ dataDir, env, set }), who, answers, unfinished };
+  const isPrevious = path.basename(path.dirname(kind)) === PREVIOUS_RELEASE;
+  return { server: await Server.start({ dataDir, env, set }), who, answers, unfinished, isPrevious };
 }
 
 export async function restored(dump) {
@@ -58,14 +64,13 @@ export async function restored(dump) {
   return url;
 }
 
-/** Asks everything again that was asked of the release. */
-export async function compare({ server, who, answers }) {
+/** Asks everything again that was asked of the release. A door's events are API, so only the previous release's count. */
+export async function compare({ server, who, answers, isPrevious }) {
   const wrong = [];
   for (const { as, status, data, ...request } of answers) {
     const answer = await ask(server, who[as], request);
-    const [then, now] = [data, answer.data].map((one) => withoutCorrections(request.path, one));
-    if (answer.status === status) wrong.push(...differences(then, now, request.path));
-    else wrong.push(`${request.path}: ${status} is now ${answer.status}`);
+    if (answer.status !== status) wrong.push(`${request.path}: ${status} is now ${answer.status}`);
+    else if (isPrevious || !isAtDoor(request.path)) wrong.push(...differences(data, answer.data, request.path));
   }
   return wrong;
 }

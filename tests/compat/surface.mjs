@@ -1,5 +1,5 @@
 // What programs are written against: routes, events, errors, settings, commands, metrics, tools and the libraries'
-// exports. Each release keeps all that an earlier one had.
+// exports.
 
 import { muster } from "../harness/cli.mjs";
 import { Session } from "../harness/mcp.mjs";
@@ -224,3 +224,15 @@ const KINDS = {
 
 /** All that programs written against `then` miss in `now`, a line each. */
 export const lost = (then, now) => Object.entries(then).flatMap(([file, text]) => KINDS[file](text, now[file]));
+
+/** Compares what `lost` has found with the patterns of breaks.mjs. Returns the findings and patterns that have no match. */
+export function matchBreaks(findings, patterns) {
+  function matches(pattern, finding) {
+    const escaped = pattern.replaceAll(/[\\^$.+?()[\]{}|]/g, "\\$&");
+    return new RegExp(`^${escaped.replaceAll("*", ".*")}$`).test(finding);
+  }
+  return {
+    unlisted: findings.filter((finding) => !patterns.some((pattern) => matches(pattern, finding))),
+    stale: patterns.filter((pattern) => !findings.some((finding) => matches(pattern, finding))),
+  };
+}

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { differences, withFixedTokens } from "./differences.mjs";
-import { lost } from "./surface.mjs";
+import { lost, matchBreaks } from "./surface.mjs";
 
 const text = { type: "string" };
 const answer = (schema) => ({ content: { "application/json": { schema } } });
@@ -133,6 +133,15 @@ test("what is new breaks nothing", () => {
     now["cli.txt"] += "== backup\nUsage: muster backup <FILE>\n";
   };
   assert.deepEqual(after(more), []);
+});
+
+test("a break covers only the findings that it spells out, and is stale without one", () => {
+  const findings = ["GET /tasks/{id} has no a[].b any more", "command run is gone", "command run all is gone"];
+  const patterns = ["* /tasks/{id} has no a[].b any more", "command run is gone", "command r.n all is gone", "command"];
+  assert.deepEqual(matchBreaks(findings, patterns), {
+    unlisted: ["command run all is gone"],
+    stale: ["command r.n all is gone", "command"],
+  });
 });
 
 test("answers are compared field by field", () => {

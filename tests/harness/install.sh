@@ -42,7 +42,7 @@ install_clients_and_tools() {
   if wants hosted cluster examples browsers scale faults; then install_npm tests/projects; fi
   if wants lint browsers; then install_npm examples/{assistant,use-chat}; fi
   if wants browsers; then install_npm tests/front-ends; fi
-  if wants_clients || wants lint packages browsers; then install_python library requirements-library.txt; fi
+  if wants_clients || wants lint packages deploy browsers; then install_python library requirements-library.txt; fi
   if wants_clients || wants packages; then install_python current requirements.txt; fi
   if wants protocols; then install_python mcp-1 requirements-mcp-1.txt; fi
   if wants clients cluster examples; then install_python realtime requirements-realtime.txt; fi
@@ -85,7 +85,7 @@ missing_packages() {
     python3 -c "import ensurepip" 2>/dev/null || echo python3-venv
   fi
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
-  if wants clients postgres examples faults; then package_of+=([faketime]=faketime); fi
+  if wants clients postgres operations examples faults; then package_of+=([faketime]=faketime); fi
   if wants postgres failover; then package_of+=([pgbouncer]=pgbouncer); fi
   if wants_browser && ! command -v chromium >/dev/null; then
     package_of+=([chromium-headless-shell]=chromium-headless-shell)

@@ -28,7 +28,7 @@ files_of() {
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas,restore}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/{tasks/{cleanups,undos,retries,named-workers},operations/{rollback,failing-store}}.test.mjs
-      lines postgres:tests/compat/{releases,copy}.test.mjs
+      lines postgres:tests/compat/{previous-store,earlier-stores,copy}.test.mjs
       lines postgres:tests/{console/{admin-api,deals,map-api,tasks},rest/null-characters,hosted/durable,money/{recovery,strangers,invitations}}.test.mjs
       lines tests/{store/{postgres-providers,round-trips,separate-migration},queues/query-plans,tasks/statement-count}.test.mjs
       ;;
@@ -42,6 +42,7 @@ files_of() {
       ;;
     operations)
       lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster failover browsers scale
+      lines tests/compat/earlier-stores.test.mjs
       lines tests/{files/{bucket,bucket-client},commands/{fleet,doctor-and-bench,spellings,watch}}.test.mjs
       ;;
     examples)
@@ -69,6 +70,7 @@ files_of() {
       lines tests/chaos/*.test.mjs | not_in failover
       lines tests/libraries/lost-commits.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
       lines tests/libraries/{outages,kills,network,older-values,{fleet,long-running}-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
+      lines tests/compat/upgrade.test.mjs
       lines tests/scenarios/*.test.mjs tests/libraries/saga-{python,typescript,rust}.test.mjs
       ;;
   esac

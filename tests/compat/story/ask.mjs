@@ -3,7 +3,7 @@
 import { credentialOf } from "../../harness/rest.mjs";
 import { PATIENCE_MS } from "../../harness/server.mjs";
 
-const DOOR = /^\/(ai-sdk|ag-ui|a2a|openai|mcp)\//;
+export const isAtDoor = (path) => /^\/(ai-sdk|ag-ui|a2a|openai|mcp)\//.test(path);
 
 /** OpenAI ends a stream with an event that is not JSON. */
 const parsed = (text) => (text === "[DONE]" ? text : JSON.parse(text));
@@ -33,7 +33,7 @@ export async function openAtDoor(server, { key, token = key }, { path, body, hea
 /** Gives { status, data }. A path is below /api/v1 unless it is a door's or begins with /v1, which have no envelope. */
 export async function ask(server, who, request) {
   const { path } = request;
-  if (DOOR.test(path)) return (await openAtDoor(server, who, request)).whole;
+  if (isAtDoor(path)) return (await openAtDoor(server, who, request)).whole;
   if (!path.startsWith("/v1/")) return server.request("GET", `/api/v1${path}`, credentialOf(who));
   const { status, body } = await server.request("GET", path, { token: who.key });
   return { status, data: body };

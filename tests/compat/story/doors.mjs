@@ -3,7 +3,6 @@
 import assert from "node:assert/strict";
 import { STEP } from "../../harness/conversations.mjs";
 import { until } from "../../harness/server.mjs";
-import { withoutCorrections } from "../corrections.mjs";
 import { differences, withFixedTokens } from "../differences.mjs";
 import { ask, openAtDoor } from "./ask.mjs";
 import { CALL, DISCOVERY, DOORS, QUESTION, TARGET } from "./door-requests.mjs";
@@ -107,21 +106,21 @@ export async function fillDoors(server) {
   };
 }
 
-function transcriptDifferences(door, then, now, at) {
-  const comparable = (answer) => ({ ...answer, data: withoutCorrections(`/${door}/`, answer.data) });
-  return differences(then.map(comparable), now.map(comparable), at);
-}
-
-export async function continueDoors(server, { parties: kept, doors }) {
+/** With `comparesEvents`, the doors must also send what the release sent, for its question and for new runs. */
+export async function continueDoors(server, { parties: kept, doors }, comparesEvents) {
   const parties = Parties.on(server, kept);
   const wrong = [];
   for (const [name, { transcripts, waiting }] of Object.entries(doors)) {
     const door = DOORS[name];
-    const resumed = transcriptOf(await resume(parties, door, waiting));
-    wrong.push(...transcriptDifferences(name, transcripts.completed, resumed, `${name}, the release's question`));
+    const resumed = await resume(parties, door, waiting);
+    await parties.completed({ id: waiting.task });
+    assert.match(JSON.stringify(resumed.answers), /It is done\./, `${name} sends the rest of the answer`);
+    if (!comparesEvents) continue;
+
+    wrong.push(...differences(transcripts.completed, transcriptOf(resumed), `${name}, the release's question`));
     const today = await runScripts(parties, door, `today-${name}`);
     for (const [run, then] of Object.entries(transcripts))
-      wrong.push(...transcriptDifferences(name, then, today.transcripts[run], `${name}.${run}`));
+      wrong.push(...differences(then, today.transcripts[run], `${name}.${run}`));
   }
   assert.deepEqual(wrong, []);
 }

@@ -13,50 +13,58 @@ import { continueFiles, fillFiles } from "./files.mjs";
 import { fillFrameworks } from "./frameworks.mjs";
 import { continueHosted, fillHosted } from "./hosted.mjs";
 import { continueMarket, fillMarket } from "./market.mjs";
-import { continuePackedStreams, fillPackedStreams, packChunks } from "./packed-streams.mjs";
+import { continueOrders, fillOrders } from "./orders.mjs";
+import { continuePackedStreams, fillPackedStreams } from "./packed-streams.mjs";
 import { continueParked, fillParked } from "./parked.mjs";
 import { continueQueues, fillQueues } from "./queues.mjs";
+import { continueRefunds, fillRefunds } from "./refunds.mjs";
 import { continueRules, fillRules } from "./rules.mjs";
 import { continueSchedules, fillSchedules } from "./schedules.mjs";
+import { continueStaff, fillStaff } from "./staff.mjs";
 import { continueStepRecords, fillStepRecords } from "./step-records.mjs";
 import { continueStepValues, fillStepValues } from "./step-values.mjs";
 import { continueStickyWorkers, fillStickyWorkers } from "./sticky-workers.mjs";
+import { continueUndos, fillUndos } from "./undos.mjs";
 import { continueUsage, fillUsage } from "./usage.mjs";
 import { continueWaits, fillWaits } from "./waits.mjs";
 
 /**
  * Fills a node, with the help of `libraries`. Gives who can ask (`{ name: { id, key } }` or `{ name: { token } }`), what
  * each is to ask (`[[name, path, { body, headers }?]]`), what is left `unfinished`, and `close` for the connections that
- * are to stay open until the node is killed.
+ * are to stay open until the node is killed. `only` names the parts to tell, if not all.
  */
-export async function tell(server, libraries) {
+export async function tell(server, libraries, only) {
   const open = [];
-  const packedStreams = await fillPackedStreams(server);
-  await packChunks(server);
-  const parts = {
-    packedStreams,
+  const fills = {
+    packedStreams: () => fillPackedStreams(server),
     // These take the longest, so they come before the parts whose leases and tokens expire.
-    frameworks: await fillFrameworks(server, libraries),
-    stepRecords: await fillStepRecords(server, libraries),
-    stepValues: await fillStepValues(server, libraries),
-    cleanups: await fillCleanups(server, libraries),
-    market: await fillMarket(server, libraries),
-    stickyWorkers: await fillStickyWorkers(server),
-    rules: await fillRules(server),
-    usage: await fillUsage(server),
-    schedules: await fillSchedules(server),
-    events: await fillEvents(server),
-    files: await fillFiles(server),
-    first: await fillFirst(server),
-    queues: await fillQueues(server, open),
-    apps: await fillApps(server),
-    hosted: await fillHosted(server, libraries.typescript),
-    conversations: await fillConversations(server),
-    endUsers: await fillEndUsers(server),
-    doors: await fillDoors(server),
-    waits: await fillWaits(server),
-    parked: await fillParked(server, libraries),
+    frameworks: () => fillFrameworks(server, libraries),
+    stepRecords: () => fillStepRecords(server, libraries),
+    stepValues: () => fillStepValues(server, libraries),
+    cleanups: () => fillCleanups(server, libraries),
+    undos: () => fillUndos(server, libraries),
+    market: () => fillMarket(server, libraries),
+    stickyWorkers: () => fillStickyWorkers(server),
+    rules: () => fillRules(server),
+    usage: () => fillUsage(server),
+    schedules: () => fillSchedules(server),
+    events: () => fillEvents(server),
+    files: () => fillFiles(server),
+    first: () => fillFirst(server),
+    refunds: () => fillRefunds(server),
+    staff: () => fillStaff(server),
+    orders: () => fillOrders(server),
+    queues: () => fillQueues(server, open),
+    apps: () => fillApps(server),
+    hosted: () => fillHosted(server, libraries.typescript),
+    conversations: () => fillConversations(server),
+    endUsers: () => fillEndUsers(server),
+    doors: () => fillDoors(server),
+    waits: () => fillWaits(server),
+    parked: () => fillParked(server, libraries),
   };
+  const parts = {};
+  for (const [name, fill] of Object.entries(fills)) if (!only || only.includes(name)) parts[name] = await fill();
   return {
     who: Object.assign({}, ...Object.values(parts).map(({ who }) => who)),
     asked: Object.values(parts).flatMap(({ asked = [] }) => asked),
@@ -78,18 +86,25 @@ export async function tellBriefly(server) {
  * today's. `keptLibrary` is the folder of the release's TypeScript library, if that is to host its instance too.
  * The frameworks are slow to import, so ../frameworks.test.mjs continues their part.
  */
-export async function finish(t, { server, who, unfinished = {} }, libraries, keptLibrary) {
+export async function finish(t, { server, who, unfinished = {}, isPrevious }, libraries, keptLibrary) {
   const steps = {
     queues: ["queued tasks go on", (left) => continueQueues(server, who, left)],
     apps: ["an app's keys, history, group and questions go on", (left) => continueApps(server, who, left)],
     packedStreams: ["packed streams have all chunks and their keys", (left) => continuePackedStreams(server, left)],
     conversations: ["conversations branch, and free their held turn", (left) => continueConversations(server, left)],
     endUsers: ["end users' tokens reach what they own, and no more", (left) => continueEndUsers(server, left)],
-    doors: ["the doors answer scripted runs as they did", (left) => continueDoors(server, left)],
+    doors: ["each door takes the answer to its question", (left) => continueDoors(server, left, isPrevious)],
     rules: ["rules still hold their tasks, and free them when there is room", (left) => continueRules(server, left)],
     usage: ["usage counts on, and spent budgets can be raised", (left) => continueUsage(server, left)],
     events: ["events are kept, and callback URLs still deliver", (left) => continueEvents(server, left)],
     files: ["files keep their bytes, readers and signed addresses", (left) => continueFiles(server, left)],
+    orders: ["direct tasks and a hiring are finished and paid", (left) => continueOrders(server, left)],
+    refunds: ["refunds keep their keys, and disputes are closed", (left) => continueRefunds(server, left)],
+    staff: ["staff tokens keep their roles", (left) => continueStaff(server, left)],
+    undos: [
+      "each library undoes its steps, and catches its errors again",
+      (left) => continueUndos(server, left, libraries),
+    ],
     stepValues: [
       "recorded values and errors keep their classes",
       (left) => continueStepValues(server, left, libraries),

@@ -28,17 +28,15 @@ export async function fillPackedStreams(server) {
   await emit(parties, ended, 1, PACKED_COUNT);
   await parties.end({ task: ended }, "complete");
   await emit(parties, resumed, 1, PACKED_COUNT);
+
+  // A node moves chunks out of its journal when it stops.
+  await server.stop();
+  await server.startAgain();
   return {
     who: { dictationClient: parties.kept.client },
     asked: [["dictationClient", `/tasks/${ended.id}/stream?after=0`]],
     unfinished: { parties: parties.kept, ended, resumed, young },
   };
-}
-
-/** Has a node move the chunks so far out of its journal, which it does when it stops. */
-export async function packChunks(server) {
-  await server.stop();
-  await server.startAgain();
 }
 
 /** Kills a node just after chunks of two streams went to its journal. */

@@ -1,0 +1,6 @@
+// The previous release's store, against today's binary and libraries.
+
+import { PREVIOUS_RELEASE } from "./archives.mjs";
+import { testReopening } from "./reopening.mjs";
+
+testReopening(PREVIOUS_RELEASE);
