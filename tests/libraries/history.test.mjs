@@ -18,9 +18,12 @@ import { Program, PYTHON } from "./lib/project.mjs";
 const RUST_PROGRAMS = process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples");
 const LISTS = ["openai", "anthropic", "aiSdk"];
 const MADE_UP = conversations(sized(100, 300));
-const WITH_FILES = FILES.map(([media_type, url, forms]) => ({
+const WITH_FILES = FILES.map(([media_type, url, forms, charset]) => ({
   title: `${media_type} at ${url}`,
-  turns: [turn([{ type: "file", media_type, url, name: "a" }], [{ type: "text", text: "I see." }]), turn("Thanks")],
+  turns: [
+    turn([{ type: "file", media_type, url, charset, name: "a" }], [{ type: "text", text: "I see." }]),
+    turn("Thanks"),
+  ],
   forms,
 }));
 const ALL = [...EXAMPLES, ...WITH_FILES, ...MADE_UP];

@@ -62,7 +62,8 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
     test(`${language}: a worker reads .env and a callback's JSON as Windows saves them`, async (t) => {
       const project = await open(t, language);
       const lines = Object.entries(project.env).map(([name, value]) => `export ${name} = ${value} pasted # remark`);
-      await writeFile(project.home.file(".env"), [...lines, 'MUSTER_WORKER_NAME="Büro #2"'].join("\r\n"), "latin1");
+      lines.push('MUSTER_WORKER_NAME="Büro #2"');
+      await writeFile(project.home.file(".env"), `\ufeff${lines.join("\r\n")}`);
       await project.worker();
       const task = await project.submit([["url", "paid"], ...CALLBACKS.map(() => ["callback", "paid"])]);
       const url = await until("the callback's URL", () => project.notes(task)[0]);

@@ -689,6 +689,7 @@ describe("the OpenAPI document", () => {
     const of = { ...as(client), id: file.id };
     await v1("GET /files/{id}", of);
     await v1("GET /files/{id}/metadata", of);
+    await v1("GET /files/{id}/charset", of);
     const { url } = await v1("POST /files/{id}/url", { ...of, body: { expires_in_ms: 60_000 } });
     await v1("GET /files/{id}/content", { id: file.id, query: new URL(url).searchParams });
     await v1("GET /tasks/{id}/files", { ...of, id: (await server.task(client, provider, file)).id });

@@ -8,6 +8,7 @@
 //! # Layout
 //! * `upload` writes a file.
 //! * `inline` turns stored files back into the `data:` URLs that clients sent.
+//! * `charsets` states the encodings of text files.
 //! * [`attaching`] attaches files to tasks.
 //! * [`holding`] keeps the files that other documents mention, such as events and step results.
 //! * `older_references` adds the holds that an older release did not store.
@@ -29,6 +30,7 @@
 //! A *turn* is the task that answers one message of a conversation.
 
 pub mod attaching;
+mod charsets;
 mod deletion;
 pub mod holding;
 mod inline;

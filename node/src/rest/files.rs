@@ -22,6 +22,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::common::extract::{Body, Id, Params, State};
 use super::common::party::AccountOrEndUser;
 use super::common::views::{Envelope, ErrorResponses};
+use crate::admission::ResponseMemoryPermit;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::body::{declares_compression, media_type};
@@ -187,6 +188,55 @@ pub async fn show_file(
         view.external_client = file.external_client;
     }
     ApiResponse::ok(&view)
+}
+
+/// The query parameters for reading a file's charset.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct CharsetParams {
+    /// The task that the calling worker is running. This limits access as it does for a download.
+    #[param(value_type = Option<TaskId>)]
+    task_id: Option<TaskId>,
+    /// The media type of the `file` part that refers to the file. Its `charset` parameter wins over that of the upload.
+    media_type: Option<String>,
+}
+
+/// The encoding of a stored file.
+#[derive(Serialize, ToSchema)]
+pub struct FileCharset {
+    /// The encoding's name in the WHATWG Encoding Standard, in lower case. Omitted for UTF-8 and for a binary file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    charset: Option<String>,
+}
+
+/// Returns the encoding of a text file.
+///
+/// The server reads the file at least up to its first non-ASCII byte.
+#[utoipa::path(get, path = "/api/v1/files/{id}/charset", params(("id" = FileId, Path, description = "The file."), CharsetParams),
+    responses((status = 200, body = Envelope<FileCharset>), ErrorResponses))]
+pub async fn show_file_charset(
+    app: State,
+    caller: AccountOrEndUser,
+    Id(id): Id<FileId>,
+    Params(query): Params<CharsetParams>,
+) -> ApiResult {
+    let file = app
+        .core
+        .tasks
+        .files
+        .load_readable(caller.requester(), id, query.task_id)
+        .await?;
+
+    // The search holds one piece, and a copy of at most two.
+    let memory_permit = ResponseMemoryPermit::default();
+    let held_bytes = 3 * file.size.min(file.piece_bytes.into()) as usize;
+    app.admission
+        .reserve_response_memory(caller.principal().tenant, held_bytes, &memory_permit)
+        .await;
+
+    let part_type = query.media_type.unwrap_or_default();
+    let charset = Box::pin(app.core.files.charset(&file, &part_type)).await?;
+    ApiResponse::ok(&FileCharset { charset })
 }
 
 /// The result of deleting a file.

@@ -388,6 +388,13 @@ fn file_routes(routes: Routes) -> Routes {
                 ..without_keys
             },
         )
+        .endpoint_with(
+            endpoints!(files::show_file_charset),
+            RouteOptions {
+                duration: RequestDuration::ShortWithoutPermit,
+                ..without_keys
+            },
+        )
         .endpoint_with(endpoints!(files::download_signed_file), RouteOptions::PLAIN)
         .endpoint(endpoints!(files::show_file))
         .endpoint(endpoints!(files::sign_file_url))

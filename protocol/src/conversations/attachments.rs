@@ -8,7 +8,9 @@ use memchr::memmem;
 use serde::Deserialize;
 
 use super::request::TurnMessage;
+use super::view::TurnView;
 use crate::base::json::Json;
+use crate::files::text::InlineText;
 use crate::streams::part::{PartKind, StreamPart};
 
 /// The format in which to return stored files that were sent inline.
@@ -68,5 +70,40 @@ impl Attachments {
             .as_ref()
             .map(Json::from_value)
             .or(context.take());
+    }
+}
+
+/// Returns whether the turn's message, context or output has a `file` part.
+#[must_use]
+pub fn has_files(turn: &TurnView) -> bool {
+    [&turn.message, &turn.context, &turn.parts]
+        .into_iter()
+        .any(|document| if_contains_files(document.as_ref()).is_some())
+}
+
+/// Sets `charset` on each inline file of the turn that is text in another encoding than UTF-8, and
+/// removes that field from the turn's other files.
+pub fn state_charsets(turn: &mut TurnView) {
+    let mut attachments = Attachments::parse(turn.message.as_ref(), turn.context.as_ref());
+    for part in attachments.file_parts() {
+        state_charset(part);
+    }
+    attachments.write_to(&mut turn.message, &mut turn.context);
+
+    let output = if_contains_files(turn.parts.as_ref());
+    if let Some(mut parts) = output.and_then(|parts| parts.parse::<Vec<StreamPart>>().ok()) {
+        for part in parts.iter_mut().filter(|part| part.kind == PartKind::File) {
+            state_charset(part);
+        }
+        turn.parts = Some(Json::from_value(&parts));
+    }
+}
+
+fn state_charset(part: &mut StreamPart) {
+    let url = part.string("url").unwrap_or_default();
+    let media_type = part.string("media_type").unwrap_or_default();
+    match InlineText::parse(&url, &media_type).and_then(|text| text.charset()) {
+        Some(charset) => part.set("charset", &charset),
+        None => part.remove("charset"),
     }
 }

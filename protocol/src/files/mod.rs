@@ -7,7 +7,7 @@
 //!   SQLite databases.
 //! * [`signed_urls`] creates download URLs that need no credential.
 //! * [`data_urls`] decodes files that are sent inline, and [`extraction`] removes them from a
-//!   request while it arrives.
+//!   request while it arrives. [`text`] reads them as text.
 //! * [`download`] parses byte ranges, and builds headers that keep browsers from running a file.
 //! * [`bucket_mark`] detects that two databases share a bucket.
 
@@ -22,3 +22,4 @@ pub mod signed_urls;
 pub mod split_references;
 #[cfg(test)]
 mod tests;
+pub mod text;

@@ -529,6 +529,7 @@ export const REQUESTS = {
   "POST /files": () => ({ query: OF_ADA, body: {} }),
   "GET /files/{id}": async (cast) => ({ in: await cast.heldFile() }),
   "GET /files/{id}/metadata": async (cast) => ({ in: await cast.heldFile() }),
+  "GET /files/{id}/charset": async (cast) => ({ in: await cast.heldFile() }),
   "POST /files/{id}/url": async (cast) => ({ in: await cast.heldFile(), body: {} }),
   "GET /files/{id}/content": async (cast) => {
     const file = await cast.file();

@@ -70,6 +70,7 @@ export const OTHER_WAYS = {
   },
   "GET /files/{id}": file("GET", ""),
   "GET /files/{id}/metadata": file("GET", "/metadata"),
+  "GET /files/{id}/charset": file("GET", "/charset"),
   "POST /files/{id}/url": file("POST", "/url", {}),
   "DELETE /files/{id}": file("DELETE", ""),
   "task:{task_id} at /socket": topic("task", "/socket", (agent) => agent),

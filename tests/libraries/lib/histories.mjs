@@ -17,9 +17,12 @@ const SVG = "<svg/>";
 const everywhere = (form) => ({ openai: form, anthropic: form, aiSdk: form });
 const NOTE = everywhere("note");
 const text = (content) => everywhere({ text: content });
-const file = (type, bytes, forms) => [type, inline(type, bytes), forms];
+const file = (type, bytes, forms, charset) => [type, inline(type, bytes), forms, charset];
 
-/** A declared type, a URL, and what each list has in a later turn: a file of some type, a text or a note. */
+/**
+ * A declared type, a URL, what each list has in a later turn (a file of some type, a text or a note), and the charset
+ * that the server states.
+ */
 export const FILES = [
   file("image/png", PNG, everywhere("image/png")),
   file("IMAGE/PNG; name=a", PNG, everywhere("image/png")),
@@ -38,15 +41,18 @@ export const FILES = [
   file("application/octet-stream", PDF, everywhere("application/pdf")),
   file("text/plain", "buy milk", text("buy milk")),
   file("Text/CSV; charset=UTF-8", "\xef\xbb\xbfcaf\xc3\xa9;1\r\n", text("café;1\r\n")),
-  file("text/plain;charset=ISO-8859-1", "caf\xe9", text("café")),
-  file("application/vnd.ms-excel", "caf\xe9;1", text("café;1")),
-  file("text/plain", "\xff\xfeh\0\xe9\0", text("hé")),
-  file("text/plain", "\xfe\xff\0h\0\xe9", text("hé")),
-  ...encodings.map((row) => file(row.media_type, Buffer.from(row.hex, "hex"), row.text ? text(row.text) : NOTE)),
-  file("text/plain", "\x80\x81", text("€\x81")),
-  file("text/plain; charset=shift_jis", "\x87\x40", text("①")),
+  file("text/plain;charset=ISO-8859-1", "caf\xe9", text("café"), "windows-1252"),
+  file("application/vnd.ms-excel", "caf\xe9;1", text("café;1"), "windows-1252"),
+  file("text/plain", "\xff\xfeh\0\xe9\0", text("hé"), "utf-16le"),
+  file("text/plain", "\xfe\xff\0h\0\xe9", text("hé"), "utf-16be"),
+  ...encodings.map((row) =>
+    file(row.media_type, Buffer.from(row.hex, "hex"), row.text ? text(row.text) : NOTE, row.charset),
+  ),
+  file("text/plain; charset=windows-1252", "caf\xe9", text("caf\ufffd")),
+  file("text/plain", "caf\xe9", NOTE, "no-such-charset"),
+  file("text/plain; charset=shift_jis", "\x87\x40", text("①"), "shift_jis"),
   file("text/plain; charset=unicode_escape", "a\\n", text("a\\n")),
-  ["text/plain", inline("text/plain;charset=koi8-r", "\xc4\xc1"), text("да")],
+  ["text/plain", inline("text/plain;charset=koi8-r", "\xc4\xc1"), text("да"), "koi8-r"],
   file("text/plain", "", NOTE),
   file("application/json", '{"a":1}', text('{"a":1}')),
   file("", "# Notes", text("# Notes")),
@@ -125,9 +131,9 @@ class Conversation {
   }
 
   #file() {
-    const [media_type, url] = this.#dice.pick(this.#files);
+    const [media_type, url, , charset] = this.#dice.pick(this.#files);
     this.files += 1;
-    return { type: "file", media_type, url, ...(this.#dice.below(2) && { name: "a b" }) };
+    return { type: "file", media_type, url, charset, ...(this.#dice.below(2) && { name: "a b" }) };
   }
 
   #question() {

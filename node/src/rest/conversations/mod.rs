@@ -21,8 +21,8 @@ use http::header::HeaderMap;
 use muster_actors::conversations::HistoryPageParams;
 use muster_actors::conversations::listing::ListRequest;
 use muster_actors::erasure::log_remaining_copies;
-use muster_actors::ports::store::PageRequest;
 use muster_actors::ports::store::erasure::IdentifyingRecord;
+use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -274,6 +274,8 @@ pub struct TurnsParams {
     /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
+    /// If true, a `file` part with a `data:` URL has a `charset` if the file is text in another encoding than UTF-8.
+    charsets: Option<bool>,
 }
 
 fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> {
@@ -281,6 +283,24 @@ fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> 
         limit: params.limit.unwrap_or(HistoryPageParams::DEFAULT_LIMIT),
         ..params.to_page_request(app)?
     })
+}
+
+/// Responds with a page of turns, whose files have the requested form.
+async fn turns_response(
+    app: &App,
+    page: ResultPage<TurnView>,
+    files: Option<InlineFileFormat>,
+    charsets: Option<bool>,
+) -> ApiResult {
+    let mut page = app
+        .core
+        .conversations
+        .format_files(page, files.unwrap_or_default())
+        .await?;
+    if charsets == Some(true) {
+        page.items = app.core.files.with_charsets(page.items).await?;
+    }
+    ApiResponse::page(&page, Json::from_value)
 }
 
 /// Returns the latest turns of the conversation's current branch, oldest first.
@@ -307,12 +327,7 @@ pub async fn turns(
         .conversations
         .history(caller.requester(), id, params.task_id, page)
         .await?;
-    let page = app
-        .core
-        .conversations
-        .format_files(page, params.files.unwrap_or_default())
-        .await?;
-    ApiResponse::page(&page, Json::from_value)
+    turns_response(&app, page, params.files, params.charsets).await
 }
 
 /// The query parameters that select turns from a task's history.
@@ -334,6 +349,8 @@ pub struct WindowParams {
     /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
+    /// If true, a `file` part with a `data:` URL has a `charset` if the file is text in another encoding than UTF-8.
+    charsets: Option<bool>,
 }
 
 /// Returns the turns up to a task, oldest first.
@@ -355,6 +372,7 @@ pub async fn history(
         limit,
         cursor,
         files,
+        charsets,
     }): Params<WindowParams>,
 ) -> ApiResult {
     let window = HistoryWindow { after, last };
@@ -364,12 +382,7 @@ pub async fn history(
         .conversations
         .history_of_task(caller.requester(), id, window, page)
         .await?;
-    let page = app
-        .core
-        .conversations
-        .format_files(page, files.unwrap_or_default())
-        .await?;
-    ApiResponse::page(&page, Json::from_value)
+    turns_response(&app, page, files, charsets).await
 }
 
 /// A conversation was stopped.

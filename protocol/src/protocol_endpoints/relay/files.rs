@@ -1,11 +1,7 @@
 //! Inspects a file that a user has attached. If a model server would reject the file,
 //! `muster connect` sends the file's text or a placeholder instead.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
-use percent_encoding::percent_decode_str;
-
-use crate::base::charset::decode;
+use crate::files::text::InlineText;
 use crate::protocol_endpoints::history::split_base64_url;
 use crate::streams::part::StreamPart;
 
@@ -62,25 +58,6 @@ impl AttachedFile {
         scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("http")
     }
 
-    /// Decodes the content of a `data:` URL. The base64 may have line breaks, lack padding or use
-    /// the URL-safe alphabet, as A2A's JSON allows.
-    fn content(&self) -> Option<Vec<u8>> {
-        let (header, body) = self.url.strip_prefix("data:")?.split_once(',')?;
-        let bytes = percent_decode_str(body);
-        if !header.ends_with(";base64") {
-            return Some(bytes.collect());
-        }
-
-        let digits = bytes
-            .filter(|byte| !byte.is_ascii_whitespace() && *byte != b'=')
-            .map(|byte| match byte {
-                b'-' => b'+',
-                b'_' => b'/',
-                other => other,
-            });
-        STANDARD_NO_PAD.decode(digits.collect::<Vec<u8>>()).ok()
-    }
-
     /// Returns the file's text, wrapped in a header and a footer, or `None` for a binary file. The
     /// bytes decide whether a file is text, because browsers report the right media type for only a
     /// few text formats.
@@ -90,15 +67,8 @@ impl AttachedFile {
             return None;
         }
 
-        let content = self.content()?;
-        let (url_header, _) = self.url.strip_prefix("data:")?.split_once(',')?;
-        let type_with_charset = if self.full_type.to_ascii_lowercase().contains("charset") {
-            self.full_type.as_str()
-        } else {
-            url_header.trim_end_matches(";base64")
-        };
-        let text = decode(&content, Some(type_with_charset));
-
+        let inline = InlineText::parse(&self.url, &self.full_type)?;
+        let text = inline.decode();
         let is_binary = text
             .bytes()
             .any(|byte| matches!(byte, 0x00..=0x08 | 0x0E..=0x1A));

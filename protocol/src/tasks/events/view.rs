@@ -30,6 +30,10 @@ pub struct TaskEvent {
     /// The body in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub base64: Option<String>,
+    /// The encoding of the body's bytes, if the body is text in another encoding than UTF-8. It is the encoding's name in
+    /// the WHATWG Encoding Standard, in lower case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub charset: Option<String>,
     /// A callback's headers, by their names in lower case.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -51,6 +55,11 @@ fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
     (Some(headers), query)
 }
 
+fn content_type(headers: Option<&Json>) -> Option<String> {
+    let mut headers: BTreeMap<String, String> = headers?.parse().ok()?;
+    headers.remove("content-type")
+}
+
 impl TaskEvent {
     /// Builds the view of an event. A callback's content may contain the worker's secrets, so it is
     /// included only if `may_see_callbacks` is set.
@@ -66,6 +75,11 @@ impl TaskEvent {
         } = event;
         let callback = headers.is_some();
         let is_content_visible = may_see_callbacks || !callback;
+        let charset = if callback && is_content_visible {
+            charset::stated(&body, content_type(headers.as_ref()).as_deref(), true)
+        } else {
+            None
+        };
         let (text, base64) = match String::from_utf8(body) {
             _ if !is_content_visible => (None, None),
             Ok(text) => (Some(text), None),
@@ -85,6 +99,7 @@ impl TaskEvent {
             callback,
             text,
             base64,
+            charset,
             headers,
             query,
         }
@@ -94,12 +109,8 @@ impl TaskEvent {
     /// have been cut off in the middle of a character.
     #[must_use]
     pub fn preview(event: StoredEvent, may_see_callbacks: bool) -> Self {
-        let headers: serde_json::Value = event
-            .headers
-            .as_ref()
-            .and_then(|headers| headers.parse().ok())
-            .unwrap_or_default();
-        let encoding = charset::detect(&event.body, headers["content-type"].as_str(), false);
+        let content_type = content_type(event.headers.as_ref());
+        let encoding = charset::detect(&event.body, content_type.as_deref(), false);
         let body = encoding
             .decode_with_bom_removal(&event.body)
             .0
@@ -107,6 +118,7 @@ impl TaskEvent {
             .into_bytes();
 
         Self {
+            charset: None,
             headers: None,
             query: None,
             ..Self::from_stored(StoredEvent { body, ..event }, may_see_callbacks)
