@@ -60,8 +60,6 @@ describe("the chart agrees with the Kustomize files", () => {
   function withoutToolDetails(key, value) {
     if (key === "app.kubernetes.io/instance" || key === "checksum/settings") return undefined;
     if (key === "configMap") return { name: "muster" };
-    // The chart has no users of releases that need the pods' names.
-    if (key === "uris") return value.filter((uri) => !uri.startsWith("muster://node/muster-"));
     if (key === "env") return Object.fromEntries(value.map((variable) => [variable.name, variable]));
     // Kustomize copies its label to the volume claims.
     if (key === "volumeClaimTemplates") return value.map(({ metadata, spec }) => ({ name: metadata.name, spec }));

@@ -2,11 +2,9 @@
 // security level. No container runs here.
 
 import assert from "node:assert/strict";
-import { cp, mkdir, writeFile } from "node:fs/promises";
-import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { ControlPlane } from "./lib/control-plane.mjs";
-import { deploy, root } from "./lib/files.mjs";
+import { Installation } from "./lib/installation.mjs";
 import { codeBlocks } from "./lib/manual.mjs";
 import { PodStatuses } from "./lib/pod-statuses.mjs";
 
@@ -23,71 +21,24 @@ after(async () => {
   }
 });
 
-/** A user with a namespace and a copy of deploy/. */
-class Installation {
-  static async create(namespace) {
-    const installation = new Installation();
-    installation.namespace = namespace;
-    installation.folder = plane.files.file(namespace);
-    installation.shell = await plane.restrictedNamespace(namespace);
-    await cp(deploy, path.join(installation.folder, "deploy"), { recursive: true, dereference: true });
-    return installation;
-  }
-
-  async run(...scripts) {
-    const variables = { PASSWORD: "password", CLIENT_SECRET: "secret" };
-    const { stderr } = await this.shell(scripts.join("\n"), { cwd: this.folder, variables });
-    assert.doesNotMatch(stderr, /would violate PodSecurity|unknown field/);
-  }
-
-  async write(file, content) {
-    await mkdir(path.dirname(path.join(this.folder, file)), { recursive: true });
-    await writeFile(path.join(this.folder, file), content);
-  }
-
-  get(resource, group = "api/v1") {
-    return plane.request("GET", `/${group}/namespaces/${this.namespace}/${resource}`);
-  }
-
-  statefulSet() {
-    return this.get("statefulsets/muster", "apis/apps/v1");
-  }
-
-  /** Waits until exactly `count` pods are ready and up to date, and returns them. */
-  async rolledOut(count) {
-    const isDone = async () => {
-      const { metadata, status } = await this.statefulSet();
-      const counts = [status.replicas, status.readyReplicas, status.updatedReplicas];
-      return status.observedGeneration === metadata.generation && counts.every((actual) => actual === count);
-    };
-    try {
-      await plane.until(`${count} pods are ready`, isDone);
-    } catch (error) {
-      const events = (await this.get("events")).items.map(({ message }) => message);
-      const missing = JSON.stringify([...statuses.missing]);
-      throw new Error(`${error.message}\n${events.join("\n")}\nThe pods lack: ${missing}`, { cause: error });
-    }
-    return (await this.get("pods?labelSelector=app.kubernetes.io/name=muster")).items;
-  }
-
-  /** Runs a command that must not change the number of pods, and returns the pods after their rollout. */
-  async runKeepingSize(count, script) {
-    await this.run(script);
-    assert.equal((await this.statefulSet()).spec.replicas, count);
-    return this.rolledOut(count);
-  }
-}
-
+const newUser = (namespace) => Installation.create({ plane, kubelet: statuses }, namespace);
 const imagesOf = (pods) => [...new Set(pods.map(({ spec }) => spec.containers[0].image))];
 const uidsOf = (pods) => pods.map(({ metadata }) => metadata.uid);
 
+/** Takes the steps of an upgrade that stops all nodes, with `upgrade` as the step in the middle. */
+async function upgradeStopped(user, upgrade) {
+  const [stop, , , start] = await codeBlocks("Upgrading in Kubernetes", "sh");
+  const assertNoPods = 'test -z "$(kubectl get pods --selector app.kubernetes.io/name=muster --output name)"';
+  await user.run(stop, assertNoPods, upgrade, start);
+}
+
 test("the namespaces reject a pod that is not restricted", async () => {
-  const user = await Installation.create("unrestricted");
+  const user = await newUser("unrestricted");
   await assert.rejects(user.run("kubectl run plain --image muster"), { stderr: /violates PodSecurity "restricted/ });
 });
 
 test("the chart installs and upgrades one node, and keeps its volume for the move to a cluster", async () => {
-  const user = await Installation.create("single");
+  const user = await newUser("single");
   const [operatorSecret, clusterSecrets] = await codeBlocks("Secrets", "sh");
   const [install] = await codeBlocks("Helm", "sh");
   await user.run(operatorSecret, install);
@@ -95,8 +46,8 @@ test("the chart installs and upgrades one node, and keeps its volume for the mov
   const claim = await user.get("persistentvolumeclaims/data-muster-0");
 
   const upgrade = "helm upgrade muster deploy/helm/muster --reuse-values";
-  const pods = await user.runKeepingSize(1, `${upgrade} --set image.tag=0.2.0`);
-  assert.deepEqual(imagesOf(pods), ["registry.example/muster:0.2.0"]);
+  const pods = await user.runKeepingSize(1, `${upgrade} --set image.tag=build-2`);
+  assert.deepEqual(imagesOf(pods), ["registry.example/muster:build-2"]);
 
   await user.run("kubectl scale statefulset muster --replicas 2");
   await user.rolledOut(2);
@@ -125,7 +76,7 @@ describe("a cluster from the chart", () => {
   const startedPods = () => statuses.started.filter(({ metadata }) => metadata.namespace === user.namespace);
 
   before(async () => {
-    user = await Installation.create("chart");
+    user = await newUser("chart");
     const files = { Helm: "values.yaml", "Migrating in a Job": "job.yaml", "Staff sign-in": "oidc.yaml" };
     for (const [heading, file] of Object.entries(files)) await user.write(file, (await codeBlocks(heading, "yaml"))[0]);
     for (const heading of ["Secrets", "Migrating in a Job", "Staff sign-in"]) {
@@ -154,8 +105,8 @@ describe("a cluster from the chart", () => {
   });
 
   test("a new image and a rollback keep the size", async () => {
-    const upgraded = await user.runKeepingSize(5, `${UPGRADE} --set image.tag=0.2.0`);
-    assert.deepEqual(imagesOf(upgraded), ["registry.example/muster:0.2.0"]);
+    const upgraded = await user.runKeepingSize(5, `${UPGRADE} --set image.tag=build-2`);
+    assert.deepEqual(imagesOf(upgraded), ["registry.example/muster:build-2"]);
     const migration = startedPods().findLast(({ spec }) => spec.containers[0].name === "migrate");
     assert.deepEqual(imagesOf([migration]), imagesOf(upgraded));
 
@@ -190,13 +141,29 @@ describe("a cluster from the chart", () => {
     await user.rolledOut(3);
     await user.runKeepingSize(3, UPGRADE);
   });
+
+  test("the autoscaler starts no pod during an upgrade that stops all nodes", async () => {
+    const autoscaled = `${UPGRADE} --set autoscaling.enabled=true`;
+    await user.runKeepingSize(3, autoscaled);
+    const countBefore = startedPods().length;
+
+    const reason = '{.status.conditions[?(@.type=="ScalingActive")].reason}';
+    const untilPaused = `kubectl wait hpa/muster --for=jsonpath='${reason}'=ScalingDisabled`;
+    await upgradeStopped(user, `${untilPaused}\n${autoscaled} --set image.tag=build-3`);
+    await user.rolledOut(3);
+
+    const started = startedPods().slice(countBefore);
+    const commands = started.map(({ spec }) => spec.containers[0].args[0]);
+    assert.deepEqual(commands, ["migrate", "serve", "serve", "serve"]);
+    assert.deepEqual(imagesOf(started), ["registry.example/muster:build-3"]);
+  });
 });
 
 describe("the Kustomize overlay", () => {
   const APPLY_OWN = "-k deploy/kubernetes/overlays/own";
 
   async function userWithOverlay(namespace) {
-    const user = await Installation.create(namespace);
+    const user = await newUser(namespace);
     const [overlay] = await codeBlocks("Kustomize", "yaml");
     const inOwnNamespace = overlay.replace("namespace: muster", `namespace: ${namespace}`);
     await user.write("deploy/kubernetes/overlays/own/kustomization.yaml", inOwnNamespace);
@@ -211,21 +178,28 @@ describe("the Kustomize overlay", () => {
 
     await user.run(...(await codeBlocks("Scaling", "sh")));
     await user.runKeepingSize(5, `kubectl apply ${APPLY_OWN}`);
+
+    const [, , applyOwn] = await codeBlocks("Upgrading in Kubernetes", "sh");
+    await upgradeStopped(user, applyOwn);
+    await user.rolledOut(5);
   });
 
-  for (const [mode, apply] of [
-    ["client-side", "kubectl apply"],
-    ["server-side", "kubectl apply --server-side"],
+  for (const [mode, apply, afterScaling] of [
+    ["client-side", "kubectl apply", ""],
+    ["server-side", "kubectl apply --server-side", "--force-conflicts"],
   ]) {
-    test(`a released cluster upgrades with its Secret, and then becomes scalable (${mode})`, async () => {
+    test(`the previous release's cluster upgrades with its Secret, and then becomes scalable (${mode})`, async () => {
       const user = await userWithOverlay(mode);
       const [operatorSecret, clusterSecrets] = await codeBlocks("Secrets", "sh");
       const certificatesForEachPod = (await codeBlocks("Kustomize", "sh")).at(-1);
-      const released = path.join(root, "tests/deploy/released-cluster.yaml");
-      await user.run(operatorSecret, clusterSecrets, certificatesForEachPod, `${apply} --filename '${released}'`);
-      await user.rolledOut(3);
+      await user.addPreviousRelease();
+      await user.run(operatorSecret, clusterSecrets, certificatesForEachPod);
+      const oldImages = imagesOf(
+        await user.runKeepingSize(3, `${apply} -k previous/deploy/kubernetes/overlays/cluster`),
+      );
 
-      await user.runKeepingSize(3, `${apply} -k deploy/kubernetes/overlays/cluster`);
+      await upgradeStopped(user, `${apply} ${afterScaling} -k deploy/kubernetes/overlays/cluster`);
+      assert.notDeepEqual(imagesOf(await user.rolledOut(3)), oldImages);
 
       const oldFiles = (await user.get("secrets/muster-cluster-tls")).data;
       await user.run(...(await codeBlocks("Scaling an existing overlay", "sh")));

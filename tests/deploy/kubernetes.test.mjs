@@ -410,10 +410,7 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     const certificates = all.of("Certificate");
     const issuers = all.of("Issuer");
     const nodes = certificates.find(({ spec }) => spec.secretName === secret);
-    assert.deepEqual(
-      nodes.spec.uris,
-      ["*", ...rendered.cluster.podNames].map((name) => `muster://node/${name}`),
-    );
+    assert.deepEqual(nodes.spec.uris, ["muster://node/*"]);
     assert.equal(all.node.spec.replicas, undefined);
     assert.deepEqual(all.certificateFiles(), ["ca.crt", "tls.crt", "tls.key"]);
     assert.deepEqual(

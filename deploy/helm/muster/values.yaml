@@ -41,6 +41,7 @@ autoscaling:
   cpuPercent: 70
 
 # Migrates PostgreSQL in a Job before each install and upgrade. The nodes then never change the schema.
+# For a release that cannot roll, the Job fails until you stop the nodes; see "Upgrading" in deploy/README.md.
 migration:
   enabled: false
   # The Secret with the URL of the role that owns the schema, under the key `postgres-url`.

@@ -12,8 +12,7 @@ export class PodStatuses {
   /** Every pod that has started, in order. */
   started = [];
   /** For each pod's name, what it lacked at the last check. */
-  missing = new Map();
-
+  #missing = new Map();
   #plane;
   #isRunning = true;
   #loop;
@@ -28,12 +27,17 @@ export class PodStatuses {
     await this.#loop;
   }
 
+  /** Why pods may not be ready. */
+  problems() {
+    return `The pods lack: ${JSON.stringify([...this.#missing])}`;
+  }
+
   async #run() {
     while (this.#isRunning) {
       const { items } = await this.#plane.request("GET", "/api/v1/pods?fieldSelector=status.phase=Pending");
       for (const pod of items) {
         const missing = await this.#missingReferences(pod);
-        this.missing.set(pod.metadata.name, missing);
+        this.#missing.set(pod.metadata.name, missing);
         if (missing.length === 0) await this.#start(pod);
       }
       await sleep(200);

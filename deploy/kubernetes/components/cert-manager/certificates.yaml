@@ -48,10 +48,6 @@ spec:
     - client auth
   uris:
     - muster://node/*
-    # Nodes of version 0.1.0 do not know the wildcard.
-    - muster://node/muster-0
-    - muster://node/muster-1
-    - muster://node/muster-2
   issuerRef:
     name: muster-cluster
     kind: Issuer
