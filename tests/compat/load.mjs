@@ -24,7 +24,7 @@ export const previousBinary = () => path.resolve(CHECKOUT, "target/debug/muster"
 export const UPGRADE_MS = 180_000;
 
 /** What a node or `muster migrate` says if an older node is active. */
-export const REFUSAL = /older release.*stop all/is;
+export const REFUSAL = /older release is still active.*stop all nodes/;
 
 const PYTHON = "compat/programs/trader.py";
 const TYPESCRIPT = "compat/programs/trader.mjs";
