@@ -242,10 +242,6 @@ fn enable_io_uring() {
 async fn open_store(
     config: &Config,
 ) -> Result<(Arc<dyn Store>, Arc<dyn AnalyticsStore>), RunError> {
-    if config.drills.next_release {
-        muster_store::act_as_next_release();
-    }
-
     let store = &config.store;
     let limits = &config.limits;
     let opened = match store.postgres() {

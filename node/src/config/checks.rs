@@ -40,12 +40,6 @@ impl Config {
         self.check_negotiation()?;
         self.cluster.check()?;
         self.oidc.check()?;
-        if self.drills.next_release && !self.drills.enabled {
-            return Err(invalid(
-                "drills.next_release",
-                "requires `drills.enabled = true`".into(),
-            ));
-        }
 
         log_filter::parse_filter(&self.log.level)
             .map_err(|problem| invalid("log.level", problem))?;

@@ -324,11 +324,6 @@ pub struct DrillsConfig {
     /// node's clock forward. Never enable this in production. The node and `muster doctor` warn if
     /// other machines can reach such a node.
     pub enabled: bool,
-    /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade
-    /// and a rollback. This setting requires `drills.enabled`. The simulation applies an extra
-    /// database migration. Use a disposable store, because future releases of Muster cannot run on
-    /// a store that has this migration. The node and `muster doctor` warn about this setting.
-    pub next_release: bool,
 }
 
 /// `[protocol]`

@@ -13,7 +13,7 @@ pub struct SettingRisk {
     applies: fn(&Config) -> bool,
 }
 
-const RISKS: [SettingRisk; 6] = [
+const RISKS: [SettingRisk; 5] = [
     SettingRisk {
         check: "metrics",
         detail: "Anybody who can reach this node can read /metrics, which names your capabilities.",
@@ -39,12 +39,6 @@ const RISKS: [SettingRisk; 6] = [
         detail: "Drills are enabled on a node that other machines can reach. A drill can move the clock, which deletes data early.",
         advice: "Unless this is a test environment, set drills.enabled = false.",
         applies: |config| config.drills.enabled && config.is_reachable_remotely(),
-    },
-    SettingRisk {
-        check: "drills",
-        detail: "drills.next_release applies a migration after which future releases cannot run on this store.",
-        advice: "Use this setting only with a disposable store.",
-        applies: |config| config.drills.next_release,
     },
     SettingRisk {
         check: "streams",

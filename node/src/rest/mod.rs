@@ -509,6 +509,7 @@ fn node_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(operations::openapi))
         .endpoint(endpoints!(operations::asyncapi))
         .endpoint(endpoints!(operations::errors))
+        .endpoint_with(endpoints!(operations::version), PROBE)
         .endpoint_with(endpoints!(operations::live), PROBE)
         .endpoint_with(endpoints!(operations::startup), PROBE)
         .endpoint_with(endpoints!(operations::ready), PROBE)

@@ -28,6 +28,7 @@ use muster_actors::runtime::span::{RequestId, Span};
 use muster_http::connection::ResponseFuture;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::library_version;
 use muster_protocol::base::text::hex;
 use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::limits::{Limits, Tenant};
@@ -239,6 +240,9 @@ async fn dispatch(
             );
         }
         response
+    } else if let Err(refusal) = check_library(request.headers()) {
+        let now = app.core.environment.now();
+        incoming::with_connection_close(ApiResponse::refused(refusal).render(request_id, now))
     } else if let Some(handler) = raw_handler {
         handler(app.clone(), request, peer).await
     } else {
@@ -317,6 +321,14 @@ async fn dispatch(
     }
 
     response
+}
+
+/// Rejects a request of a library whose version does not fit this node.
+fn check_library(headers: &HeaderMap) -> Result<(), Refusal> {
+    match headers.get(LIBRARY) {
+        Some(version) => library_version::check(version.to_str().unwrap_or_default()),
+        None => Ok(()),
+    }
 }
 
 /// A node that is at its connection limit still accepts a few connections, in case they are health
@@ -443,6 +455,7 @@ async fn handle_buffered_request(
     }
 }
 
+const LIBRARY: HeaderName = HeaderName::from_static("muster-library");
 const RATE_LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const RATE_REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");

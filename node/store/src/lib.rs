@@ -52,7 +52,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
 
-pub use self::migrations::drill::act_as_next_release;
+pub use self::migrations::embedded::SafetyCopy;
 pub use self::tables::analytics::SqlAnalytics;
 
 /// The timeout of a health check. It is shorter than the timeout of an ordinary store call.
@@ -301,22 +301,7 @@ impl Store for SqlStore {
         feature: Feature,
         is_single_node: bool,
     ) -> StoreResult<bool> {
-        let (was_finalized, is_shared) = match &self.database {
-            Backend::Embedded(database) => (database.was_finalized, false),
-            Backend::Postgres(database) => (database.was_finalized, !is_single_node),
-        };
-        if !was_finalized {
-            let format = postgres::clocks::first_format_with(feature);
-            if self
-                .read(transaction!(|sql| {
-                    migrations::rollback::can_roll_back_before(sql, format).await
-                }))
-                .await?
-            {
-                return Ok(true);
-            }
-        }
-
+        let is_shared = matches!(self.database, Backend::Postgres(_)) && !is_single_node;
         if !is_shared {
             return Ok(false);
         }

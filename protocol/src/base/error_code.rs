@@ -65,6 +65,8 @@ error_codes! {
     MethodNotAllowed = "method_not_allowed", "METHOD_NOT_ALLOWED", 405, false, "The endpoint does not support this HTTP method. Check the method in the API reference.";
     MalformedRequest = "malformed_request", "MALFORMED_REQUEST", 400, false, "The request is not valid HTTP, UTF-8 or JSON, or its JSON is nested too deeply. Check how the request is encoded.";
     UnsupportedMediaType = "unsupported_media_type", "UNSUPPORTED_MEDIA_TYPE", 415, false, "The body is not JSON, or uses an unsupported encoding. Send JSON with `Content-Type: application/json`.";
+    ServerTooOld = "server_too_old", "SERVER_TOO_OLD", 400, false, "The library is newer than the server. Upgrade the server, or install the library's version that matches it.";
+    LibraryTooOld = "library_too_old", "LIBRARY_TOO_OLD", 400, false, "The library is too old for the server. Upgrade the library.";
     PayloadTooLarge = "payload_too_large", "PAYLOAD_TOO_LARGE", 413, false, "The request body is too large. Send less data.";
     RequestTimeout = "request_timeout", "TIMEOUT", 408, true, "The server did not receive the whole request in time. Send the request again.";
     InvalidPayload = "invalid_payload", "VALIDATION_ERROR", 422, false, "A field is missing, has the wrong type, or is out of range. Correct the field, and send the request again.";

@@ -14,6 +14,7 @@ pub mod ids;
 pub mod json;
 pub mod json_display;
 pub mod lenient_integers;
+pub mod library_version;
 pub mod node_key;
 pub mod raw_bytes;
 pub mod referenced_records;

@@ -1,6 +1,7 @@
 //! `muster migrate`: prepares the store for this release's nodes, and exits.
 
 use clap::Args;
+use muster_store::SafetyCopy;
 use muster_store::postgres::separate_migration;
 use muster_store::sqlite::backup::error_message;
 
@@ -14,6 +15,10 @@ pub(crate) struct MigrateArguments {
     /// extend the role's privileges, even without this flag. You can repeat this flag.
     #[arg(long, value_name = "ROLE")]
     grant_to: Vec<String>,
+    /// Do not copy the embedded store before a migration that rewrites it. Use this flag if the disk is too small for
+    /// the copy, and you have a backup elsewhere.
+    #[arg(long)]
+    no_copy: bool,
     #[command(flatten)]
     settings: ConfigArguments,
 }
@@ -23,12 +28,14 @@ pub(crate) async fn run(arguments: MigrateArguments) -> Result<(), RunError> {
     // configuration file without their secrets.
     let config = config::load_unchecked(&arguments.settings.sources()?)?;
     logging::start(&config.log)?;
-    if config.drills.enabled && config.drills.next_release {
-        muster_store::act_as_next_release();
-    }
 
     let Some(settings) = config.store.postgres() else {
-        return migrate_embedded(&config, &arguments.grant_to);
+        let safety_copy = if arguments.no_copy {
+            SafetyCopy::Skip
+        } else {
+            SafetyCopy::Make
+        };
+        return migrate_embedded(&config, &arguments.grant_to, safety_copy);
     };
 
     // The first process of a container ignores a signal for which it has no handler.
@@ -48,7 +55,11 @@ pub(crate) async fn run(arguments: MigrateArguments) -> Result<(), RunError> {
     Ok(())
 }
 
-fn migrate_embedded(config: &Config, grant_to: &[String]) -> Result<(), RunError> {
+fn migrate_embedded(
+    config: &Config,
+    grant_to: &[String],
+    safety_copy: SafetyCopy,
+) -> Result<(), RunError> {
     if !grant_to.is_empty() || config.cluster.is_clustered() {
         return Err(
             "store.url is not set, but a cluster and --grant-to need PostgreSQL. Set MUSTER_STORE_URL."
@@ -57,7 +68,7 @@ fn migrate_embedded(config: &Config, grant_to: &[String]) -> Result<(), RunError
     }
 
     let store = &config.store;
-    muster_store::sqlite::migrate(&store.data_dir, store.allow_readable_files)
+    muster_store::sqlite::migrate(&store.data_dir, store.allow_readable_files, safety_copy)
         .map_err(error_message)?;
     print(&format!(
         "The embedded store in {} is up to date.",

@@ -1,8 +1,4 @@
-//! `muster store`: copies a store, and runs maintenance such as building indexes or finalizing an
-//! upgrade.
-//!
-//! The *store* is the node's database: embedded SQLite, or PostgreSQL. A row is *damaged* if its
-//! stored data can no longer be decoded. The *ledger* is the record of payments between agents.
+//! `muster store`: copies a store, and runs maintenance such as building indexes.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -54,8 +50,6 @@ pub(crate) enum StoreCommand {
     /// Record that a stopped PostgreSQL database was moved with all its data, so that its open tasks are not reset. Run
     /// this command before you start the nodes.
     MarkMoved(StoreConfigArguments),
-    /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
-    Finalize(StoreConfigArguments),
 }
 
 #[derive(Args)]
@@ -146,7 +140,6 @@ pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
             copy_store(&from, &to, &settings.load()?).await
         }
         StoreCommand::Index(settings) => build_indexes(&settings.load()?).await,
-        StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
         StoreCommand::MarkRestored(settings) => {
             Box::pin(super::backup::mark_restored(&settings.load()?)).await
         }
@@ -167,31 +160,6 @@ pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
             Ok(())
         }
     }
-}
-
-async fn finalize(config: &Config) -> Result<(), RunError> {
-    // This test setting simulates a newer release, so that an operator can rehearse an upgrade.
-    if config.drills.next_release {
-        muster_store::act_as_next_release();
-    }
-
-    let finalized = match config.store.postgres() {
-        Some(settings) => {
-            Box::pin(muster_store::postgres::upgrade::finalize(
-                &settings,
-                &config.limits,
-            ))
-            .await
-        }
-        None => muster_store::sqlite::finalize(&config.store.data_dir),
-    };
-
-    finalized.map_err(error_message)?;
-    print(
-        "The upgrade is finalized. You do not need to restart the nodes. To return to an older release, \
-         you must now restore a backup.",
-    );
-    Ok(())
 }
 
 async fn build_indexes(config: &Config) -> Result<(), RunError> {

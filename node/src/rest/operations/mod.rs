@@ -12,6 +12,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::library_version;
 use muster_protocol::cluster::standing::Standing;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -165,6 +166,23 @@ fn json_response(text: &Bytes) -> Response {
         Bytes::clone(text),
     )
         .into_response()
+}
+
+/// The release of a node.
+#[derive(Serialize, ToSchema)]
+pub struct NodeVersion {
+    #[schema(example = "1.2.3")]
+    version: &'static str,
+}
+
+/// Returns the node's version. The libraries call this first, with their own version in the header
+/// `Muster-Library`. Every endpoint rejects that header with `SERVER_TOO_OLD` or `LIBRARY_TOO_OLD` if
+/// the versions do not fit.
+#[utoipa::path(get, path = "/api/v1/version", security(()), responses((status = 200, description = "The node's version.", body = Envelope<NodeVersion>)))]
+pub async fn version() -> ApiResult {
+    ApiResponse::ok(&NodeVersion {
+        version: library_version::SERVER_VERSION,
+    })
 }
 
 /// Returns this OpenAPI document.

@@ -6,7 +6,7 @@
 
 use muster_actors::ports::store::StoreError;
 
-use super::{migration_sql, newest_version, relations};
+use super::{newest_version, relations, store_steps};
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Dialect, Sql, SqlFailure, values};
 
@@ -39,14 +39,14 @@ pub struct SchemaObjects {
 impl SchemaObjects {
     #[must_use]
     pub fn at_version(version: usize) -> Self {
-        let mut applied = migration_sql(Dialect::Postgres);
+        let mut applied = store_steps(Dialect::Postgres);
         applied.truncate(version);
 
         let mut relation_names = Vec::from_iter(relations(&applied));
         relation_names.push("muster_schema");
         let function_names: Vec<&str> = applied
             .iter()
-            .flat_map(|text| text.lines())
+            .flat_map(|step| step.sql().lines())
             .filter_map(|line| line.strip_prefix("CREATE FUNCTION ")?.split('(').next())
             .collect();
 

@@ -35,8 +35,6 @@ pub struct Inspection {
     /// The database roles that will lose their privileges on Muster's tables when a node next
     /// starts.
     pub foreign_roles: Vec<String>,
-    /// Describes the privileges that the node's role lacks, if a node starts without them.
-    pub privilege_warning: Option<String>,
     /// How many connections the node's role may have.
     pub connections_max: usize,
     /// How far the local clock is ahead of the server's.
@@ -148,10 +146,9 @@ async fn read_properties(
         .into());
     }
 
-    let mut privilege_warning = None;
     let mut untrusted_grants = Vec::new();
     if owns_tables.is_some() {
-        privilege_warning = requirements::check_privileges(&sql, settings.skips_migration).await?;
+        requirements::check_privileges(&sql).await?;
         untrusted_grants = grants::find_untrusted(&sql, settings.trusted_roles).await?;
     }
     if let Some(grant) = untrusted_grants.iter().find(|grant| !grant.is_revocable) {
@@ -171,7 +168,6 @@ async fn read_properties(
             .iter()
             .map(grants::UntrustedGrant::role)
             .collect(),
-        privilege_warning,
         connections_max,
         clock_ahead_ms,
         replication: read_replication(&sql).await?,

@@ -36,7 +36,6 @@ mod tail_cache;
 mod testimony;
 #[cfg(test)]
 mod tests;
-pub mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,8 +83,6 @@ pub struct PostgresDatabase {
     pub(crate) history: Arc<HistoryKeeper>,
     pub(crate) shared_reads: SharedCalls,
     pub(crate) shared_writes: SharedCalls,
-    /// Whether the upgrade to this release was already finalized when the store was opened.
-    pub(crate) was_finalized: bool,
     shared: SharedPoolState,
     target: ConnectionTarget,
     sizes: PoolSizes,
@@ -201,7 +198,6 @@ impl PostgresDatabase {
                 .await?,
         );
 
-        let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
         let append_pool = Arc::new(PostgresPool::new(
             &target,
             sizes.appends,
@@ -245,7 +241,6 @@ impl PostgresDatabase {
             history: Arc::new(HistoryKeeper::new(shared.tickets.writer_id())),
             shared_reads,
             shared_writes,
-            was_finalized,
             shared,
             target,
             sizes,
@@ -383,16 +378,10 @@ async fn prepare_schema(
         .await?;
     }
 
-    let skips_migration = settings.skips_migration;
-    let privilege_warning = pool
-        .read(|connection| async move {
-            requirements::check_privileges(&Sql::Postgres(&connection), skips_migration).await
-        })
-        .await?;
-    if let Some(warning) = privilege_warning {
-        tracing::warn!("{warning}");
-    }
-    Ok(())
+    pool.read(|connection| async move {
+        requirements::check_privileges(&Sql::Postgres(&connection)).await
+    })
+    .await
 }
 
 pub(crate) async fn migrate(

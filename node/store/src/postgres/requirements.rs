@@ -9,11 +9,6 @@ use crate::migrations::{self, stored_version};
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Sql, SqlFailure};
 
-/// The schema version of the last release that did not check its privileges. Its nodes could run
-/// without those that they rarely use, such as UPDATE on a sequence, and must still start after an
-/// upgrade.
-const LAST_UNCHECKED_VERSION: usize = 54;
-
 pub async fn require_utf8(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     let encoding: String = sql
         .one("SELECT current_setting('server_encoding')", &[], |row| {
@@ -68,43 +63,22 @@ pub async fn require_migrated(
 
 /// Fails if the connection's role lacks a privilege that a node needs. Without this check, the node
 /// would fail much later, for example during an erasure or after a failover.
-///
-/// A node that migrates the store only gets a warning, which this returns, for the objects of
-/// [`LAST_UNCHECKED_VERSION`].
-pub async fn check_privileges(
-    sql: &Sql<'_>,
-    skips_migration: bool,
-) -> Result<Option<String>, SqlFailure> {
+pub async fn check_privileges(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     let role: String = sql
         .one("SELECT current_user::text", &[], |row| row.take())
         .await?;
-    let version = stored_version(sql).await?;
-    let objects = SchemaObjects::at_version(version);
+    let objects = SchemaObjects::at_version(stored_version(sql).await?);
     let missing = node_roles::missing_privileges(sql, &role, &objects).await?;
-
-    let mut required = missing.clone();
-    if !skips_migration && !missing.is_empty() {
-        let old_objects = SchemaObjects::at_version(version.min(LAST_UNCHECKED_VERSION));
-        let tolerated = node_roles::missing_privileges(sql, &role, &old_objects).await?;
-        required.retain(|privilege| !tolerated.contains(privilege));
-    }
-
-    match describe_missing(&role, &required) {
-        Some(problem) => Err(StoreError::Unavailable(problem).into()),
-        None => Ok(describe_missing(&role, &missing)),
-    }
-}
-
-fn describe_missing(role: &str, missing: &[String]) -> Option<String> {
-    let privileges = match missing {
-        [] => return None,
+    let privileges = match missing.as_slice() {
+        [] => return Ok(()),
         [only] => only.clone(),
         [first, others @ ..] => format!("{first}, and {} more", others.len()),
     };
 
-    Some(format!(
+    let problem = format!(
         "the role {} lacks privileges that a node needs: {privileges}. Run `muster migrate --grant-to ROLE` \
          as the tables' owner",
-        quote_identifier(role)
-    ))
+        quote_identifier(&role)
+    );
+    Err(StoreError::Unavailable(problem).into())
 }

@@ -10,7 +10,7 @@ use muster_protocol::limits::Limits;
 
 use super::{PostgresSettings, command_pool, error_advice, grants, indexes, migrate, requirements};
 use crate::migrations::node_roles::{self, SchemaObjects};
-use crate::migrations::{self, filter_indexes, rollback, stored_version};
+use crate::migrations::{self, filter_indexes, stored_version};
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Sql, SqlFailure, values};
@@ -79,7 +79,6 @@ async fn migrate_and_grant(
     grants::require_used_roles_listed(sql, &listed_roles).await?;
     let version = stored_version(sql).await?;
     node_roles::grant_to_all(sql, version, new_roles).await?;
-    rollback::admit_node(sql).await?;
 
     let objects = SchemaObjects::at_version(version);
     let mut quoted_roles = Vec::new();

@@ -32,7 +32,8 @@ use self::writer::{QueuedWrite, SqliteWriter, WriteReplyCallback};
 use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
-use crate::migrations::{filter_indexes, rollback};
+use crate::migrations::embedded::{self, SafetyCopy};
+use crate::migrations::filter_indexes;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{
     ErasedOutput, ErasedTransaction, Execution, Sql, TypedExecution, ready, transaction,
@@ -46,9 +47,6 @@ pub struct SqliteDatabase {
     /// tables.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     pub(crate) has_filter_indexes: bool,
-    /// Whether the upgrade to this release was already finalized when the store was opened. Once an
-    /// upgrade is finalized, older releases can no longer run on the store.
-    pub(crate) was_finalized: bool,
     /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
     /// attempt.
     needs_log_truncation: AtomicBool,
@@ -90,9 +88,7 @@ impl SqliteDatabase {
         }
 
         let path = folder.join(folder::STORE_FILE);
-        let connection = connect_and_migrate(&path)?;
-        let was_finalized = ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
-        vacuum::enable_incremental(&connection.lock(), folder)?;
+        let connection = connect_and_migrate(folder, SafetyCopy::Make)?;
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
         if !has_filter_indexes {
             tracing::warn!(
@@ -124,7 +120,6 @@ impl SqliteDatabase {
             writer,
             readers,
             has_filter_indexes,
-            was_finalized,
             memtable,
             needs_log_truncation: false.into(),
             _lock: lock,
@@ -187,8 +182,13 @@ impl SqliteDatabase {
     }
 
     /// Releases a few free pages of the database file to the file system. Returns whether there
-    /// were any pages to release.
+    /// were any pages to release. Also deletes the copy from before an upgrade once it has expired.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
+        let folder = self.folder.clone();
+        tokio::task::spawn_blocking(move || embedded::delete_expired_copy(&folder))
+            .await
+            .map_err(|_| StoreError::Unavailable("deleting a file crashed".into()))??;
+
         let has_free_pages = transaction!(|sql| vacuum::has_excess_free_pages(sql).await);
         let has_free_pages =
             TypedExecution::<bool>::new(self.read(has_free_pages.statements)).await?;
@@ -213,8 +213,8 @@ impl SqliteDatabase {
 }
 
 /// Opens the connection that writes to the store, and applies the pending migrations.
-fn connect_and_migrate(path: &Path) -> StoreResult<SqliteConnection> {
-    let connection = Connection::open(path).map_err(sql_error)?;
+fn connect_and_migrate(folder: &Path, safety_copy: SafetyCopy) -> StoreResult<SqliteConnection> {
+    let connection = Connection::open(folder.join(folder::STORE_FILE)).map_err(sql_error)?;
     vacuum::configure(&connection)?;
     connection
         .pragma_update(None, "journal_mode", "WAL")
@@ -244,7 +244,7 @@ fn connect_and_migrate(path: &Path) -> StoreResult<SqliteConnection> {
     configure(&connection)?;
 
     let mut connection = SqliteConnection::new(connection);
-    migrations::without_table_checks(&mut connection, migrations::migrate_sqlite)?;
+    embedded::migrate(&mut connection, folder, safety_copy)?;
     Ok(connection)
 }
 
@@ -252,13 +252,11 @@ fn connect_and_migrate(path: &Path) -> StoreResult<SqliteConnection> {
 ///
 /// # Errors
 /// Fails in the same cases as [`SqliteDatabase::open`].
-pub fn migrate(folder: &Path, allow_readable: bool) -> StoreResult<()> {
+pub fn migrate(folder: &Path, allow_readable: bool, safety_copy: SafetyCopy) -> StoreResult<()> {
     let _lock = folder::lock(folder)?;
     folder::protect(folder, allow_readable)?;
 
-    let connection = connect_and_migrate(&folder.join(folder::STORE_FILE))?;
-    ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
-    vacuum::enable_incremental(&connection.lock(), folder)?;
+    let connection = connect_and_migrate(folder, safety_copy)?;
     ready(filter_indexes::create(&Sql::Sqlite(&connection)))?;
     AnalyticsDatabase::open(folder).map(drop)
 }
@@ -278,26 +276,6 @@ pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     ready(filter_indexes::create(&Sql::Sqlite(
         &SqliteConnection::new(connection),
     )))
-}
-
-/// Finalizes the upgrade, after which older releases can no longer run on the store. The node may
-/// be running.
-///
-/// # Errors
-/// Fails if the folder has no store, or if the store has the schema of another release.
-pub fn finalize(folder: &Path) -> StoreResult<()> {
-    let file = folder.join(folder::STORE_FILE);
-    let connection =
-        Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(|error| {
-            StoreError::Unavailable(format!(
-                "{error}. Specify the store with `--config`, or with `--set store.data_dir=FOLDER`"
-            ))
-        })?;
-    configure(&connection)?;
-    migrations::check(&connection)?;
-    ready(rollback::finalize(&Sql::Sqlite(&SqliteConnection::new(
-        connection,
-    ))))
 }
 
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
@@ -329,7 +307,7 @@ impl AnalyticsDatabase {
         configure(&connection)?;
 
         let mut connection = SqliteConnection::new(connection);
-        migrations::without_table_checks(&mut connection, migrations::migrate_analytics)?;
+        embedded::without_table_checks(&mut connection, migrations::migrate_analytics)?;
         let readers = Arc::new(ReaderPool::open(&path, ANALYTICS_READERS)?);
         Ok(Self {
             writer: Arc::new(Mutex::new(Some(connection))),

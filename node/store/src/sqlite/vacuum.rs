@@ -1,7 +1,6 @@
 //! Releases the space of deleted rows to the file system, and ensures that no copy of those rows
 //! remains in the files.
 
-use std::path::Path;
 use std::time::Duration;
 
 use muster_actors::ports::store::StoreResult;
@@ -12,7 +11,7 @@ use crate::sql::sqlite::sql_error;
 use crate::sql::{Sql, SqlFailure};
 
 /// `auto_vacuum = INCREMENTAL`, as SQLite reports it.
-const INCREMENTAL: i64 = 2;
+pub const INCREMENTAL: i64 = 2;
 /// Some free pages are kept for new rows: the file's page count divided by `FREE_PAGES_DIVISOR`,
 /// but at least this many (256 KiB).
 const FREE_PAGES_MIN: u64 = 64;
@@ -30,33 +29,6 @@ pub fn configure(connection: &Connection) -> StoreResult<()> {
     connection
         .pragma_update(None, "secure_delete", true)
         .map_err(sql_error)
-}
-
-/// Enables incremental vacuuming on a database from an older release, which requires rewriting the
-/// file. If the rewrite fails, the store still works but cannot shrink.
-pub fn enable_incremental(connection: &Connection, folder: &Path) -> StoreResult<()> {
-    let vacuum_mode: i64 = connection
-        .pragma_query_value(None, "auto_vacuum", |row| row.get(0))
-        .map_err(sql_error)?;
-    if vacuum_mode == INCREMENTAL {
-        return Ok(());
-    }
-
-    tracing::info!("rewriting the store once, so that it can release unused disk space");
-    // Put the temporary file into the store's folder, because a container may have no other
-    // writable folder.
-    let converted = connection
-        .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
-        .and_then(|()| connection.execute_batch("VACUUM"));
-    if let Err(error) = converted {
-        tracing::warn!(%error, "the store cannot release unused disk space yet, because SQLite's `VACUUM` failed. Check that \
-            the disk has free space. The node will try again at its next start");
-    }
-
-    connection
-        .pragma_update(None, "temp_store_directory", "")
-        .map_err(sql_error)?;
-    truncate_log(connection).map(drop)
 }
 
 pub async fn has_excess_free_pages(sql: &Sql<'_>) -> Result<bool, SqlFailure> {

@@ -180,14 +180,6 @@ fn check_postgres_server(inspection: &Inspection, config: &Config, report: &mut 
         );
     }
 
-    if let Some(warning) = &inspection.privilege_warning {
-        report.warn(
-            CHECK,
-            warning.clone(),
-            "The node starts, but any work that needs these privileges fails.",
-        );
-    }
-
     if inspection.was_copied {
         let advice = format!(
             "Use the copy. To keep using this store instead, run {}.",
