@@ -17,7 +17,9 @@ const [PAUSE_MS, CHUNKS_BETWEEN] = sized([300, 3], [20, 10]);
 // Drains that tests wait for are short; the balancer has to see them all the same.
 const world = onCluster({ set: [FIXED_OWNERS, "drain.unready_ms=2500", "drain.timeout_ms=3000"] });
 
-const NEXT_RELEASE = ["drills.enabled=true", "drills.next_release=true"];
+/** What a later release that can roll does to the schema, while these nodes keep running. */
+const ROLLING_MIGRATION = `ALTER TABLE tasks ADD COLUMN later integer NOT NULL DEFAULT 0;
+  INSERT INTO muster_schema (version) SELECT max(version) + 1 FROM muster_schema`;
 
 /** Submits, claims and completes tasks through the balancer. The result stops that, and checks every task. */
 async function runTasks() {
@@ -64,7 +66,7 @@ describe("nodes that are drained", () => {
     return { who, socket };
   }
 
-  test("under load, the nodes go to a release with one more migration and back, one by one, and lose nothing", async (context) => {
+  test("under load, the nodes restart one by one after a later release has migrated, and lose nothing", async (context) => {
     const streams = [];
     for (const node of world.nodes) {
       const parties = await world.cast(node);
@@ -90,11 +92,8 @@ describe("nodes that are drained", () => {
     }
     const all = streams.flatMap(({ producers }) => producers);
     const checkTasks = await runTasks();
-    const number = async (sql) => Number(await world.cluster.postgres.query(sql));
-    const format = await number("SELECT max(version) FROM muster_schema");
+    await world.cluster.postgres.query(ROLLING_MIGRATION);
     for (const node of [...world.nodes, ...world.nodes]) {
-      const isUpgrade = node.launches === 1;
-      node.extraSettings = isUpgrade ? NEXT_RELEASE : [];
       await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       const begun = Date.now();
       assert.equal(await node.stop(60_000), true, `${node.name} ended in order`);
@@ -108,8 +107,6 @@ describe("nodes that are drained", () => {
       await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       await world.cluster.restart(node.name);
       await world.cluster.seen();
-      assert.equal(await number("SELECT max(version) FROM muster_schema"), format + 1);
-      assert.equal(await number(`SELECT format FROM clocks WHERE node = '${node.name}'`), format + Number(isUpgrade));
       // Both checks of the balancer, before the next one goes.
       await sleep(2_500);
     }

@@ -1,4 +1,4 @@
-// New migrations must take the same short time on a store of any size, and leave the previous release able to run.
+// A migration that claims to roll must take the same short time on a store of any size, and leave older nodes able to run.
 
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
@@ -54,9 +54,11 @@ function problemsOf(sql) {
   return problems;
 }
 
-test("new migrations only add, and read no existing table", () => {
+test("rolling migrations only add, and read no existing table", () => {
   const isNew = (name) => Number(/\d+/.exec(name)) > LAST_UNCHECKED[name.startsWith("figures") ? "figures" : "store"];
-  const names = readdirSync(FOLDER).filter((name) => name.endsWith(".sql") && isNew(name));
+  const list = readFileSync(new URL("list.rs", FOLDER), "utf8");
+  const isStopping = (name) => list.includes(`stopping!("${name.split(".")[0]}"`);
+  const names = readdirSync(FOLDER).filter((name) => name.endsWith(".sql") && isNew(name) && !isStopping(name));
   assert.notEqual(names.length, 0);
   for (const name of names) {
     const problems = problemsOf(readFileSync(new URL(name, FOLDER), "utf8"));

@@ -21,7 +21,6 @@ import { HOUR_MS } from "../harness/time.mjs";
 import { RESTORED } from "./lib/own-postgres.mjs";
 
 const NO_MIGRATION = { MUSTER_STORE_MIGRATE: "false", MUSTER_HTTP_LISTEN: "127.0.0.1:0" };
-const NEXT_RELEASE = { MUSTER_DRILLS_ENABLED: "true", MUSTER_DRILLS_NEXT_RELEASE: "true" };
 const LAST_RELEASE = inRepository("tests/compat/releases/80a154e.tar.gz");
 const PERMISSION_ERROR = /permission denied|must be owner|42501|may not advance/;
 
@@ -146,8 +145,7 @@ describe("on PostgreSQL", () => {
 
     assert.doesNotMatch((await assertSucceeds(["doctor"], db.node)).stdout, /cannot create tables|skip +store/);
     await server.stop();
-    for (const command of ["finalize", "mark-moved", "mark-restored"])
-      await assertSucceeds(["store", command], db.node);
+    for (const command of ["mark-moved", "mark-restored"]) await assertSucceeds(["store", command], db.node);
     assert.doesNotMatch(server.logs, PERMISSION_ERROR);
     assert.doesNotMatch(postgresLog().slice(logStart), PERMISSION_ERROR);
 
@@ -206,7 +204,11 @@ describe("on PostgreSQL", () => {
     await assertFails(["serve"], db.node, /schema version \d+, but this release needs.*`muster migrate`/);
     await assertFails(["serve"], { ...db.node, MUSTER_STORE_MIGRATE: "true" }, /muster migrate/);
     await assertFails(["migrate"], db.node, /42501/);
-    assert.match((await assertSucceeds(db.migrate, db.owner)).stderr, /muster store finalize/);
+    await assertSucceeds(["migrate"], db.owner);
+    // Each migration extends the role's privileges in its own transaction, even without the flag.
+    const grantedWithMigration = `SELECT has_table_privilege('${db.role}', oid, 'INSERT')
+      AND xmin = (SELECT xmin FROM muster_schema WHERE version = 62) FROM pg_class WHERE relname = 'staff_tokens'`;
+    assert.equal(await db.sql(grantedWithMigration), "t");
 
     const logStart = postgresLog().length;
     const opened = await startOn(recorded, { url: db.nodeUrl });
@@ -228,7 +230,7 @@ describe("on PostgreSQL", () => {
     await assertStreams(await serve(t, { ...db.node, ...schema }));
   });
 
-  test("a migration extends the privileges of running nodes in its own transaction, even without the flag", async (t) => {
+  test("the command and the nodes work behind a pooler", async (t) => {
     const db = await database();
     async function pooled(url) {
       const pooler = await startPooler(url, TRANSACTION_MODE);
@@ -236,17 +238,9 @@ describe("on PostgreSQL", () => {
       return { MUSTER_STORE_URL: pooler.url };
     }
     await assertSucceeds(db.migrate, await pooled(db.ownerUrl));
-    const previous = await serve(t, { ...db.node, ...(await pooled(db.nodeUrl)) });
-
-    await assertFails(["serve"], { ...db.node, ...NEXT_RELEASE }, /`muster migrate`/);
-    await assertSucceeds(["migrate"], { ...db.owner, ...NEXT_RELEASE });
-    const grantedWithMigration = `SELECT has_table_privilege('${db.role}', oid, 'INSERT')
-      AND xmin = (SELECT xmin FROM muster_schema ORDER BY version DESC LIMIT 1) FROM pg_class WHERE relname = 'drill_rows'`;
-    assert.equal(await db.sql(grantedWithMigration), "t");
-
-    await assertStreams(previous);
-    assert.doesNotMatch(previous.logs, PERMISSION_ERROR);
-    await assertStreams(await serve(t, { ...db.node, ...NEXT_RELEASE }));
+    const server = await serve(t, { ...db.node, ...(await pooled(db.nodeUrl)) });
+    await assertStreams(server);
+    assert.doesNotMatch(server.logs, PERMISSION_ERROR);
   });
 
   test("a node and the doctor name the command for whatever a node cannot repair", async () => {
@@ -285,7 +279,7 @@ describe("on PostgreSQL", () => {
     await assertFails(db.migrate, db.owner, /may not grant USAGE ON SCHEMA public/);
   });
 
-  test("the command stops before it migrates if running nodes use a role that was granted by hand", async (t) => {
+  test("the command revokes nothing if running nodes use a role that was granted by hand", async (t) => {
     const db = await database();
     const newRole = `${db.role}_new`;
     const grantToNew = ["migrate", "--grant-to", newRole];
@@ -294,18 +288,16 @@ describe("on PostgreSQL", () => {
     await grantByHand(db, "ALL");
     const previous = await serve(t, { MUSTER_STORE_URL: db.nodeUrl });
 
-    const nextRelease = { ...db.owner, ...NEXT_RELEASE };
     const advice = new RegExp(`--grant-to "${db.role}".*store.trusted_roles`);
-    await assertFails(grantToNew, nextRelease, advice);
-    await assertFails(["migrate"], nextRelease, advice);
-    assert.equal(await db.sql("SELECT to_regclass('drill_rows')"), "");
+    await assertFails(grantToNew, db.owner, advice);
+    await assertFails(["migrate"], db.owner, advice);
     await assertSucceeds(["migrate"], { ...db.owner, MUSTER_STORE_TRUSTED_ROLES: db.role });
 
-    await assertSucceeds([...grantToNew, "--grant-to", db.role], nextRelease);
-    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'drill_rows', 'INSERT')`), "t");
+    await assertSucceeds([...grantToNew, "--grant-to", db.role], db.owner);
+    assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'tasks', 'INSERT')`), "t");
     await assertStreams(previous);
     await previous.stop();
-    await assertStreams(await serve(t, { ...NO_MIGRATION, ...NEXT_RELEASE, MUSTER_STORE_URL: db.urlFor(newRole) }));
+    await assertStreams(await serve(t, { ...NO_MIGRATION, MUSTER_STORE_URL: db.urlFor(newRole) }));
   });
 
   test("a node starts if only its login role may connect, and that role switches to the owner", async (t) => {
@@ -321,32 +313,25 @@ describe("on PostgreSQL", () => {
     await assertSucceeds(["doctor"], db.node);
   });
 
-  test("a node that migrates starts without a privilege that release 80a154e did not demand, and warns", async (t) => {
+  test("a node whose role was granted too little by hand does not start", async () => {
     const db = await database();
-    const env = { ...db.node, MUSTER_STORE_MIGRATE: "true" };
     await assertSucceeds(["migrate"], db.owner);
     await grantByHand(db, "USAGE");
-
-    const warning = /lacks privileges.*UPDATE ON SEQUENCE.*muster migrate/;
-    const server = await serve(t, { MUSTER_STORE_URL: db.nodeUrl });
-    await assertStreams(server);
-    assert.match(server.logs, warning);
-    await server.stop();
-    assert.match((await assertSucceeds(["doctor"], env)).stdout, warning);
-
-    await db.sql(`REVOKE INSERT ON staff_tokens FROM ${db.role}`);
-    await assertFails(["serve"], env, /needs: INSERT ON TABLE staff_tokens\./);
+    const env = { ...db.node, MUSTER_STORE_MIGRATE: "true" };
+    await assertFails(["serve"], env, /lacks privileges.*UPDATE ON SEQUENCE.*muster migrate/);
   });
 
   test("an older release does not grant to a new role, because it does not know the newer tables", async () => {
     const db = await database();
     await assertSucceeds(["migrate"], db.owner);
-    await assertSucceeds(["migrate"], { ...db.owner, ...NEXT_RELEASE });
+    await db.sql("INSERT INTO muster_schema (version) SELECT max(version) + 1 FROM muster_schema");
     await assertFails(db.migrate, db.owner, /newer release's `muster migrate --grant-to`/);
     assert.equal(await db.sql(`SELECT has_table_privilege('${db.role}', 'tasks', 'SELECT')`), "f");
 
-    // A rollback runs the older command for a role that the newer one has granted to.
-    await assertSucceeds(db.migrate, { ...db.owner, ...NEXT_RELEASE });
+    // After a rollback, the older command runs for a role that the newer one has granted to.
+    await db.sql("DELETE FROM muster_schema WHERE version = (SELECT max(version) FROM muster_schema)");
+    await assertSucceeds(db.migrate, db.owner);
+    await db.sql("INSERT INTO muster_schema (version) SELECT max(version) + 1 FROM muster_schema");
     await assertSucceeds(db.migrate, db.owner);
   });
 

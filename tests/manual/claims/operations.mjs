@@ -25,5 +25,5 @@ export default {
     ["Staff tokens", "sh", "tests/access/staff.test.mjs"],
     ["Sign in with OpenID Connect", "toml", "tests/console/oidc.test.mjs"],
   ],
-  "docs/upgrade.md": [["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"]],
+  "docs/upgrade.md": [["The copy of an embedded store", "sh", "tests/store/upgrades.test.mjs"]],
 };
