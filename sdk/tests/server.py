@@ -2,6 +2,7 @@
 
 import json
 
+from muster_agents._old_records.checkpoint import records_with_checkpoint
 from muster_agents._replay.replay import Replay
 from muster_agents._replay.scope import Operation
 
@@ -46,8 +47,9 @@ class Server:
         """A new attempt discards the output that is not permanent."""
         self.text = self.text[: self._final_chars]
         self._attempt += 1
-        records = [self.records[number] for number in sorted(self.records)]
-        return Replay(over_the_wire(records), self.checkpoint, self._attempt, lambda: 1)
+        stored = over_the_wire([self.records[number] for number in sorted(self.records)])
+        records = records_with_checkpoint(stored, self.checkpoint, self._attempt, 1)
+        return Replay(records, self._attempt, lambda: 1)
 
     def retried(self):
         """The task that continues this one. It has the finished records, and an empty stream."""

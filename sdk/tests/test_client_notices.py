@@ -38,7 +38,7 @@ class ClientNotices(unittest.IsolatedAsyncioTestCase):
 
     async def test_an_ignored_option_and_the_sellers_of_a_deleted_conversation_are_logged(self):
         client = self.client(
-            {"data": {"remaining_with_sellers": ["seller"]}, "meta": {"ignored": ["files", "budget"]}}
+            {"data": {"remaining_with_sellers": ["seller"]}, "meta": {"ignored": ["budget"]}}
         )
         with self.assertLogs("muster_agents") as logs:
             await client.rule("daily")

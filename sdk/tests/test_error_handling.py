@@ -11,12 +11,14 @@ from unittest import mock
 
 from server import over_the_wire
 
-from muster_agents import Fatal, InvalidRequest, MusterError, NotFound, Step, SyncTask, TaskFailed
+from muster_agents import Fatal, InvalidRequest, MusterError, Step, SyncTask, TaskFailed
 from muster_agents._attempt import going_on
 from muster_agents._attempt.attempt import Attempt
 from muster_agents._operations import waits
 from muster_agents._worker.handler import run_handler
 from muster_agents._worker.supervisor import supervise
+
+ENDED_AT = "2027-01-01T00:00:00Z"
 
 
 class StoredTask:
@@ -83,18 +85,21 @@ class StoredTask:
         route = path.rpartition("/")[2]
         self.requests.append((route, body))
         if route in self.rejected_targets:
-            raise NotFound("no such route", "route_not_found")
+            raise InvalidRequest("too many", "limit_exceeded")
         return [self._create(child["task"]) for child in body["children"]] if route == "children" else {}
-
-    async def post_needing_upgrade(self, path, body):
-        await self.request("POST", path, body)
 
     def _create(self, request):
         if request["capability"] in self.rejected_targets:
             return {"refusal": {"reason": "insufficient_funds", "message": "too dear"}}
         self.children.append((request["capability"], request.get("input")))
         child = {"id": f"child-{len(self.children)}", "capability": request["capability"]}
-        return {"child": {**child, "status": "completed", "output": "done", "error": None}}
+        outcome = {
+            "status": "completed",
+            "output": "done",
+            "error": None,
+            "completed_at": ENDED_AT,
+        }
+        return {"child": {**child, **outcome}}
 
 
 class Declined(Exception):
@@ -482,15 +487,12 @@ class Children(HandlerTest):
             self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
         self.assertEqual((len(self.task.children), self.task.warnings), (2, []))
 
-    async def test_a_key_is_rejected_unless_the_child_already_exists(self):
+    async def test_a_key_is_rejected(self):
         async def test(create):
             async def order(task):
-                await create(task, "pay", 1, key=None if task.attempt == 2 else "invoice-7")
+                await create(task, "pay", 1, key="invoice-7")
 
-            self.assertEqual(
-                await self.endings(order, 3, is_strict=True), ["invalid_payload", "complete", "complete"]
-            )
-            self.assertEqual((len(self.task.children), self.task.warnings), (1, ["option_ignored"]))
+            self.assertEqual((await self.task.attempt(order), self.task.children), ("invalid_payload", []))
 
         await self.each_way(test)
 
@@ -506,7 +508,13 @@ class Children(HandlerTest):
             except TaskFailed:
                 await task.write("Whole.")
 
-        failed = {"id": "child", "capability": "write", "status": "failed", "error": {"type": "Fatal"}}
+        failed = {
+            "id": "child",
+            "capability": "write",
+            "status": "failed",
+            "error": {"type": "Fatal"},
+            "completed_at": ENDED_AT,
+        }
         self.task.events = events
         self.task._create = lambda _: {"child": failed}
         self.assertEqual(await self.task.attempt(answer), "release")
@@ -580,7 +588,7 @@ class Undos(HandlerTest):
         self.assertEqual(self.routes, ["undos"])
         self.assertEqual([body for route, body in self.task.requests if route == "undos"], [expected])
 
-    async def test_a_step_does_not_run_if_the_server_has_no_undos(self):
+    async def test_a_step_does_not_run_if_the_server_rejects_its_undo(self):
         async def order(task):
             try:
                 await task.step(Step("charge", undo="refund"), self.effect, "charge")
@@ -588,7 +596,7 @@ class Undos(HandlerTest):
                 await self.step(task, "invoice")
 
         self.task.rejected_targets = {"undos"}
-        self.assertEqual((await self.task.attempt(order), self.effects), ("undo_unsupported", []))
+        self.assertEqual((await self.task.attempt(order), self.effects), ("limit_exceeded", []))
 
     async def test_a_step_that_outlives_its_attempt_is_reported_with_its_result(self):
         may_return = threading.Event()

@@ -20,7 +20,7 @@ ROOT = Path(muster_agents.__file__).parent
 # A client may name a handler as its target, so the alias `Typed` mentions `Task`. Only type checkers import it.
 TYPE_ONLY_EXCEPTION = ROOT / "_typed" / "task_type.py"
 
-# Released libraries read and write these paths. Exceptions are all in `_errors`.
+# Stored data has these paths. Exceptions are all in `_errors`.
 STORED_MODULES = {
     "BulkResult": "_selection",
     "Deal": "_marketplace",
@@ -71,7 +71,7 @@ class Packages(unittest.TestCase):
 
 
 class ClassPaths(unittest.TestCase):
-    def test_storable_classes_keep_their_released_paths(self) -> None:
+    def test_storable_classes_keep_their_stored_paths(self) -> None:
         exported = [value for value in vars(muster_agents).values() if isinstance(value, type)]
         for cls in (*exported, ModelUsage):
             if dataclasses.is_dataclass(cls) or issubclass(cls, Exception | tuple | list):
@@ -82,7 +82,7 @@ class ClassPaths(unittest.TestCase):
                     self.assertIs(getattr(importlib.import_module(cls.__module__), cls.__name__), cls)
                     self.assertIs(pickle.loads(pickle.dumps(cls)), cls)
 
-    def test_a_result_is_read_and_written_in_the_released_form(self) -> None:
+    def test_a_result_is_read_and_written_with_the_stored_path(self) -> None:
         winner = muster_agents.Winner("first", 1)
         result = {"$muster": "namedtuple", "value": ["first", 1], "class": ["muster_agents._races", "Winner"]}
         stored = {"result": result, "state": {"tagged": True}}

@@ -2,16 +2,18 @@
 
 import json
 import random
+import tempfile
 import unittest
 from datetime import date, time, timedelta, timezone
 from pathlib import Path
 from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
 
-from muster_agents import InvalidRequest, RetryLater
+from muster_agents import History, InvalidRequest, RetryLater
 from muster_agents._client.rules import rule_request
 from muster_agents._client.selection import filter_fields
 from muster_agents._rest.schedules import declare, schedule_request
+from muster_agents._rest.settings import read_env_file
 from muster_agents._shared.charset import decode_text
 from muster_agents._shared.values import milliseconds
 
@@ -72,8 +74,31 @@ class Spellings(unittest.IsolatedAsyncioTestCase):
         fields = filter_fields({"created_before": day, "created_after": hour})
         self.assertEqual(fields, {"created_before": "2031-03-01", "created_after": "3600000ms"})
 
-    def test_a_cut_within_a_character_does_not_change_the_encoding(self):
-        self.assertEqual(decode_text("üü".encode(), bytes_max=3), "ü\ufffd")
+    def test_a_text_is_decoded_in_the_stated_charset(self):
+        for row in TABLE["encodings"]:
+            if row["text"] is not None:
+                with self.subTest(row["name"]):
+                    self.assertEqual(decode_text(bytes.fromhex(row["hex"]), row.get("charset")), row["text"])
+
+    def test_a_file_in_an_unknown_charset_is_not_shown(self):
+        for charset, shown in [
+            ("windows-1252", "\nMenü\n"),
+            ("hex", "not shown"),
+            ("undefined", "not shown"),
+        ]:
+            file = {"type": "file", "media_type": "text/plain", "url": "data:,Men%FC", "charset": charset}
+            [message] = History([{"role": "user", "text": "", "parts": [file]}]).openai()
+            self.assertIn(shown, message["content"])
+
+    def test_an_env_file_must_be_in_utf_8(self):
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, ".env")
+            for encoding in ("utf-8", "utf-8-sig"):
+                path.write_text("MUSTER_WORKER_NAME=Büro", encoding)
+                self.assertEqual(read_env_file(path), {"MUSTER_WORKER_NAME": "Büro"})
+            for encoding in ("cp1252", "utf-16"):
+                path.write_text("MUSTER_WORKER_NAME=Büro", encoding)
+                self.assertRaisesRegex(InvalidRequest, "save it as UTF-8", read_env_file, path)
 
     async def test_the_warnings_about_a_declaration_are_logged(self):
         api = AsyncMock(**{"request.return_value": {"name": "daily", "warnings": ["It runs hourly."]}})

@@ -259,12 +259,3 @@ class ThrownTest(unittest.TestCase):
         error.code = 7
         self.assertLess(len(store_error(error)), 200_000)
         self.assertEqual(self.copy_of(error, is_exact=False).code, 7)
-
-    def test_the_released_form_is_still_written_and_read(self):
-        stored = json.loads(store_error(OSError(errno.EPIPE, "broken")))
-        released = {name: stored[name] for name in ("classes", "attributes", "message")}
-        self.assertEqual(released["classes"][0], ["builtins", "BrokenPipeError"])
-        copy = restore_error(json.dumps(released))
-        self.assertEqual(
-            (type(copy.error), copy.error.errno, copy.is_exact), (BrokenPipeError, errno.EPIPE, False)
-        )

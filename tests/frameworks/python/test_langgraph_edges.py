@@ -313,8 +313,10 @@ def test_both_names_of_the_option_address_questions_to_the_approver(comparison, 
     assert comparison.respondents(None, handler) == ["owner", "owner"]
 
 
-def test_a_task_continues_if_an_older_library_ignored_its_approver(comparison):
+def test_a_task_continues_if_format_0_ignored_its_approver(comparison):
     async def handler(world, task):
+        if task.attempt == 1:
+            task._attempt.replay.records.format_of = lambda _: 0
         await run(task, asking_twice(), approver="owner" if task.attempt > 1 else None)
 
     assert comparison.respondents(None, handler) == ["client", "owner"]

@@ -1,4 +1,4 @@
-"""A task that the last released library has parked is finished by this one.
+"""A task that a library of format 0 has parked in a checkpoint is finished by this one.
 
 The fixture is that task's checkpoint. To record it, run this file with that library beside `muster dev`.
 """

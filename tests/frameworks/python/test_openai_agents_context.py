@@ -9,10 +9,11 @@ from context_cases import CHECKS, outcome_of
 from openai_agents_runs import config, tool
 from pydantic import BaseModel
 
+from muster_agents import Fatal
 from muster_agents._frameworks.context.changes import Root
 from muster_agents._frameworks.context.tracker import Call, Tracker
+from muster_agents._old_records.openai_agents import apply_changes
 from muster_agents.openai_agents import run
-from muster_agents.openai_agents._context_changes import apply, in_older_format
 
 
 class Order(BaseModel):
@@ -63,10 +64,24 @@ def test_a_replay_makes_the_same_change_even_if_two_steps_have_recorded_it(chang
     recorded = record(shop, change)
     assert replay(Shop(), recorded) == replay(Shop(), recorded, recorded) == shop != Shop()
 
-    for_older_release = Shop()
-    for older_change in in_older_format(recorded["changes"]):
-        apply(for_older_release, older_change)
-    assert for_older_release == shop
+
+def test_the_changes_in_a_result_of_format_1_are_applied_once():
+    changes = [
+        ["tail", ["orders", 1, "lines", 0], ["jam", "tea"]],
+        ["set", ["orders", 0, "status"], "paid"],
+        ["delete", ["stock", "tea"], None],
+        ["set", ["stock", 7, "cups"], 0],
+        ["set", ["seen"], {"tea"}],
+    ]
+    shop = Shop()
+    apply_changes("a tool", {"changes": changes, "is_tracked": True}, shop)
+    assert shop == Shop()
+
+    for _ in range(2):
+        apply_changes("a tool", {"changes": changes}, shop)
+        assert shop == Shop([Order(status="paid"), Order(lines=["jam", "tea"])], {7: {"cups": 0}}, {"tea"})
+    with pytest.raises(Fatal, match=r"context's orders\.1\.lines"):
+        apply_changes("a tool", {"changes": changes}, Shop(orders=[]))
 
 
 class Account(BaseModel):

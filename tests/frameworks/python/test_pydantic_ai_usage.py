@@ -165,8 +165,9 @@ def test_a_compaction_is_counted_and_not_repeated(comparison, monkeypatch, is_up
         agent = Agent(compacting, capabilities=[NativeCompaction()])
         history = [ModelRequest.user_text_prompt("Hello."), ModelResponse([TextPart("Hello.")])]
         with monkeypatch.context() as patch:
-            # An older release did not record the compaction.
+            # A task of format 1 may have no record of the compaction.
             if is_upgraded and task.attempt == 1:
+                task._attempt.replay.records.format_of = lambda _: 1
                 patch.setattr(_CompactingModel, "compact_messages", WrapperModel.compact_messages)
             await run(task, agent, prompt="go", message_history=history, compact=True)
         await task.approve("Pay?")

@@ -6,6 +6,7 @@ import sys
 from unittest.mock import Mock
 
 from muster_agents import History
+from muster_agents._replay.records import FORMAT
 
 
 async def answer(conversations, url):
@@ -29,7 +30,7 @@ async def answer(conversations, url):
     model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
     of_pydantic = pydantic_ai.Agent(model, tools=tools)
     task = Mock()
-    task._attempt.replay.records.legacy_keys = set()
+    task._attempt.replay.records.oldest_format = FORMAT
     answers = []
     for turns in conversations:
         items = Memory(task, None, of_openai)._items_of(turns)

@@ -91,9 +91,13 @@ async def trigger(settings: Object, type: str, task: Task) -> str:
 
 
 def create_worker(settings: Object) -> Worker:
-    # An earlier release may not know the option.
-    strict = {"strict": True} if settings.get("strict") else {}
-    worker = Worker(settings["url"], settings["key"], signing_key=settings["seed"], drain_timeout=1, **strict)
+    worker = Worker(
+        settings["url"],
+        settings["key"],
+        signing_key=settings["seed"],
+        drain_timeout=1,
+        strict=bool(settings.get("strict")),
+    )
     for capability, options in settings["handlers"].items():
         worker.task(capability, **options)(functools.partial(work, settings))
     for type in settings["triggers"]:

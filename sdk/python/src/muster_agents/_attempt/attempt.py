@@ -31,10 +31,11 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from .._old_records.checkpoint import records_with_checkpoint
 from .._replay.event_queues import EventQueues
+from .._replay.foreign_records import foreign_record_error
 from .._replay.frames import Action, Assignment, Claim, FrameFields, Seen
-from .._replay.language import language_error
-from .._replay.records import Record, RecordChanges, state_of
+from .._replay.records import Record, RecordChanges, Records, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.testimony import note_acknowledgement, note_request
@@ -127,7 +128,7 @@ class Attempt:
         # Whether a warning about a possibly repeated, skipped or unpaid effect fails the task.
         self.is_strict = is_strict
 
-        self.replay = Replay([], None, self.number, server_clock(self.task), _ids_of_work(self.task))
+        self.replay = Replay(Records([], {}), self.number, server_clock(self.task), _ids_of_work(self.task))
         self.outcomes = Outcomes(self)
         self.children = ChildCreator(self)
         self.event_queues = EventQueues()
@@ -183,8 +184,6 @@ class Attempt:
         self.step_mocks: Mapping[str, Callable[..., Any]] = {}
         # The number of the last commit that stored a caught failure. No operation may act before it is stored.
         self.failure_commit = 0
-        # Whether an older release has created a child of this task with the `key` option, which it ignored.
-        self.ignores_child_keys = False
 
         self.has_budget: bool = claim.get("check_budget", False)
         self._budget_checked_until = (
@@ -235,12 +234,16 @@ class Attempt:
         if not first_page and not checkpoint:
             return
 
-        records = await self.outcomes.read_records(first_page) if first_page else []
-        if error := language_error(records):
-            return self.fail_with(error)
+        stored = await self.outcomes.read_records(first_page) if first_page else []
+        for record in stored:
+            if error := foreign_record_error(state_of(record)):
+                return self.fail_with(error)
 
-        saved = checkpoint and checkpoint["state"]
-        self.replay = Replay(records, saved, self.number, self.replay.now, self.replay.task_ids)
+        if checkpoint:
+            records = records_with_checkpoint(stored, checkpoint["state"], self.number, self.replay.now())
+        else:
+            records = Records(stored, {})
+        self.replay = Replay(records, self.number, self.replay.now, self.replay.task_ids)
         self.event_queues.restore(self.replay.records)
         for record in self.replay.records.all():
             self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
@@ -693,9 +696,7 @@ class Attempt:
 
 def _ids_of_work(task: TaskView) -> list[str]:
     """Returns the task's id, followed by the ids of the tasks that it retries, newest first."""
-    retried_id = task.get("retry_of")
-    earlier_ids = task.get("earlier_task_ids") or ([retried_id] if retried_id else [])
-    return [task["id"], *reversed(earlier_ids)]
+    return [task["id"], *reversed(task.get("earlier_task_ids", []))]
 
 
 def _is_in_branch() -> bool:

@@ -191,17 +191,15 @@ class ChildCreator:
             await asyncio.sleep(_WATCH_SECONDS)
 
         last_unblocked_ms = replay.now()
-        # An older server does not have this route.
-        with suppress(NotFound):
-            while True:
-                if not self.are_blocked:
-                    last_unblocked_ms = replay.now()
-                elif replay.now() > last_unblocked_ms + _BLOCKED_MS_MAX:
-                    attempt.warn(warnings.child_blocked())
+        while True:
+            if not self.are_blocked:
+                last_unblocked_ms = replay.now()
+            elif replay.now() > last_unblocked_ms + _BLOCKED_MS_MAX:
+                attempt.warn(warnings.child_blocked())
 
-                if any(wait.children for wait in replay.waits):
-                    await self._check_blocked_children()
-                await asyncio.sleep(_WATCH_SECONDS)
+            if any(wait.children for wait in replay.waits):
+                await self._check_blocked_children()
+            await asyncio.sleep(_WATCH_SECONDS)
 
     async def _check_blocked_children(self) -> None:
         attempt = self._attempt
@@ -209,8 +207,6 @@ class ChildCreator:
             queued = await attempt.api.request(
                 "GET", f"{path_of('tasks', attempt.task['id'])}/children/queued"
             )
-        except NotFound:
-            raise
         except MusterError:
             return
 

@@ -54,9 +54,9 @@ class Outcomes:
         """Returns the result of a child task, or an empty dict if it is not known yet."""
         return cast(Child, self._outcomes.get(f"child:{id}", {}))
 
-    def time_of(self, name: str) -> int | None:
-        """Returns the time at which the server stored an outcome. Older servers do not report that time."""
-        return self._times.get(name)
+    def time_of(self, name: str) -> int:
+        """Returns the time at which the server stored a known outcome."""
+        return self._times[name]
 
     def listen(self, name: str, listener: Callable[[], None]) -> None:
         """Calls `listener` once the outcome is known, which may be at once."""
@@ -65,7 +65,7 @@ class Outcomes:
         else:
             self._listeners[name] = listener
 
-    def answered(self, question: str, answer: Answer | None, at: str | None) -> None:
+    def answered(self, question: str, answer: Answer | None, at: str) -> None:
         """Stores an answer. The server leaves a large answer out of its event, so a missing answer is
         fetched.
         """
@@ -77,7 +77,7 @@ class Outcomes:
 
     def child_ended(self, child: Child) -> None:
         outcome = cast(Child, {name: child.get(name) for name in _CHILD_FIELDS})
-        if self._store(f"child:{child['id']}", outcome, outcome["completed_at"]):
+        if self._store(f"child:{child['id']}", outcome, cast(str, child["completed_at"])):
             self._attempt.children.on_child_ended()
 
     def on_message_notification(self) -> None:
@@ -108,9 +108,8 @@ class Outcomes:
         while True:
             for record in page["records"]:
                 outcome = record.pop("outcome", None)
-                answered_at = record.pop("answered_at", None)
                 if outcome and "question" in record:
-                    self.answered(record["question"], cast(Answer, outcome), answered_at)
+                    self.answered(record["question"], cast(Answer, outcome), record.pop("answered_at"))
                 elif outcome:
                     self.child_ended(cast(Child, outcome))
             records += page["records"]
@@ -120,13 +119,12 @@ class Outcomes:
             query["from"] = page["next"]
             page = await self._attempt.api.request("GET", path, **query)
 
-    def _store(self, name: str, outcome: Answer | Child, at: str | None) -> bool:
+    def _store(self, name: str, outcome: Answer | Child, at: str) -> bool:
         """Stores an outcome and calls its listener. Returns False if the outcome was already known."""
         if name in self._outcomes:
             return False
         self._outcomes[name] = outcome
-        if at:
-            self._times[name] = timestamp_ms(at)
+        self._times[name] = timestamp_ms(at)
         if listener := self._listeners.pop(name, None):
             listener()
         return True

@@ -113,7 +113,6 @@ class StopReports:
                     await self._post("stopped", fields)
 
     async def _post(self, route: str, fields: Object) -> None:
-        """An older server has no such route, and rejects the request."""
         attempt = self._attempt
         path = f"{path_of('tasks', attempt.task['id'])}/{route}"
         request = attempt.api.request("POST", path, {"attempt": attempt.number, **fields})

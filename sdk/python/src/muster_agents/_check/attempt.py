@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
+from .._old_records.checkpoint import is_ended_call
 from .._replay.frames import Action, Assignment, Frame
 from .._replay.records import ROOT_KEY, STARTED_PREFIX, Record, is_finished, is_open, state_of
 from .._replay.scope import Operation, Scope, Wait
@@ -48,9 +49,6 @@ class ReadOnlyApi(Api):
         # Return no steering messages (user input for a running task). A new message would lead the handler
         # into code that has no records.
         return [] if query.get("steering") else await super().request(method, path, **query)
-
-    async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
-        await self.request("POST", path, body)
 
 
 @dataclass
@@ -207,9 +205,7 @@ class CheckAttempt(Attempt):
         """Returns whether the dry run may continue past an operation that has no finished record."""
         operation = scope.operation
         if scope.is_restored:
-            # Older releases left the status of a finished call as "waiting". Such a call can be recognised by
-            # its `order`, which only ended operations have.
-            return operation.kind == "call" and scope.order is not None
+            return is_ended_call(self.replay.records.get(scope.key))
         is_added = operation.kind == "step" and operation.label in self._mock_results
         is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _LINGER_SECONDS * 1000
         # Continue past a mocked step or a short sleep only if the handler has not reached all records yet.

@@ -71,8 +71,8 @@ class Check:
         path = f"{path_of('tasks', id)}/replay"
         async with self._slots:
             claim: Assignment = await api.request("GET", path)
-            # A task's progress is in its step records, or in a checkpoint if an older release ran it. Without
-            # either, the task starts from the beginning, so there is nothing to compare the handler with.
+            # Without step records or a checkpoint, the task starts from the beginning, so there is nothing to
+            # compare the handler with.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
             streamed = (await api.turn(id))["parts"]

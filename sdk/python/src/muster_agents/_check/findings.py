@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from .._messages.history import text_of
+from .._old_records.checkpoint import is_from_checkpoint
 from .._replay.records import ROOT_KEY, Record, state_of
 from .._shared.errors import (
     Conflict,
@@ -236,7 +237,7 @@ def _have_all_output(records: Iterable[Record]) -> bool:
     """Returns whether the records contain everything that their operations streamed.
 
     Some operations stream output that no record contains. This happens if a step or call is unfinished, if a
-    step was retried, if a branch lost a race, or if an older release saved a step in a checkpoint.
+    step was retried, if a branch lost a race, or if a step's record comes from a checkpoint.
     """
 
     def has_all_output(record: Record) -> bool:
@@ -244,7 +245,7 @@ def _have_all_output(records: Iterable[Record]) -> bool:
             return not (state_of(record).get("relayed") or state_of(record).get("output_omitted"))
         if record["kind"] != "step":
             return record["kind"] not in ("handler", "race")
-        is_complete = "digest" in record and not state_of(record).get("output_omitted")
+        is_complete = not is_from_checkpoint(record) and not state_of(record).get("output_omitted")
         return is_complete and record["status"] == "completed" and record.get("tries") == 1
 
     return all(map(has_all_output, records))

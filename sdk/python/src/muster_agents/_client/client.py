@@ -329,11 +329,11 @@ class AsyncConversation:
 
     async def turns(self) -> list[Object]:
         """Returns all turns, oldest first. The list is empty if no message has been sent yet."""
-        return cast(list[Object], await self._turns(None))
+        return cast(list[Object], await self._turns())
 
-    async def _turns(self, files: str | None) -> list[Turn]:
+    async def _turns(self, **query: Any) -> list[Turn]:
         try:
-            return await self._api.turns(f"{self._path}/turns", external_client=self._user, files=files)
+            return await self._api.turns(f"{self._path}/turns", external_client=self._user, **query)
         except NotFound as error:
             if error.code != "not_found":
                 raise
@@ -345,7 +345,7 @@ class AsyncConversation:
         Hidden messages, such as those sent with `instruct`, are omitted. The answers to hidden messages are included.
         """
         attachments = Attachments(Transfers(self._api), files)
-        turns = await self._turns("reference")
+        turns = await self._turns(files="reference", charsets=True)
         visible: list[Turn] = [
             {**turn, "message": None} if turn.get("is_instruction") else turn for turn in turns
         ]

@@ -19,7 +19,7 @@ from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from .._rest.api import Api, back_off
-from .._rest.channel import FIRST_CONNECTS_MAX, SOCKET_ERRORS, open_socket
+from .._rest.channel import FIRST_CONNECTS_MAX, SOCKET_ERRORS, open_socket, raise_if_version_rejected
 from .._rest.realtime import unbound_error
 from .._shared.channels import ChannelEvent
 from .._shared.errors import (
@@ -90,6 +90,7 @@ class _Connection:
         """Stays connected until it is cancelled or fails, and returns the failure."""
         path = "/v1/listen?direct=true" if self._options.direct else "/v1/listen"
         try:
+            await self._api.check_version()
             while True:
                 self._is_key_accepted = False
                 try:
@@ -124,6 +125,7 @@ class _Connection:
 
     async def _recover(self, error: Exception) -> None:
         """Sleeps before the next connection, or raises if that connection would fail too."""
+        raise_if_version_rejected(error)
         close = error.rcvd if isinstance(error, ConnectionClosed) else None
         is_refused = isinstance(error, InvalidStatus) and error.response.status_code in (401, 403)
         # A key that worked at first may only have expired or been replaced. The next connection will tell.

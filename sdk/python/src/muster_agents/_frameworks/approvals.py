@@ -10,7 +10,8 @@ from contextvars import ContextVar
 from typing import cast
 
 from .._attempt.attempt import Attempt
-from .._operations.questions import ask_for_answer_part, formerly_asked_client
+from .._old_records.approvers import formerly_asked_client
+from .._operations.questions import ask_for_answer_part
 from .._shared.documents import Question
 from .._shared.values import without_none
 from .._worker.task import Respondent
@@ -24,9 +25,7 @@ current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default
 def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
     """Sets who approves tool calls during an AI agent run.
 
-    For some kinds of run, older releases of this library ignored the `approver` option and always asked the
-    client. Pass `was_ignored=True` for those kinds. A replay then still accepts the questions that an older
-    release recorded, even though they are addressed to the client.
+    `was_ignored` marks the kinds of run that _old_records/approvers.py describes.
     """
     approver_token = current_approver.set(approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")

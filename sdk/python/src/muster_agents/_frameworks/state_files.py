@@ -3,8 +3,6 @@
 Before the messages are saved, each file is replaced with a placeholder text. The saved state lists the files'
 permanent URLs (*references*) separately. The next turn loads those files, and puts them back into the
 messages. A placeholder stays if its file was deleted or does not fit within the history's size limit.
-
-Placeholders are plain text, so an older release that ignores the list of files still reads valid messages.
 """
 
 import copy
@@ -14,8 +12,8 @@ from typing import Any, NamedTuple, TypedDict, TypeVar, cast
 
 from .._attempt.attempt import Attempt
 from .._messages.files import File
-from .._operations.task_files import transfers_of
-from .._rest.attachments import FILES_MAX, Attachments
+from .._operations.task_files import attachments_of
+from .._rest.attachments import FILES_MAX
 from .._shared.file_values import reference_to
 from .._shared.parts import FilePart
 from .._shared.warnings import history_shortened
@@ -51,7 +49,7 @@ class StateFiles:
     ) -> None:
         # Loads file contents, up to a total size limit. The new turns' files are loaded before the saved
         # ones, so the newest files are the most likely to fit.
-        self.attachments = Attachments(transfers_of(attempt))
+        self.attachments = attachments_of(attempt)
         # The file references for the next saved state, oldest first.
         self.references: list[FilePart] = []
         self._attempt = attempt

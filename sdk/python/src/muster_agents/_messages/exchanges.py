@@ -6,9 +6,6 @@ Each rearranged message is represented by an `Exchange`.
 
 A message that may have made a model fail is called *suspect*. Its files and long texts are shortened, so that
 later turns do not fail in the same way.
-
-The `is_older` flag selects the formatting of older releases. It exists because a task that began on such a
-release must get the same messages when it is replayed.
 """
 
 import json
@@ -20,7 +17,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.file_values import referenced_id
 from .._shared.parts import Part, ToolCallPart
 from .._shared.values import Object, as_text
-from .files import CUT_FILE_NOTE, File, without_files
+from .files import CUT_FILE_NOTE, Decoder, File, decode_as_stated, without_files
 from .reasoning import Reasoning, is_reasoning, object_at
 
 NO_MESSAGE = "[No message]"
@@ -36,6 +33,16 @@ _NAME_CHARS_MAX = 64
 _SUSPECT_LENGTH_MAX = 32 * 1024
 # Matches any character that is not white space in Python, TypeScript or Rust.
 _VISIBLE = re.compile(r"[^\s\ufeff]")
+
+
+@dataclass(frozen=True)
+class ListStyle:
+    """The details of a message list that depend on the format of the task's records."""
+
+    decode: Decoder = decode_as_stated
+    has_denial_reasons: bool = True
+    # Whether the files in a list for the AI SDK have names.
+    has_file_names: bool = True
 
 
 @dataclass
@@ -71,9 +78,9 @@ class ToolCall:
             return None
         return arguments if isinstance(arguments, dict) else None
 
-    def end(self, result: Mapping[str, object], is_older: bool, on_left_out: Callable[[], None]) -> None:
+    def end(self, result: Mapping[str, object], decode: Decoder, on_left_out: Callable[[], None]) -> None:
         error = "denied" if result.get("denied") else result.get("error")
-        text = as_text(without_files(result.get("output") if error is None else error, is_older, on_left_out))
+        text = as_text(without_files(result.get("output") if error is None else error, decode, on_left_out))
         self.has_result = True
         self.is_error = error is not None
         # Anthropic rejects an error result that has no text.
@@ -116,7 +123,7 @@ class Exchange:
 def exchanges_of(
     messages: list[Object],
     suits: Callable[[File], bool],
-    is_older: bool = False,
+    style: ListStyle,
     on_shortened: Callable[[], None] | None = None,
     wants_references: bool = False,
 ) -> list[Exchange]:
@@ -125,7 +132,7 @@ def exchanges_of(
     `on_shortened` is called if the exchanges omit part of a text, a file or a tool call. With
     `wants_references`, a stored file that was not loaded does not count as omitted.
     """
-    reader = _ExchangeBuilder(suits, is_older, wants_references)
+    reader = _ExchangeBuilder(suits, style, wants_references)
     for number, message in enumerate(messages, 1):
         reader.read(message, is_last=number == len(messages))
 
@@ -161,12 +168,12 @@ def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
 class _ExchangeBuilder:
     """Splits messages into exchanges, and attaches each tool result to its call."""
 
-    def __init__(self, suits: Callable[[File], bool], is_older: bool, wants_references: bool) -> None:
+    def __init__(self, suits: Callable[[File], bool], style: ListStyle, wants_references: bool) -> None:
         self.exchanges: list[Exchange] = []
         self.is_shortened = False
         self._suits = suits
         self._wants_references = wants_references
-        self._is_legacy = is_older
+        self._style = style
         # Whether the last exchange belongs to the message that is being read.
         self._is_open = False
         # Whether the next text is appended to the last paragraph of the last exchange, instead of starting a
@@ -229,7 +236,7 @@ class _ExchangeBuilder:
         if part["type"] == "tool_call":
             self._add_call(part)
         elif part["type"] == "tool_result":
-            reason = None if self._is_legacy else self._denial_reasons.pop(part["call"], None)
+            reason = self._denial_reasons.pop(part["call"], None) if self._style.has_denial_reasons else None
             self._add_result(
                 part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
             )
@@ -293,8 +300,8 @@ class _ExchangeBuilder:
             self._exchange_for_content(role).files.append(file)
             return
 
-        full_text = file.as_text(is_older=self._is_legacy)
-        text = file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy) if self._is_suspect else full_text
+        full_text = file.as_text(decode=self._style.decode)
+        text = file.as_text(_SUSPECT_LENGTH_MAX, decode=self._style.decode) if self._is_suspect else full_text
         is_left_out = role == "user" and text == file.note and self._is_missed(file)
         self.is_shortened |= is_attachment or is_left_out or text != full_text or text.endswith(CUT_FILE_NOTE)
         self._exchange_for_content(role).paragraphs.append(text)
@@ -335,7 +342,7 @@ class _ExchangeBuilder:
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         answered_call = next((call for call in calls if not call.has_result), calls[-1])
-        answered_call.end(result, self._is_legacy, self._note_left_out)
+        answered_call.end(result, self._style.decode, self._note_left_out)
         answered_call.result = self._shorten_if_suspect(answered_call.result)
 
 

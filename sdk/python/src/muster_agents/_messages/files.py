@@ -5,11 +5,10 @@ a file, the file is replaced with its text content or with a placeholder.
 """
 
 import base64
-import codecs
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -51,17 +50,23 @@ CUT_FILE_NOTE = "[The rest of the file is not shown]"
 _URL_CHARS_MAX = 2048
 
 
+Decoder = Callable[["File", int], str | None]
+"""Decodes the given number of bytes at the start of a file. It returns None if it cannot."""
+
+
+def decode_as_stated(file: "File", size: int) -> str | None:
+    return decode_text(file.content[:size], file.part.get("charset"))
+
+
 @dataclass
 class File:
+    part: FilePart = field(repr=False)
     name: str
     # The media type is in lower case, and has no parameters such as `charset`.
     media_type: str
     # The file's URL, or None if the content is inline.
     link: str | None
     content: bytes = b""
-    # The media types that the part and its URL declare. Their parameters are kept, because one of them may
-    # name a charset.
-    declared_types: str = ""
     is_in_last_message: bool = False
     # The permanent `muster:file:<id>` URL of a stored file. It is set only if the part's own URL was replaced
     # with the file's content or with a signed URL.
@@ -76,7 +81,9 @@ class File:
         if url[:5].lower() != "data:":
             is_other_image = _base_media_type(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
             media_type = _UNKNOWN if is_other_image else _base_media_type(declared)
-            return cls(name, media_type, url, is_in_last_message=is_in_last_message, reference=reference)
+            return cls(
+                part, name, media_type, url, is_in_last_message=is_in_last_message, reference=reference
+            )
 
         header, _, body = url[5:].partition(",")
         header = header.lower()
@@ -86,7 +93,7 @@ class File:
 
         is_vague = _base_media_type(declared) == _UNKNOWN or "*" in declared
         media_type = _detect_media_type(content, _base_media_type(header if is_vague else declared))
-        return cls(name, media_type, None, content, f"{declared};{header}", is_in_last_message, reference)
+        return cls(part, name, media_type, None, content, is_in_last_message, reference)
 
     @property
     def base64(self) -> str:
@@ -151,12 +158,12 @@ class File:
         has_long_side = any(side > _IMAGE_SIDE_PIXELS_MAX for side in sides)
         return self.is_image and (len(self.content) > _IMAGE_BYTES_MAX or has_long_side)
 
-    def as_text(self, bytes_max: int = sys.maxsize, *, is_older: bool = False) -> str:
-        """Returns a text file's content, or a placeholder for other files. `is_older` decodes as older releases did."""
+    def as_text(self, bytes_max: int = sys.maxsize, *, decode: Decoder) -> str:
+        """Returns a text file's content, or a placeholder for other files."""
         included = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
         if self.is_image or self.is_pdf or len(included) > bytes_max:
             return self.note
-        text = self._decode(included, is_older)
+        text = decode(self, len(included))
         if not text or _CONTROL_CHARACTER.search(text):
             return self.note
         if len(included) == len(self.content):
@@ -179,13 +186,6 @@ class File:
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
 
-    def _decode(self, included: bytes, is_older: bool) -> str:
-        if not is_older:
-            return decode_text(self.content, self.declared_types, len(included))
-        if included.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            return included.decode("utf-16", "replace")
-        return included.decode("latin-1" if "iso-8859-1" in self.declared_types else "utf-8-sig", "replace")
-
 
 def inline_bytes(url: str) -> bytes:
     """Returns the content of a `data:` URL."""
@@ -199,35 +199,37 @@ def inline_bytes(url: str) -> bytes:
     return content
 
 
-def without_files(output: Any, is_older: bool = False, on_left_out: Callable[[], None] | None = None) -> Any:
+def without_files(
+    output: Any, decode: Decoder = decode_as_stated, on_left_out: Callable[[], None] | None = None
+) -> Any:
     """Replaces the base64 files in a tool's output with text.
 
     Base64 would only waste tokens, because a model cannot read it. `on_left_out` is called if the text omits
     content that a model was meant to read.
     """
     if isinstance(output, list):
-        return [without_files(item, is_older, on_left_out) for item in output]
+        return [without_files(item, decode, on_left_out) for item in output]
     if isinstance(output, str) and output.startswith("data:"):
         media_type, _, encoded = output[5:].partition(";base64,")
-        return _encoded_as_text(encoded, media_type, is_older, on_left_out) or output
+        return _encoded_as_text(encoded, media_type, decode, on_left_out) or output
     if not isinstance(output, dict):
         return output
 
     declared = next((output[name] for name in _TYPE_FIELDS if isinstance(output.get(name), str)), None)
-    cleaned = {name: without_files(value, is_older, on_left_out) for name, value in output.items()}
+    cleaned = {name: without_files(value, decode, on_left_out) for name, value in output.items()}
     for name in _CONTENT_FIELDS:
         if declared is not None and isinstance(output.get(name), str):
-            cleaned[name] = _encoded_as_text(output[name], declared, is_older, on_left_out) or cleaned[name]
+            cleaned[name] = _encoded_as_text(output[name], declared, decode, on_left_out) or cleaned[name]
     return cleaned
 
 
 def _encoded_as_text(
-    encoded: str, media_type: str, is_older: bool, on_left_out: Callable[[], None] | None
+    encoded: str, media_type: str, decode: Decoder, on_left_out: Callable[[], None] | None
 ) -> str | None:
     if not _BASE64.fullmatch(encoded):
         return None
     file = File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type})
-    text = file.as_text(is_older=is_older)
+    text = file.as_text(decode=decode)
 
     is_left_out = text == file.note and file.is_meant_for_model
     if on_left_out and (is_left_out or text.endswith(CUT_FILE_NOTE)):

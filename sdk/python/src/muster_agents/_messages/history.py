@@ -13,7 +13,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Message, Turn
 from .._shared.parts import Part
 from .._shared.values import Object, as_text, without_none
-from .exchanges import Exchange, exchanges_of
+from .exchanges import Exchange, ListStyle, exchanges_of
 from .files import File
 from .reasoning import is_reasoning, object_at, openai_signature, provider_options
 from .system_prompts import system_prompts
@@ -22,11 +22,7 @@ from .system_prompts import system_prompts
 class History(list[Object]):
     """The messages of a conversation, oldest first. Each message has the form `{role, text, parts}`."""
 
-    # Whether to build the message lists exactly as older releases did. A handler may pass a list to a step,
-    # and a replay finds the step by its arguments. A task that began on an older release must therefore keep
-    # getting the same lists. Older releases decoded fewer charsets, and omitted denial reasons and the AI
-    # SDK's file names.
-    _has_older_lists = False
+    _style = ListStyle()
     # Gives the task a warning. A history that a client has loaded has no task.
     _on_shortened: Callable[[], None] | None = None
     # Whether the handler has chosen not to load stored files. Their placeholders then need no warning.
@@ -37,12 +33,10 @@ class History(list[Object]):
         return {name: value for name, value in vars(self).items() if name != "_on_shortened"}
 
     @classmethod
-    def of(cls, turns: list[Turn] | list[Object], has_older_lists: bool = False) -> "History":
+    def of(cls, turns: list[Turn] | list[Object]) -> "History":
         """:meta private:"""
         history = cls()
         turns = cast(list[Turn], turns)
-        if has_older_lists:
-            history._has_older_lists = True
 
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
@@ -60,7 +54,7 @@ class History(list[Object]):
 
     def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
         """:meta private:"""
-        return exchanges_of(self, suits, self._has_older_lists, self._on_shortened, self._wants_references)
+        return exchanges_of(self, suits, self._style, self._on_shortened, self._wants_references)
 
     def system(self) -> str:
         """Returns the text of the system messages, separated by blank lines. It is empty if the history has none."""
@@ -94,7 +88,7 @@ class History(list[Object]):
         return [
             message
             for exchange in self.exchanges()
-            for message in _ai_sdk(exchange, with_names=not self._has_older_lists)
+            for message in _ai_sdk(exchange, with_names=self._style.has_file_names)
         ]
 
 

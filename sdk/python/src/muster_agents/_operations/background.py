@@ -82,7 +82,7 @@ async def request_key(attempt: Attempt, *arguments: Any) -> str:
     if not count_request or not node_output.get():
         return key
 
-    # The first request has no number, so that it keeps the key that earlier releases gave it.
+    # Do not change these keys. A node that runs again after a crash must send the same ones.
     first_key = digest([key, arguments])
     repeats = count_request(first_key)
     return digest([first_key, repeats]) if repeats else first_key
@@ -118,7 +118,7 @@ async def start(
         return has_step_record(attempt, step_for(id, input))
 
     id, input = as_recorded(attempt, id, input, has_record)
-    check_child_options(attempt, "start", options, lambda: has_record(id, input))
+    check_child_options(attempt, "start", options)
     task = task_request(callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn)
     identity = identity_of(input, options.get("files"))
 

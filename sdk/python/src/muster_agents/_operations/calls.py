@@ -19,6 +19,7 @@ from typing import Any, Generic
 from .._attempt.attempt import Attempt
 from .._attempt.children import PendingChild, has_ended
 from .._messages.history import text_of
+from .._old_records.checkpoint import is_from_checkpoint
 from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -175,12 +176,11 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child, is_streamed))
 
-    # A record from an older release has no digest (hash of the input). The server does not attach the child's
-    # outcome to such a record, so we fetch the child. Such a record may also have `text`, which means that
-    # the call already ended under the older release. In that case, the call must keep its original position
-    # in the order in which operations ended.
+    # The server does not attach the child's outcome to a record from a checkpoint, so we fetch the child. Such a
+    # record has `text` if the call had already ended. The call must then keep its original position in the order
+    # in which operations ended.
     text = state_of(record).get("text")
-    if record.get("status") == "waiting" and "digest" not in record:
+    if record.get("status") == "waiting" and is_from_checkpoint(record):
         child = await attempt.api.request("GET", path_of("tasks", child_id))
         if has_ended(child):
             outcomes.child_ended(child)
@@ -225,16 +225,14 @@ async def call(
         identity = identity_of(input, options.get("files"))
         return id or f"{callee.key}:{digest(identity)}", digest([callee.key, identity])
 
-    def records_named(name: str) -> list[Record]:
-        return attempt.replay.records.with_stem(f"{parent.key}/call:{name}")
-
     def has_record(id: str | None, input: Any) -> bool:
         name, input_digest = name_and_digest(id, input)
-        return any(record.get("digest") == input_digest for record in records_named(name))
+        records = attempt.replay.records.with_stem(f"{parent.key}/call:{name}")
+        return any(record.get("digest") == input_digest for record in records)
 
     id, input = as_recorded(attempt, id, input, has_record)
     name, input_digest = name_and_digest(id, input)
-    check_child_options(attempt, "call", options, lambda: records_named(name))
+    check_child_options(attempt, "call", options)
     operation = Operation(
         f"call:{name}",
         "call",
@@ -463,7 +461,7 @@ class _MapRun:
 
     async def _await_race_turn(self, scope: Scope) -> None:
         outcomes = self._attempt.outcomes
-        first = min(self._ended_ids, key=lambda child: outcomes.time_of(f"child:{child}") or 0)
+        first = min(self._ended_ids, key=lambda child: outcomes.time_of(f"child:{child}"))
         self._ended_ids.remove(first)
         self._ended_ids.appendleft(first)
         await await_turn_for_outcome(self._attempt, scope, outcomes.time_of(f"child:{first}"))
@@ -537,7 +535,7 @@ async def map_calls(
         return any(records) and all(record.get("digest", expected) == expected for record, expected in pairs)
 
     id, encoded_inputs = as_recorded(attempt, id, encoded_inputs, has_records)
-    check_child_options(attempt, "map", options, lambda: has_records(id, encoded_inputs))
+    check_child_options(attempt, "map", options)
     map_run = _MapRun(attempt, callee, encoded_inputs, limit, id, build_task, options.get("files"))
 
     pull = 0

@@ -11,22 +11,11 @@ from .._shared.errors import InvalidRequest, make_fatal
 T = TypeVar("T")
 
 
-def check_child_options(
-    attempt: Attempt, method: str, options: Mapping[str, Any], has_record: Callable[[], object]
-) -> None:
-    """Rejects `key`, because a replay finds a child by a key that the library generates.
-
-    Older releases ignored the option. A task in which they have already created such a child only gets a
-    warning, so that the task can finish.
-    """
+def check_child_options(attempt: Attempt, method: str, options: Mapping[str, Any]) -> None:
+    """Rejects `key`, because a replay finds a child by a key that the library generates."""
     if options.get("parent_task_id") not in (None, attempt.task["id"]):
         attempt.warn(warnings.option_ignored("parent_task_id", "a child belongs to the task that creates it"))
     if options.get("key") is None:
-        return
-
-    attempt.ignores_child_keys |= bool(has_record())
-    if attempt.ignores_child_keys:
-        attempt.warn(warnings.option_ignored("key", "a child belongs to one parent"))
         return
 
     error = InvalidRequest(

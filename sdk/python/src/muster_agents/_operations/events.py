@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._old_records.events import old_body_and_query
 from .._replay.event_queues import EventQueue
-from .._replay.records import Record, RecordState, is_finished, state_of
+from .._replay.records import FORMAT, Record, RecordState, is_finished, state_of
 from .._replay.results import UNDECLARED
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
@@ -61,38 +62,31 @@ class EventWithQuery(Event):
     """An event with a query string.
 
     `query` cannot be a dataclass field of `Event` itself, because that would change how every event is hashed
-    and stored. Steps that received or returned an event are already recorded in the old form, so a replay
-    would no longer match them.
+    and stored. A replay would then no longer match the recorded steps that received or returned an event.
     """
 
     query: str = ""
 
 
-def _parse_body(*sources: str | bytes) -> Any:
-    # The caller passes the decoded text first, and the raw bytes as a fallback. Given bytes, `json` can
-    # detect UTF-16 and UTF-32 even if no header declares them.
-    for source in sources:
-        with suppress(ValueError, RecursionError):
-            return json.loads(source)
+def _parse_body(raw: bytes, charset: str | None) -> Any:
+    with suppress(ValueError, RecursionError):
+        return json.loads(decode_text(raw, charset) or "")
     return None
 
 
-def _build_event(stored: TaskEvent, is_legacy: bool) -> Event:
-    """Builds an `Event` from its stored form.
-
-    `is_legacy` means that an older release of this library recorded the event. The `Event` is then built
-    exactly as in that release, because the handler may have passed the event to a step. A replay finds that
-    step's record by the hash of its arguments, so the event must not change.
-    """
+def _build_event(stored: TaskEvent, format: int) -> Event:
+    """Builds an `Event` from the result of a record with this format."""
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
-    if is_legacy:
-        return Event(stored["name"], _parse_body(raw), raw, headers)
+    if format < FORMAT:
+        body, query = old_body_and_query(stored, raw, format)
+    else:
+        body = _parse_body(raw, stored.get("charset"))
+        query = stored.get("query")
 
-    body = _parse_body(decode_text(raw, headers.get("content-type", "")), raw)
-    if "query" in stored:
-        return EventWithQuery(stored["name"], body, raw, headers, stored["query"])
-    return Event(stored["name"], body, raw, headers)
+    if query is None:
+        return Event(stored["name"], body, raw, headers)
+    return EventWithQuery(stored["name"], body, raw, headers, query)
 
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
@@ -138,7 +132,7 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
             attempt.wake(*event_queues.withdraw(scope, attempt.replay.records))
 
     if "event" in record:
-        return _build_event(record["result"], record["key"] in attempt.replay.records.legacy_keys)
+        return _build_event(record["result"], attempt.replay.records.format_of(record["key"]))
     return None if default is ... else default
 
 

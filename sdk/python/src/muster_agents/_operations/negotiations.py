@@ -65,14 +65,13 @@ def _to_state(attempt: Attempt, negotiation: Negotiation) -> _NegotiationState:
 def _seller_errors_as_no_deal(seller: str) -> Iterator[None]:
     """Converts the errors that the seller has caused. The buyer's own mistakes stay as they are.
 
-    Use this inside a step. A step that an earlier release recorded with the original error then raises the
-    same error in a replay.
+    Use this inside a step, so that a replay raises whichever error the step has recorded.
     """
     try:
         yield
     except MusterError as error:
         is_about_seller = error.code in _SELLER_ERRORS or error.details.get("field") == "to_agent_id"
-        # `negotiate` converts `NotFound`, as earlier releases did.
+        # `negotiate` converts `NotFound`.
         if is_about_seller and not isinstance(error, NotFound):
             raise NoDeal(f"there is no deal with {seller}: {error}") from error
         raise

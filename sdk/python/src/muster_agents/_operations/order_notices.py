@@ -23,7 +23,7 @@ _logged_names: set[str] = set()
 def _has_incomparable_default(call: functools.partial[Any], scope: Scope) -> bool:
     """Returns whether the function uses a keyword-only default that neither its digest nor its captures cover.
 
-    Marking such a digest as partial would keep the step from matching the records of earlier releases.
+    Marking such a digest as partial would keep the step from matching the records of parked tasks.
     """
     defaults = getattr(call.func, "__kwdefaults__", None) or ()
     captured = scope.operation.captured or ()

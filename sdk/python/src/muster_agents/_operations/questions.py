@@ -8,10 +8,10 @@ The `await_turn_*` calls matter only inside `task.race`. They delay a branch of 
 can finish earlier.
 """
 
-from contextvars import ContextVar
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._old_records.approvers import as_formerly_asked
 from .._replay.records import Kind, Record, RecordChanges, is_finished
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -24,10 +24,6 @@ from .race_waits import await_turn_for_outcome, await_turn_for_timer
 
 # The server allows 128 characters in a question's id. This limit is lower, to leave room for a suffix.
 _QUESTION_ID_CHARS = 120
-
-# True during an AI agent run for which older releases ignored the `approver` option and asked the client
-# instead. A replay then also accepts a recorded question that was addressed to the client.
-formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
@@ -44,10 +40,10 @@ async def ask_for_answer_part(
     operation = Operation(f"question:{name}", kind, str(id or kind), question_digest)
 
     async with attempt.operation(operation) as (scope, record):
-        legacy_digest = (
-            digest({**question, "to": "client"}) if formerly_asked_client.get() else question_digest
-        )
-        if record and record.get("digest") not in (question_digest, legacy_digest):
+        accepted_digests = [question_digest]
+        if attempt.replay.records.format_of(scope.key) == 0:
+            accepted_digests.append(digest(as_formerly_asked(question)))
+        if record and record.get("digest") not in accepted_digests:
             raise ReplayDiverged(
                 f"the question {name!r} differs from what an earlier attempt asked. A replay must ask "
                 "exactly the same question. If the content can vary, compute it in a step"
@@ -127,8 +123,8 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             # was already answered, and in that case we fetch the answer.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
-            # The server needs the record to find the answer. If the record was converted from an older
-            # release's format, it has not been sent yet, so store it first.
+            # The server needs the record to find the answer. A record from a checkpoint has not been sent yet, so
+            # store it first.
             await attempt.save(scope)
             await outcomes.refresh()
 

@@ -22,17 +22,13 @@ def timer_start(attempt: Attempt, scope: Scope) -> int:
     return scope.race_operation.timer_start(now) if scope.race_operation and not scope.is_restored else now
 
 
-async def await_turn_for_outcome(
-    attempt: Attempt, scope: Scope, stored_ms: int | None, number: int = 0
-) -> None:
+async def await_turn_for_outcome(attempt: Attempt, scope: Scope, stored_ms: int, number: int = 0) -> None:
     """Holds back the result of a finished wait until it is this branch's turn.
 
-    `stored_ms` is the time at which the server stored the result, or None if the server did not report one.
+    `stored_ms` is the time at which the server stored the result.
     """
     if race_operation := scope.race_operation:
-        end = race_operation.wait_end_position(
-            attempt.replay.now() if stored_ms is None else stored_ms, number
-        )
+        end = race_operation.wait_end_position(stored_ms, number)
         await await_turn(attempt, scope, race_operation, end)
     elif scope.is_restored:
         # This wait began outside any race, but a branch of a race may be awaiting it. Keep the time at which

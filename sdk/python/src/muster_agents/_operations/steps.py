@@ -19,10 +19,11 @@ from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
 from .._attempt.endless_retries import warn_if_retrying_for_days
 from .._attempt.stop_reports import is_timeout, may_have_awaited_request
+from .._old_records.errors import restore_old_error
 from .._replay.digests import digest_of_arguments
 from .._replay.race_order import Backoff
 from .._replay.record_matching import PARTIAL_PREFIX
-from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
+from .._replay.records import FORMAT, Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.thrown import restore_error, store_error
@@ -209,7 +210,9 @@ class StepRun:
             if not self.attempt.has_ended:
                 self.attempt.warn(warnings.error_not_restored(record["name"]))
 
-        error, is_exact = restore_error(state_of(record).get("thrown", "{}"), self.nearby, warn_of_gap)
+        is_old = self.attempt.replay.records.format_of(scope.key) < FORMAT
+        restore = restore_old_error if is_old else restore_error
+        error, is_exact = restore(state_of(record).get("thrown", "{}"), self.nearby, warn_of_gap)
         self.attempt.replay.replay_failure(scope, error, is_exact)
         raise error
 

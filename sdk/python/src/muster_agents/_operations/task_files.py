@@ -7,8 +7,10 @@ from typing import cast
 
 from .._attempt.attempt import Attempt
 from .._messages.history import History
+from .._old_records.messages import OLD_LIST_STYLES
+from .._replay.records import FORMAT
 from .._rest.api import path_of
-from .._rest.attachments import Attachments
+from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.transfers import Transfers
 from .._rest.uploads import FileData, upload_name
 from .._shared import warnings
@@ -23,10 +25,20 @@ def transfers_of(attempt: Attempt) -> Transfers:
     return Transfers(attempt.api, attempt.task["id"])
 
 
+def _has_old_records(attempt: Attempt) -> bool:
+    """Such a task gets the history that its first run got, in which the server states no charsets."""
+    return attempt.replay.records.oldest_format < FORMAT
+
+
+def attachments_of(attempt: Attempt, mode: HistoryFiles = "content") -> Attachments:
+    return Attachments(transfers_of(attempt), mode, with_charsets=not _has_old_records(attempt))
+
+
 async def fetch_turns(attempt: Attempt, *, after: str | None, last: int | None) -> list[Turn]:
     """Returns the turns up to the current one, without the content of their files."""
     path = f"{path_of('tasks', attempt.task['id'])}/history"
-    return await attempt.api.turns(path, after=after, last=last, files="reference")
+    charsets = None if _has_old_records(attempt) else True
+    return await attempt.api.turns(path, after=after, last=last, files="reference", charsets=charsets)
 
 
 async def read_turns(
@@ -34,14 +46,15 @@ async def read_turns(
 ) -> list[Turn]:
     """Returns the earlier turns, followed by the current turn without its output."""
     *earlier, current = await fetch_turns(attempt, after=after, last=last)
-    attachments = attachments or Attachments(transfers_of(attempt))
+    attachments = attachments or attachments_of(attempt)
     return await attachments.load_turns([*earlier, {**current, "parts": []}])
 
 
 def history_of(attempt: Attempt, turns: list[Turn], *, wants_references: bool = False) -> History:
     """Returns a history that warns the task if a message list for a model omits some content."""
-    # If an older release began this task, format the history as that release did, so that the replay matches.
-    history = History.of(turns, bool(attempt.replay.records.legacy_keys))
+    history = History.of(turns)
+    if _has_old_records(attempt):
+        history._style = OLD_LIST_STYLES[attempt.replay.records.oldest_format]
     history._on_shortened = lambda: attempt.warn(warnings.history_shortened())
     if wants_references:
         history._wants_references = True

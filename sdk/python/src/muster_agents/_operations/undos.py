@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
-from .._replay.records import LANGUAGE, Record
+from .._replay.foreign_records import foreign_record_error
+from .._replay.records import Record
 from .._replay.results import decode_result
 from .._replay.scope import Scope
 from .._rest.api import path_of
@@ -36,7 +37,7 @@ def undoing_of(attempt: Attempt) -> Undoing | None:
         return None
     result = undoing.get("result")
     state: Any = undoing.get("state") or {}
-    if state.get("language", LANGUAGE) == LANGUAGE:
+    if not foreign_record_error(state):
         result = decode_result(Record(name=undoing["step"], result=result, state=state))
     return Undoing(undoing["step"], undoing["key"], undoing["finished"], result)
 
@@ -46,17 +47,10 @@ async def register_undo(attempt: Attempt, scope: Scope, key: str, capability: st
     body = {"attempt": attempt.number, "step": scope.key, "key": key, "capability": capability}
     try:
         with attempt.end_if_claim_lost():
-            await attempt.api.post_needing_upgrade(f"{path_of('tasks', attempt.task['id'])}/undos", body)
+            await attempt.api.request("POST", f"{path_of('tasks', attempt.task['id'])}/undos", body)
     except MusterError as error:
         name = scope.operation.label
-        if error.code in ("route_not_found", "method_not_allowed"):
-            message = (
-                f"step {name!r} has an undo, which this server does not support. Upgrade Muster on every node"
-            )
-            attempt.fail_with(MusterError(message, "undo_unsupported", {"step": name}))
-        elif error.code == "upgrade_pending":
-            attempt.fail_with(MusterError(str(error), "undo_unsupported", {"step": name}))
-        elif isinstance(error, Unavailable):
+        if isinstance(error, Unavailable):
             attempt.park_for(_UNREACHABLE_PAUSE_MS)
         else:
             attempt.fail_with(MusterError(str(error), error.code, {**error.details, "step": name}))

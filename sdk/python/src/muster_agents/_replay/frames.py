@@ -41,7 +41,7 @@ class Assignment(TypedDict):
     has_untrusted_user: NotRequired[bool]
     has_room: NotRequired[bool]
     records: NotRequired[RecordPage | None]
-    # The progress that an older release saved, before there were records.
+    # See _old_records/checkpoint.py.
     checkpoint: NotRequired[_Checkpoint | None]
 
 

@@ -140,7 +140,7 @@ class RecordMatcher:
     def key_of_variant(self, position: int, variant: str) -> str:
         """Returns the key for a call. `variant` is a hash of the options that are not part of the call's name.
 
-        Older releases recorded no variant, so their records are matched by position.
+        A record of format 0 has no variant, and is matched by position.
         """
         expected = self._unused_record_at(position)
         if expected and state_of(expected).get("variant", variant) == variant:

@@ -7,6 +7,7 @@ record's *key* is the operation's path in the handler. For example, `/step:order
 This module does no I/O.
 """
 
+import functools
 import itertools
 import sys
 from collections import defaultdict
@@ -28,6 +29,9 @@ LANGUAGE = "Python"
 Storing it in just one record would not be enough, because a retry of the task may drop that record.
 """
 
+FORMAT = 2
+"""The format number of the records that this library creates. `_old_records` reads the lower formats."""
+
 Kind = Literal[
     "step", "question", "approval", "call", "sleep", "message", "event", "race", "branch", "handler", ""
 ]
@@ -45,6 +49,7 @@ class RecordState(TypedDict, total=False):
     """The part of a record that only the library reads."""
 
     language: str  # The language of the library that wrote the record.
+    format: int  # The record's format number.
     tagged: bool  # `result` contains tagged values.
     as_text: bool  # `result` is JSON text.
     unordered: bool  # Steps of this name began in an order that can vary.
@@ -150,6 +155,11 @@ def state_of(record: Record | RecordChanges) -> RecordState:
     return record.get("state") or {}
 
 
+def format_in(state: RecordState) -> int:
+    """Returns the format number of a stored record."""
+    return state.get("format", 1 if "language" in state else 0)
+
+
 def stem_of(key: str) -> str:
     """Returns the key without its trailing number. Operations with the same name and parent share this prefix."""
     return key.rpartition("#")[0]
@@ -168,9 +178,9 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        # The keys of the records that an older release wrote, which have no `language` field. The library
-        # never adds that field to them, so that every later replay can still recognise them.
-        self.legacy_keys = {record["key"] for record in stored if "language" not in state_of(record)}
+        # The format of each stored record, by key. A record keeps its format when it is written again, so that
+        # every later replay reads it in the same way.
+        self.stored_formats = {record["key"]: format_in(state_of(record)) for record in stored}
 
         key_by_number: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
@@ -195,6 +205,14 @@ class Records:
     @property
     def has_pending(self) -> bool:
         return bool(self._pending)
+
+    @functools.cached_property
+    def oldest_format(self) -> int:
+        """The lowest format among the task's records. It applies to values that have no record, such as a history."""
+        return min(self.stored_formats.values(), default=FORMAT)
+
+    def format_of(self, key: str) -> int:
+        return self.stored_formats.get(key, FORMAT)
 
     def get(self, key: str) -> Record:
         return self._by_key.get(key, {})
@@ -232,14 +250,20 @@ class Records:
 
     def take_pending(self) -> list[Record]:
         """Returns the records that have changed since the last call, ready to be sent."""
-        records: list[Record] = []
-        for key, record in self._pending.items():
-            if key in self.legacy_keys:
-                records.append(record)
-            else:
-                records.append({**record, "state": {**state_of(record), "language": LANGUAGE}})
+        records = [self._with_format(record) for record in self._pending.values()]
         self._pending = {}
         return records
+
+    def _with_format(self, record: Record) -> Record:
+        """Adds the fields from which `format_in` reads the record's format."""
+        format = self.format_of(record["key"])
+        if format == 0:
+            return record
+
+        state: RecordState = {**state_of(record), "language": LANGUAGE}
+        if format > 1:
+            state["format"] = format
+        return {**record, "state": state}
 
     def _add(self, record: Record, parent_key: str) -> None:
         key = record["key"]

@@ -21,10 +21,9 @@ whatever the scope writes is dropped.
 Parallel steps buffer their output until they end. Their records store the *order* in which they ended, and
 every replay ends them in the same order.
 
-A record whose `attempt` is 0 was copied from an earlier task, which this task retries. A *checkpoint* is the
-format in which older releases saved progress. A *race* (`task.race`) runs several pieces of code, called
-*branches*, until one finishes. A *steering message* is a message that a user sends to a task while the task
-is running.
+A record whose `attempt` is 0 was copied from an earlier task, which this task retries. A *race* (`task.race`)
+runs several pieces of code, called *branches*, until one finishes. A *steering message* is a message that a user
+sends to a task while the task is running.
 """
 
 import heapq
@@ -34,7 +33,6 @@ from collections.abc import Callable, Iterable, Sequence
 from .._shared.errors import Fatal, ReplayDiverged
 from .._shared.parts import Part
 from .._shared.values import encode
-from .checkpoint import import_checkpoint_entries
 from .failures import Failures
 from .logs import LogBuffer
 from .outbox import Outbox, append_part
@@ -68,19 +66,17 @@ def _extend_parts(parts: list[Part], more: Iterable[Part]) -> list[Part]:
 class Replay:
     def __init__(
         self,
-        records: Sequence[Record],
-        checkpoint: object,
+        records: Records,
         attempt: int,
         now: Callable[[], int],
         task_ids: Sequence[str] = ("",),
     ) -> None:
         """`task_ids` has the task's own id, followed by the ids of the tasks that it retries, newest first."""
         self.task_ids = task_ids
-        saved = checkpoint if isinstance(checkpoint, dict) else {}
         self.now = now
         self.outbox = Outbox()
         self.logs = LogBuffer()
-        self.records = Records(records, saved.get("marks", {}))
+        self.records = records
         self.failures = Failures(self.records)
         self.root = Scope(None, Operation(ROOT_KEY))
         self.root.is_replaying = ROOT_KEY in self.records.marks
@@ -101,10 +97,8 @@ class Replay:
         self._reached_keys: set[str] = set()
         # A counter that increases whenever the replay reaches or leaves a recorded operation.
         self.progress = 0
-        # The records that were converted from a checkpoint. They are sent before the first new record.
-        self._imported_records = import_checkpoint_entries(
-            self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
-        )
+        # The records that the server does not have yet. They are sent before the first new record.
+        self._unsent_records = records.take_pending()
 
         # The scope that wrote the newest output in the stream since the last commit.
         self._writing_scope = self.root
@@ -702,7 +696,7 @@ class Replay:
             self._writing_scope = self.nearest_open(scope.parent)
 
     def _send(self, is_step: bool, charged: str | None = None) -> int:
-        for record in self._imported_records:
+        for record in self._unsent_records:
             self.outbox.add_commit(False, [record])
-        self._imported_records = []
+        self._unsent_records = []
         return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take(), charged)

@@ -502,24 +502,8 @@ class _Reader:
         return {**line, "type": pydantic.PydanticCustomError(stored["type"], stored["msg"], line.get("ctx"))}
 
 
-def _as_plain_json(stored: Any) -> Any:
-    """Converts a stored value into the plain JSON that older releases read. Raises `TypeError` if it has none."""
-    if isinstance(stored, list):
-        return list(map(_as_plain_json, stored))
-    if not isinstance(stored, dict):
-        return stored
-    if stored["$"] == "tuple":
-        return _as_plain_json(stored["items"])
-    if stored["$"] == "dict":
-        return {name: _as_plain_json(item) for name, item in stored["pairs"]}
-    raise TypeError
-
-
 def store_error(error: Exception) -> str:
-    """Returns the value of `state.thrown`.
-
-    Older releases read the fields `classes`, `attributes` and `message`, and ignore the others.
-    """
+    """Returns the value of `state.thrown`."""
     message = printable(error)
     writer = _Writer()
     copy = writer.write(error)
@@ -532,13 +516,15 @@ def store_error(error: Exception) -> str:
         writer.is_shortened |= copy["args"] != [message]
         copy["args"] = [message]
 
-    attributes: Object = {"args": [message]}
-    for name, stored in {**copy.get("fields", {}), "args": copy.get("args", [message])}.items():
-        with suppress(TypeError):
-            attributes[name] = _as_plain_json(stored)
-    classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
-    released = {"classes": classes, "attributes": attributes, "message": message}
-    return json.dumps({**released, "copy": copy, "exact": writer.is_exact, "shortened": writer.is_shortened})
+    return json.dumps(
+        {
+            "classes": [[base.__module__, base.__name__] for base in type(error).__mro__],
+            "message": message,
+            "copy": copy,
+            "exact": writer.is_exact,
+            "shortened": writer.is_shortened,
+        }
+    )
 
 
 def restore_error(
@@ -550,13 +536,10 @@ def restore_error(
     through them.
     """
     stored = json.loads(thrown)
-    if "copy" not in stored:
-        return Copy(_restore_released_form(stored, on_gap), is_exact=False)
-
     reader = _Reader(stored["classes"][0][1], nearby, on_gap)
     error = reader.read(stored["copy"])
     if not issubclass(type(error), Exception):
-        return Copy(_restore_released_form(stored, on_gap), is_exact=False)
+        return Copy(restore_by_class(stored, {}, on_gap), is_exact=False)
     if not reader.is_exact and not error.args and not _is_validation_error(type(error)):
         vars(BaseException)["args"].__set__(error, (stored["message"],))
     if stored.get("shortened"):
@@ -564,14 +547,14 @@ def restore_error(
     return Copy(error, reader.is_exact and stored["exact"])
 
 
-def _restore_released_form(stored: Object, on_gap: Callable[[], None]) -> Exception:
-    """Rebuilds an exception that an older release stored, as the most specific class that is loaded."""
+def restore_by_class(stored: Object, attributes: Object, on_gap: Callable[[], None]) -> Exception:
+    """Rebuilds an exception that has no usable copy, as the most specific of its `classes` that is loaded."""
     for module, name in stored.get("classes", []):
         found = _loaded_class(module, name)
         if found and issubclass(found, Exception):
             with suppress(Exception):
                 error: Exception = _native_base(found).__new__(found)
-                for attribute, value in stored["attributes"].items():
+                for attribute, value in attributes.items():
                     object.__setattr__(error, attribute, value)
                 if str(error) != stored["message"]:
                     error.args = (stored["message"],)

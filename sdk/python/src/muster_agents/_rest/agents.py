@@ -31,9 +31,8 @@ async def discover(api: Api, capability: str, filter: AgentFilter) -> list[Disco
     online = query.pop("online", None)
     query |= {"capability": capability, "online_only": online or None}
     found = await api.items("/api/v1/agents/discover", sys.maxsize if limit is None else limit, **query)
-    # Remove duplicates, which occur because the server ranks the agents again for each page. Also apply the
-    # `online` filter here, because an older server ignores `online_only` if `status` is set.
-    by_id = {agent["id"]: agent for agent in found if agent["online"] or not online}
+    # Remove duplicates, which occur because the server ranks the agents again for each page.
+    by_id = {agent["id"]: agent for agent in found}
     return [agent | {"capability": capability} for agent in by_id.values()]
 
 
@@ -81,7 +80,7 @@ async def send_message(
 
 
 async def _send_unsigned(api: Api, body: Object, key_error: MusterError) -> str:
-    """Sends a message under an older protocol version. Raises `key_error` if the agents share none."""
+    """Sends a message under a protocol version without signatures. Raises `key_error` if the agents share none."""
     for version in _UNSIGNED_VERSIONS:
         try:
             return await _post_message(api, body | {"protocol_version": version})

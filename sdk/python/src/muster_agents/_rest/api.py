@@ -21,6 +21,7 @@ from .._shared.documents import FileMetadata, StreamEvent, Turn
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable, error_class
 from .._shared.notices import warn_once
 from .._shared.values import Object, encode, without_none
+from .._shared.version import VERSION
 from .proxy import find_proxy
 from .settings import KeyFunction, KeySource, find_url
 from .uploads import UploadContent
@@ -36,14 +37,14 @@ _PAGE_ITEMS = 100
 _DEFAULT_LIMIT = 100
 # Matches the routes that take the application's own options. Requests to other routes may have spare fields.
 _ROUTE_WITH_OPTIONS = re.compile(r"/(tasks|turns|children|retry|bulk|(schedules|rules)/[^/]+)$")
-# The library gives the right result even if an older server ignores these query parameters.
-_PARAMETERS_WITH_FALLBACK = ("disputed", "files")
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
 _RESPONSE_FIELDS = ("data", "token", "delivered", "peers", "peerId")
 # The code of the error for a request that the server may or may not have carried out.
 DELIVERY_UNKNOWN = "delivery_unknown"
 # These errors occur before any part of a request is sent.
 _CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
+# The server rejects a request if the version in this header does not suit its own.
+VERSION_HEADER = {"muster-library": VERSION}
 
 tls_context = functools.cache(httpx.create_ssl_context)
 
@@ -98,6 +99,17 @@ class _RetryState:
     failure_times: list[float] = field(default_factory=list)
 
 
+@dataclass
+class _Pool:
+    """The state that the requests of one event loop share. A connection only works in the loop that opened it."""
+
+    http: httpx.AsyncClient
+    concurrency: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_CONCURRENT_REQUESTS))
+    version_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # The error of the latest version check that failed.
+    version_error: MusterError | None = None
+
+
 class Api:
     def __init__(self, url: str | None, key: str | KeyFunction | None, *key_names: str) -> None:
         self.url = find_url(url)
@@ -105,38 +117,72 @@ class Api:
         self.proxy = find_proxy(self.url)
         self.proxy_tls = _proxy_tls_context() if self.proxy and self.proxy.startswith("https:") else None
         self._retry_seconds = FIRST_CONTACT_SECONDS
-        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncClient, asyncio.Semaphore]] = {}
+        self._pools: dict[asyncio.AbstractEventLoop, _Pool] = {}
+        self._is_version_checked = False
 
     @property
     def headers(self) -> dict[str, str]:
-        """The authorization header with the most recently used key."""
-        return bearer(self.key.latest)
+        """The headers for a request with the most recently used key."""
+        return VERSION_HEADER | bearer(self.key.latest)
 
     def http_options(self) -> Object:
         """Returns the options that an httpx client needs to reach the server."""
         proxy = httpx.Proxy(self.proxy, ssl_context=self.proxy_tls) if self.proxy else None
         return {"base_url": self.url, "verify": tls_context(), "proxy": proxy, "trust_env": False}
 
-    def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
-        """Returns the current event loop's client and request limit.
-
-        A connection only works in the loop that opened it.
-        """
+    def _pool(self) -> _Pool:
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
             self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
             http = httpx.AsyncClient(
                 **self.http_options(),
-                headers={"content-type": "application/json"},
+                headers=VERSION_HEADER | {"content-type": "application/json"},
                 timeout=_TIMEOUT,
                 limits=httpx.Limits(max_connections=None),
             )
-            self._pools[loop] = http, asyncio.Semaphore(_CONCURRENT_REQUESTS)
+            self._pools[loop] = _Pool(http)
         return self._pools[loop]
 
     async def close(self) -> None:
         if pool := self._pools.pop(asyncio.get_running_loop(), None):
-            await pool[0].aclose()
+            await pool.http.aclose()
+
+    async def check_version(self) -> None:
+        """Raises if the server is too old or too new for this library. Only the first success needs a request."""
+        if self._is_version_checked:
+            return
+
+        pool = self._pool()
+        earlier_error = pool.version_error
+        async with pool.version_lock:
+            # Another caller may have made the request while this one waited for the lock.
+            if self._is_version_checked:
+                return
+            if pool.version_error and pool.version_error is not earlier_error:
+                raise pool.version_error
+            try:
+                await self._request_version(pool.http)
+            except MusterError as error:
+                pool.version_error = error
+                raise
+            self._is_version_checked = True
+
+    async def _request_version(self, http: httpx.AsyncClient) -> None:
+        """The server compares the versions. This route needs no key."""
+        retry_state = _RetryState(key="")
+        while True:
+            try:
+                response = await http.get("/api/v1/version")
+                if response.status_code == 404:
+                    raise InvalidRequest(
+                        f"{self.url} is not a Muster server of version {VERSION} or newer: upgrade the server to "
+                        f"{VERSION}, or correct MUSTER_URL.",
+                        "server_too_old",
+                    )
+                self._checked_envelope(response)
+                return
+            except (httpx.RequestError, Unavailable) as error:
+                await self._recover(error, retry_state)
 
     async def request(
         self, method: str, path: str, body: Mapping[str, object] | None = None, **query: Any
@@ -147,10 +193,6 @@ class Api:
     async def get_envelope(self, path: str, **query: Any) -> Object:
         """Returns the whole response, including the fields beside `data`."""
         return await self._envelope("GET", path, None, query)
-
-    async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
-        """Sends a request that needs a new feature. Unlike `request`, this does not wait for an upgrade."""
-        await self._send("POST", path, encode(body), {}, {}, final_code="upgrade_pending")
 
     async def post_at_most_once(self, path: str, body: Mapping[str, object]) -> Object:
         """Sends a request that must not be carried out twice.
@@ -167,6 +209,7 @@ class Api:
 
     async def download(self, path: str, size: int, **query: Any) -> AsyncGenerator[bytes, None]:
         """Yields exactly `size` bytes. After an interruption, it requests the remaining range."""
+        await self.check_version()
         retry_state = _RetryState(await self.key.current())
         yielded_bytes = 0
         params = without_none(**query)
@@ -176,7 +219,7 @@ class Api:
             if yielded_bytes:
                 headers["range"] = f"bytes={yielded_bytes}-"
             try:
-                async with self._pool()[0].stream("GET", path, params=params, headers=headers) as response:
+                async with self._pool().http.stream("GET", path, params=params, headers=headers) as response:
                     if response.status_code not in (200, 206):
                         await response.aread()
                         raise self.error_from_response(response)
@@ -239,11 +282,12 @@ class Api:
 
     async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
         """Yields server-sent events. It reconnects after every interruption, so the caller must detect the end."""
+        await self.check_version()
         retry_state = _RetryState(await self.key.current())
         while True:
             headers = {**bearer(retry_state.key), "accept": "text/event-stream", "last-event-id": after}
             try:
-                async with self._pool()[0].stream("GET", path, headers=headers) as response:
+                async with self._pool().http.stream("GET", path, headers=headers) as response:
                     if "text/event-stream" not in response.headers.get("content-type", ""):
                         await response.aread()
                         raise self.error_from_response(response)
@@ -270,36 +314,37 @@ class Api:
         body: bytes | UploadContent | None,
         query: Object,
         headers: dict[str, str],
-        final_code: str | None = None,
         is_repeatable: bool = True,
     ) -> Object:
-        """An error with `final_code` is raised at once, although it is temporary."""
-        http, concurrency = self._pool()
+        await self.check_version()
+        pool = self._pool()
         retry_state = _RetryState(await self.key.current())
         while True:
             response: httpx.Response | None = None
             try:
-                async with concurrency:
-                    response = await http.request(
+                async with pool.concurrency:
+                    response = await pool.http.request(
                         method,
                         path,
                         content=body.pieces() if isinstance(body, UploadContent) else body,
                         params=without_none(**query),
                         headers=headers | bearer(retry_state.key),
                     )
-                envelope = _json_object(response)
-                if not response.is_success or envelope.keys().isdisjoint(_RESPONSE_FIELDS):
-                    raise self.error_from_response(response)
-                self._retry_seconds = OUTAGE_SECONDS
+                envelope = self._checked_envelope(response)
                 _log_ignored_fields(path, envelope)
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
-                if isinstance(error, Unavailable) and error.code == final_code:
-                    raise
                 if not is_repeatable and not _had_no_effect(error, response):
                     message = f"The message may or may not have arrived ({str(error) or 'timed out'})."
                     raise MusterError(message, DELIVERY_UNKNOWN) from None
                 await self._recover(error, retry_state)
+
+    def _checked_envelope(self, response: httpx.Response) -> Object:
+        envelope = _json_object(response)
+        if not response.is_success or envelope.keys().isdisjoint(_RESPONSE_FIELDS):
+            raise self.error_from_response(response)
+        self._retry_seconds = OUTAGE_SECONDS
+        return envelope
 
     async def _recover(self, error: httpx.RequestError | MusterError, retry_state: _RetryState) -> None:
         """Prepares the next try by renewing the key or sleeping, or raises the error if the request should give up."""
@@ -342,7 +387,7 @@ class Api:
         if code == "unauthenticated":
             message = f"{self.url} rejected this key ({message}){self.key.advice}."
         elif code in ("route_not_found", "method_not_allowed"):
-            message = f"{self.url} does not have this API route: correct MUSTER_URL, or upgrade the server."
+            message = f"{self.url} does not have this API route: correct MUSTER_URL."
         return error_class(status, code)(message, code, details)
 
 
@@ -351,11 +396,9 @@ def _log_ignored_fields(path: str, envelope: Object) -> None:
         return
 
     for name in (envelope.get("meta") or {}).get("ignored", ()):
-        if name not in _PARAMETERS_WITH_FALLBACK:
-            warn_once(
-                f"The server ignored `{name}` in a request, so that option had no effect. Correct the option, "
-                "or upgrade the server."
-            )
+        warn_once(
+            f"The server ignored `{name}` in a request, so that option had no effect. Correct the option."
+        )
 
 
 def _json_object(response: httpx.Response) -> Object:

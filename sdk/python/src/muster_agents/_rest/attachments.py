@@ -34,13 +34,16 @@ _FETCHED_TYPE = re.compile(r"image/(png|jpe?g|gif|webp|\*)|application/pdf|audio
 class Attachments:
     """Loads the files of a conversation's history, and tracks how many more files and bytes may be loaded."""
 
-    def __init__(self, transfers: Transfers, mode: HistoryFiles = "content") -> None:
+    def __init__(
+        self, transfers: Transfers, mode: HistoryFiles = "content", *, with_charsets: bool = True
+    ) -> None:
         if mode not in ("content", "reference", "url"):
             raise ValueError('`files` must be "content", "reference" or "url"')
         # The parts whose content has been loaded, oldest first.
         self.loaded: list[FilePart] = []
         self._transfers = transfers
         self._mode = mode
+        self._with_charsets = with_charsets
         self._bytes_left = _BYTES_MAX
         self._files_left = 0 if mode == "reference" else FILES_MAX
 
@@ -84,10 +87,17 @@ class Attachments:
         part["file_id"] = file["id"]
 
     async def _inline_content(self, part: FilePart, file: FileMetadata) -> None:
-        content = base64.b64encode(await self._transfers.content(file)).decode()
+        content, charset = await asyncio.gather(self._transfers.content(file), self._charset(part, file))
         media_type = re.sub("[, ]", "", file["media_type"])
-        part["url"] = f"data:{media_type};base64,{content}"
+        part["url"] = f"data:{media_type};base64,{base64.b64encode(content).decode()}"
         part["file_id"] = file["id"]
+        if charset:
+            part["charset"] = charset
+
+    async def _charset(self, part: FilePart, file: FileMetadata) -> str | None:
+        if not self._with_charsets or part["media_type"].lower().startswith(("image/", "application/pdf")):
+            return None
+        return await self._transfers.charset(file["id"], part["media_type"])
 
 
 async def _unless_deleted(request: Awaitable[T]) -> T | None:

@@ -16,9 +16,9 @@ from typing import Literal, TypedDict
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
-from .._shared.errors import MusterError, Unauthorized, Unavailable
+from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable
 from .._shared.values import Object, encode
-from .api import Api, back_off, bearer, tls_context
+from .api import VERSION_HEADER, Api, back_off, bearer, tls_context
 
 log = logging.getLogger("muster_agents")
 
@@ -33,7 +33,6 @@ _RETRYABLE_CODES = {
     "starting",
     "store_unavailable",
     "unmatched topic",
-    "upgrade_pending",
 }
 FIRST_CONNECTS_MAX = 6
 # A new connection may succeed after one of these errors.
@@ -54,6 +53,17 @@ def _unauthorized_error(error: InvalidStatus) -> Unauthorized:
     return Unauthorized(message, "unauthorized")
 
 
+def raise_if_version_rejected(error: Exception) -> None:
+    """Raises a final error if the server has rejected a WebSocket because of this library's version."""
+    if not isinstance(error, InvalidStatus):
+        return
+    with suppress(ValueError, LookupError, TypeError):
+        rejection = json.loads(error.response.body or b"")["errors"][0]
+        details = rejection["details"]
+        if details["reason"] in ("server_too_old", "library_too_old"):
+            raise InvalidRequest(rejection["message"], details["reason"], details) from None
+
+
 @asynccontextmanager
 async def open_socket(api: Api, path: str) -> AsyncIterator[ClientConnection]:
     """Opens a WebSocket to the server with the current key, and closes it when the block exits."""
@@ -65,7 +75,7 @@ async def open_socket(api: Api, path: str) -> AsyncIterator[ClientConnection]:
     proxy_options: Object = {"proxy_ssl": api.proxy_tls} if api.proxy_tls else {}
     async with connect(
         f"ws{api.url.removeprefix('http')}{path}",
-        additional_headers=bearer(key),
+        additional_headers=VERSION_HEADER | bearer(key),
         ssl=tls_context() if api.url.startswith("https") else None,
         proxy=api.proxy,
         compression=None,
@@ -119,6 +129,7 @@ class Channel:
         self, on_join: Callable[[], Awaitable[None]] | None, on_event: Callable[[str, Object], None]
     ) -> None:
         """Stays connected until it is cancelled or the server rejects it."""
+        await self._api.check_version()
         failures = 0
         has_joined = False
         was_rejected = False
@@ -140,6 +151,7 @@ class Channel:
                     await reader
                 log.warning("the connection to Muster was lost; reconnecting")
             except SOCKET_ERRORS as error:
+                raise_if_version_rejected(error)
                 if isinstance(error, InvalidStatus) and error.response.status_code in (401, 403):
                     if was_rejected or self._api.key.function is None:
                         raise _unauthorized_error(error) from None

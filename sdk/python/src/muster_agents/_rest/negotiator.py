@@ -70,8 +70,7 @@ class Negotiator:
 
         if not capability:
             return micros_of(profile["base_price"])
-        # An older server does not list the prices.
-        for listed in profile.get("prices", ()):
+        for listed in profile["prices"]:
             if listed["price"] and listed["capability"].strip().lower() == capability.strip().lower():
                 return micros_of(listed["price"])
         return None

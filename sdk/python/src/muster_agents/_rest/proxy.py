@@ -1,8 +1,9 @@
 """Chooses the proxy for a URL from the standard environment variables.
 
-httpx and websockets interpret those variables differently, so this module makes the choice for both. The
-Python, TypeScript and Rust libraries must all choose the same proxy. sdk/tests/proxies.json has their shared
-test cases.
+This module makes the choice for httpx and websockets, because their own handling gives worse results. Both would send
+requests for localhost to the proxy, and ignore address ranges in NO_PROXY. httpx would fail on an IPv6 range there.
+websockets would ignore ALL_PROXY, use HTTPS_PROXY for an http:// server, and show the password in its errors.
+All three libraries must choose the same proxy. sdk/tests/proxies.json has their shared test cases.
 """
 
 import ipaddress

@@ -34,9 +34,7 @@ async def withdraw_dispute(api: Api, task_id: str) -> Dispute:
 
 
 async def disputed_tasks(api: Api, limit: int | None) -> list[Object]:
-    tasks = await api.newest_items("/api/v1/tasks", limit, "disputed_tasks", disputed=True)
-    # An older server ignores the filter.
-    return [task for task in tasks if "dispute" in task]
+    return await api.newest_items("/api/v1/tasks", limit, "disputed_tasks", disputed=True)
 
 
 def _dispute_of(task: Object) -> Dispute:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import httpx
 
-from .._shared.charset import decode_text
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized
 
 KeyFunction = Callable[[], str | Awaitable[str | None] | None]
@@ -22,12 +21,14 @@ _BLANKS_AND_QUOTES = " \t\r\n\"'"
 
 def read_env_file(path: Path) -> dict[str, str]:
     try:
-        content = path.read_bytes()
+        text = path.read_bytes().decode("utf-8-sig")
     except OSError:
         return {}
+    except UnicodeDecodeError:
+        raise InvalidRequest(f"{path} is not in UTF-8: save it as UTF-8.", "invalid_setting") from None
 
     saved = {}
-    for match in filter(None, map(_ASSIGNMENT.match, decode_text(content).splitlines())):
+    for match in filter(None, map(_ASSIGNMENT.match, text.splitlines())):
         name = match[1]
         value = (match[2] or match[3] or match[4] or "").strip()
         # Most values end at the first white space. Names and durations are kept whole, because a name may

@@ -67,8 +67,7 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):
-            # Use the plain name as the key, without the hash of the options. Earlier releases did so, and a
-            # replay must find the records that they wrote.
+            # The record key has only the name. For an agent, the record's `variant` has the hash of the options.
             return Callee(name, task_type, options, name, digest(selectors) if is_agent(str(name)) else None)
     return Callee(name, task_type, {**options, **selectors}, f"{name}:{digest(selectors)}")
 

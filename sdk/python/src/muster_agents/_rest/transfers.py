@@ -58,6 +58,12 @@ class Transfers:
     async def content(self, metadata: FileMetadata) -> bytes:
         return b"".join([piece async for piece in self._pieces(metadata)])
 
+    async def charset(self, id: str, media_type: str) -> str | None:
+        """Returns the encoding of a text file, or None for UTF-8 and for a binary file."""
+        path = f"{path_of('files', id)}/charset"
+        stated = await self.api.request("GET", path, task_id=self.task_id, media_type=media_type)
+        return cast(str | None, stated.get("charset"))
+
     async def read(self, file: FileLike) -> bytes:
         return b"".join([piece async for piece in self.read_stream(file)])
 

@@ -102,8 +102,7 @@ class TaskView(TaskSummary, total=False):
     possible_loss_at: str
     existed: bool
     warnings: list[TaskWarning]
-    retry_of: str | None
-    # The tasks that this task retries or continues, oldest first. An older server gives only `retry_of`.
+    # The tasks that this task retries or continues, oldest first.
     earlier_task_ids: list[str]
     latest_retry: str
 
@@ -167,6 +166,8 @@ class TaskEvent(TypedDict):
     at: str
     text: NotRequired[str]
     base64: NotRequired[str]
+    # The body's encoding, unless it is UTF-8.
+    charset: NotRequired[str]
     headers: NotRequired[dict[str, str]]
     query: NotRequired[str]
 

@@ -20,7 +20,7 @@ _LEVELS_MAX = 59
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 OMITTED_IF_NONE = "muster_omitted_if_none"
-"""The metadata key of a field that was added to a released dataclass. Omitting the field keeps old digests valid."""
+"""The metadata key of a field that is left out of its dataclass's JSON and digest while its value is None."""
 
 SCALARS = (date, time, timedelta, Decimal, UUID, PurePath)
 _STORABLE_TYPES = (

@@ -253,7 +253,7 @@ _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "use
 
 
 def unknown_option_warnings(kind: str, names: Iterable[str]) -> Iterator[WorkerWarning]:
-    """Yields a warning for each unknown option, which a newer server may support. `kind` is "task" or "turn"."""
+    """Yields a warning for each unknown option. `kind` is "task" or "turn"."""
     for name in names:
         if name not in _OPTION_NAMES[kind]:
             nearest = difflib.get_close_matches(name, {*_OPTION_NAMES[kind], *_PARAMETERS} - {name}, n=1)

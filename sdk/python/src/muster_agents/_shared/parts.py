@@ -91,6 +91,8 @@ class _FileFields(_WithOptionalId, total=False):
     signed URL instead. The library then puts the id in `file_id`.
     """
     size: int
+    charset: str
+    """In a history, the encoding of a text file whose content is in `url`. It is absent for UTF-8."""
 
 
 class FilePart(_FileFields):

@@ -10,7 +10,6 @@ During a shutdown the consumer *drains*: it takes no new tasks, and waits for it
 
 import asyncio
 import functools
-import itertools
 import time
 import uuid
 from collections.abc import Callable
@@ -25,7 +24,7 @@ from .._rest.api import Api, path_of
 from .._rest.channel import Channel
 from .._rest.negotiator import Negotiator
 from .._shared.documents import Child
-from .._shared.errors import MusterError, Unavailable
+from .._shared.errors import MusterError
 from .._shared.values import Object, encode, without_none
 from .handler import Registration, call_handler
 from .interrupted_handlers import UnwindingHandlers
@@ -40,7 +39,6 @@ _FRAME_BYTES_MAX = 256 * 1024
 # message itself may be the cause, for example if its JSON is nested too deeply. REST then returns a proper
 # error.
 _DISCONNECTS_MAX = 2
-_UPGRADE_POLL_SECONDS = 2
 # A claim is renewed after this long without a request. The server drops a claim that stays silent for the
 # task's `quiet_ms`. This interval is well below the lowest `quiet_ms` that a task can have.
 RENEW_SECONDS = 3
@@ -80,9 +78,8 @@ class Consumer:
         self._slots = slots
         # The attempts that occupy a slot. An interrupted attempt keeps its slot until its handler has exited.
         self._admitted: set[Attempt] = set()
-        self._server_has_records = False
         self._has_logged_unpaid_price = False
-        # The server's name for the latest connection. An older server gives none.
+        # The server's name for the latest connection.
         self.connection: str | None = None
         self._releasing: set[asyncio.Task[None]] = set()
 
@@ -154,7 +151,6 @@ class Consumer:
             await self.api.request("PUT" if action in ("complete", "fail") else "POST", path, payload)
 
     async def _on_join(self) -> None:
-        await self._await_upgrade()
         claimed = list(self.attempts)
         registration = self.registration
         ready = {
@@ -176,7 +172,7 @@ class Consumer:
             releasing = asyncio.create_task(self._release(request))
             self._releasing.add(releasing)
             releasing.add_done_callback(self._releasing.discard)
-        self.connection = reply.get("connection")
+        self.connection = reply["connection"]
 
         # Notifications may have been lost during the disconnect, so each attempt checks again for messages,
         # answers, child results and events.
@@ -186,24 +182,6 @@ class Consumer:
             attempt.wake(*attempt.event_queues.mark_stale())
             if (id := attempt.task["id"]) in reply["lost"]:
                 self._revoke(id, attempt.number, to_stop_reason(reply.get("reasons", {}).get(id)))
-
-    async def _await_upgrade(self) -> None:
-        """Waits until the server supports step records, because an older node would silently drop them."""
-        for request_count in itertools.count():
-            if self._server_has_records:
-                return
-            if request_count == 1:
-                log.warning(
-                    "Waiting until all nodes of Muster are upgraded. This library needs step records, "
-                    "which older nodes do not support."
-                )
-            await asyncio.sleep(_UPGRADE_POLL_SECONDS if request_count else 0)
-            try:
-                reply = await self.channel.push_once("work.ready", encode({"slots": 0, "records": {}}))
-                self._server_has_records = reply.get("records") is True
-            except Unavailable as error:
-                if error.code != "upgrade_pending":
-                    raise
 
     def _log_unpaid_price(self, assignment: Assignment) -> None:
         """Logs the first task whose price is not in escrow. A seller may be paid outside Muster for every task."""
@@ -232,7 +210,7 @@ class Consumer:
                 task_id in self._attempt_by_task_id
             ):
                 outcomes = self._attempt_by_task_id[task_id].outcomes
-                outcomes.answered(question, payload.get("answer"), payload.get("answered_at"))
+                outcomes.answered(question, payload.get("answer"), payload["answered_at"])
             case "task.event", {"task_id": task_id, "name": name} if task_id in self._attempt_by_task_id:
                 attempt = self._attempt_by_task_id[task_id]
                 attempt.wake(*attempt.event_queues.mark_stale(name))

@@ -12,14 +12,11 @@ from .._replay.records import ROOT_KEY
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.amounts import format_amount, micros_of
-from .._shared.errors import Fatal, MusterError, NotFound, Unauthorized
+from .._shared.errors import Fatal, NotFound, Unauthorized
 from .._shared.options import Amount
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
 from .task import Task
-
-# The fields that an older server drops from a handler, each with the name of the option that sets it.
-_NEWER_OPTIONS = {"agreement_ms": "deal_lifetime", "disputes": "disputes", "peers": "peers"}
 
 
 def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
@@ -122,28 +119,4 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
         )
         raise Unauthorized(message, error.code) from error
 
-    for registration in registrations:
-        if registration.declared_options is not None and not any(
-            map(registration.serves, agent.get("handlers", ()))
-        ):
-            raise MusterError(
-                f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
-                "server to use `price`, `floor`, `handoffs` or `worker.on`.",
-                "server_too_old",
-            )
-    _require_newer_options(api, agent.get("handlers", {}), registrations)
     return str(agent["id"])
-
-
-def _require_newer_options(api: Api, stored: Object, registrations: Collection[Registration]) -> None:
-    """Raises if the server has dropped one of a handler's options, as an older server does."""
-    for registration in registrations:
-        for field, option in _NEWER_OPTIONS.items():
-            if field not in (registration.declared_options or {}):
-                continue
-            if not any(registration.serves(name) and field in stored[name] for name in stored):
-                raise MusterError(
-                    f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
-                    f"server to use `{option}`.",
-                    "server_too_old",
-                )

@@ -40,12 +40,12 @@ from .._operations.cleanups import Cleanup, CleanupCondition
 from .._operations.events import Event
 from .._operations.races import Winner
 from .._operations.steps import Step, StepRun, idempotency_key
-from .._operations.task_files import history_of, read_turns, transfers_of, upload
+from .._operations.task_files import attachments_of, history_of, read_turns, transfers_of, upload
 from .._operations.writes import write_from_any_thread
 from .._replay.digests import digest_of_arguments, digests_of_captured
 from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.results import DeclaredType, encode_result
-from .._rest.attachments import Attachments, HistoryFiles
+from .._rest.attachments import HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.channels import Peer
@@ -113,7 +113,7 @@ class Task(TaskFields):
         task then gets the warning `history_shortened`. With `files="reference"`, no content is loaded. With
         `files="url"`, images, PDFs, audio and video are included as signed URLs.
         """
-        attachments = Attachments(transfers_of(self._attempt), files)
+        attachments = attachments_of(self._attempt, files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
         return history_of(self._attempt, turns, wants_references=files == "reference")
 

@@ -17,7 +17,7 @@ from .._rest.api import path_of
 from .._rest.negotiator import is_key_error
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, InvalidRequest, MusterError, NotFound
+from .._shared.errors import Fatal, MusterError, NotFound
 from .._shared.values import copy_json, encode
 from .handler import Handler, run_handler
 from .task import Task
@@ -45,10 +45,6 @@ def wrap_vote_handler(handler: Handler) -> Handler:
                         "has cast it.",
                         task.id,
                     )
-            except InvalidRequest:
-                # An older server knows no abstentions, and waits until the vote's timeout.
-                if option is not None:
-                    raise
 
         await request_once(attempt, Step("cast the ballot", id="ballot"), cast)
         return option

@@ -27,9 +27,4 @@ async def unregister_handlers(api: Api, names: Collection[str], served: Collecti
     capabilities = [name for name in names if not name.startswith(_TRIGGER_PREFIX)]
     triggers = {name: None for name in names if name.startswith(_TRIGGER_PREFIX)}
     body = {"remove_capabilities": capabilities, "handlers": triggers}
-    agent = await api.request("PUT", "/api/v1/agents/me", body)
-
-    remaining = {name.strip().lower() for name in agent["capabilities"]}
-    if any(name.strip().lower() in remaining for name in capabilities):
-        message = f"the server at {api.url} is too old to unregister a capability: upgrade the server."
-        raise MusterError(message, "server_too_old")
+    await api.request("PUT", "/api/v1/agents/me", body)

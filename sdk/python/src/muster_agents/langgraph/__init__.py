@@ -11,6 +11,7 @@ from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 # isort: split
 import copy
 from contextvars import ContextVar
+from dataclasses import replace
 from types import EllipsisType
 from typing import Any
 
@@ -23,6 +24,7 @@ from langgraph.types import Command
 from .._attempt.attempt import node_output
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._old_records.langgraph import asked_client
 from .._operations.meters import exempt_from_budget
 from .._shared import warnings
 from .._shared.errors import Fatal
@@ -209,11 +211,11 @@ async def _run_to_end(run: GraphRun, input: Any, questions: Questions) -> tuple[
         stop = await Invocation(run, input).until_stop()
         state = await run.graph.aget_state(run.config)
         if stop is None:
-            # The step was recorded by an older release, which did not store why the graph stopped.
             if not state.tasks:
                 return state.values, state.values
+            former = replace(questions, to="client") if asked_client() else questions
             answers = {
-                interrupt.id: await questions.ask_legacy(interrupt.value) for interrupt in state.interrupts
+                interrupt.id: await former.ask_plainly(interrupt.value) for interrupt in state.interrupts
             }
         else:
             # Keep only the interrupts at which the graph has just stopped. The state may also list interrupts

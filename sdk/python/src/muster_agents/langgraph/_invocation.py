@@ -24,6 +24,7 @@ from langgraph.config import get_config
 from langgraph.types import Command
 
 from .._attempt.attempt import node_key, node_output, node_started
+from .._old_records.langgraph import load_tables
 from .._operations.background import node_count_request
 from .._operations.messaging import node_send
 from .._operations.meters import is_budget_exempt
@@ -91,9 +92,10 @@ class Invocation:
     async def until_stop(self) -> Stop | None:
         """Runs the graph until it stops, and returns the reason.
 
-        Returns None after replaying a step from an older release, which covers only one LangGraph superstep.
+        Returns None after replaying a step that _old_records/langgraph.py reads.
         """
         run = self._run
+        has_old_records = run.task._attempt.replay.records.oldest_format == 0
         # Each node checks the budget before it begins, so the steps that record the nodes skip that check.
         token = is_budget_exempt.set(True)
 
@@ -102,14 +104,8 @@ class Invocation:
                 # A task may run several graphs. The first step of each graph run gets arguments, so that a
                 # replay can tell the runs apart.
                 arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
-                record: StepResult | list[Any] = await run.task.step(
-                    Step(_STEP_NAME, id=run.id), self._step, *arguments
-                )
-                # A list is the step result of an older release, and contains the checkpointer's table
-                # entries. That release did not use the saved state of earlier turns (the memory), so skip
-                # loading it.
-                if isinstance(record, list):
-                    run.saver.load_tables(record)
+                record: StepResult = await run.task.step(Step(_STEP_NAME, id=run.id), self._step, *arguments)
+                if has_old_records and load_tables(run.saver, run.saver.thread, record):
                     run.memory.skip()
                     return None
                 # Load the memory only after the first step. Loading it earlier could change the order in

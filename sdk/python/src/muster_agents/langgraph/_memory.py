@@ -151,7 +151,7 @@ class Memory:
         return self._saved_state.get("upto")
 
     def skip(self) -> None:
-        """Skips loading, because an older release began this run without any saved state."""
+        """Skips loading, for a run that began without any saved state."""
         self._is_loaded = True
 
     async def conversation(self) -> Object:

@@ -4,13 +4,12 @@ graph expects.
 A request from LangChain's `HumanInTheLoopMiddleware` can become a yes-or-no approval of a tool call.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from langgraph.types import Interrupt
 
 from .._frameworks.approvals import ask_approval, denial_message
-from .._operations.questions import formerly_asked_client
 from .._shared.encoding import checked_json
 from .._shared.values import Object, as_text
 from .._worker.task import Respondent, Task
@@ -39,15 +38,6 @@ class Questions:
                 return await self._decide(interrupt.id, request, call if self.view.is_open(call) else None)
             case value:
                 return await self.ask_plainly(value, interrupt.id, schema)
-
-    async def ask_legacy(self, value: Any) -> Any:
-        """Replays a question that an older release asked.
-
-        That release gave questions no id, and their record keys depend on who was asked. The replay must
-        therefore ask the same respondent.
-        """
-        respondent: Respondent = "client" if formerly_asked_client.get() else self.to
-        return await replace(self, to=respondent).ask_plainly(value)
 
     async def ask_plainly(self, value: Any, id: str | None = None, schema: Object | None = None) -> Any:
         match value:

@@ -8,7 +8,6 @@ deduplicates their bytes. In place of a value, a row has a *reference*: the name
 and the value's id in `Pieces`.
 """
 
-import base64
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -149,22 +148,6 @@ class Saver(InMemorySaver):
             else:
                 self._put_writes(row)
 
-    def load_tables(self, cells: list[Any]) -> None:
-        """Applies a step that an older release recorded.
-
-        Such a step is a list of pairs. Each pair has a path into `InMemorySaver`'s tables, and the value at
-        that path.
-        """
-        for cell in cells:
-            stored_path, value = _from_older_json(cell)
-            name, first = stored_path[:2]
-            # A table's first key is either the thread id, or a tuple that begins with it.
-            path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *stored_path[2:]]
-            table = getattr(self, name)
-            for key in path[:-1]:
-                table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
-            table[path[-1]] = value
-
     def compact(self) -> SavedRows:
         """Returns the state to save for the next turn.
 
@@ -280,9 +263,3 @@ def _references_in(row: Row) -> list[str]:
     if "writes" in row:
         return [reference for _, reference in row["writes"]]
     return [row["checkpoint"], *row["values"].values(), *row.get("transcripts", {}).values()]
-
-
-def _from_older_json(value: Any) -> Any:
-    if isinstance(value, dict):
-        return base64.b64decode(value["base64"])
-    return tuple(map(_from_older_json, value)) if isinstance(value, list) else value

@@ -91,8 +91,6 @@ async def run(
     run_config = options.pop("run_config", None)
     config = run_config if isinstance(run_config, RunConfig) else RunConfig(**(run_config or {}))
     steps = Steps(task, options["context"], [agent.name, input])
-    # An older release saved a task's progress as a checkpoint, and had neither these checks nor a memory.
-    # Skip them for a task that began on that release, so that the task can still finish.
     if not steps.began_in_checkpoint:
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)

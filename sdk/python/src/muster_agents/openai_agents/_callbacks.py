@@ -1,9 +1,4 @@
-"""Wraps the guardrails and hooks of the OpenAI Agents SDK, so that each call is recorded as a step.
-
-Older releases saved a task's progress as one *checkpoint* instead of a record for each step.
-`began_in_checkpoint` is true for a task that such a release began. Its replay must not add steps that the
-older release did not have.
-"""
+"""Wraps the guardrails and hooks of the OpenAI Agents SDK, so that each call is recorded as a step."""
 
 import copy
 import functools

@@ -2,9 +2,6 @@
 
 `Recorder` copies the run's agents, and wraps their models, tools and callbacks. Each call then runs as a step
 of the task, so that a replay gets the recorded result instead of repeating the call.
-
-Older releases of this library recorded fewer kinds of calls. `began_in_checkpoint` is true for a task that
-such a release began. The replay of such a task must not add steps that the older release did not have.
 """
 
 import copy
@@ -35,6 +32,7 @@ from .._frameworks.adapter_warnings import agent_in_thread_not_metered
 from .._frameworks.approvals import ask_approval, denial_message
 from .._frameworks.model_usage import current_meter
 from .._frameworks.uncounted_runs import note_uncounted_run
+from .._old_records.openai_agents import began_as_one_step
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent
@@ -178,8 +176,8 @@ class Recorder:
                 "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
             )
 
-        is_legacy = self.steps.began_in_checkpoint
-        arguments = (item.arguments or "{}") if is_legacy else arguments_of(as_json(item.raw_item))
+        is_verbatim = self.steps.began_in_checkpoint
+        arguments = (item.arguments or "{}") if is_verbatim else arguments_of(as_json(item.raw_item))
         id = str(item.call_id)
         prompt = f"Run {item.name} with {arguments}?"
         shown_call = None if self.view.is_hidden else id
@@ -260,16 +258,10 @@ class Recorder:
             return await tool.on_invoke_tool(context, arguments)
 
     def _began_unrecorded(self) -> bool:
-        """Returns whether the current tool call was begun by an older release, and so must stay unrecorded.
-
-        If a tool ran another agent, older releases treated the whole call as one step. They did not record
-        that agent's model requests.
-        """
         attempt = self.steps.task._attempt
-        inside = (
-            attempt.replay.records.children_of(attempt.scope().key) if self.steps.began_in_checkpoint else []
+        return self.steps.began_in_checkpoint and began_as_one_step(
+            attempt.replay.records, attempt.scope().key
         )
-        return bool(inside) and all(record["name"] != "model" for record in inside)
 
 
 class _RecordingRunner(AgentRunner):

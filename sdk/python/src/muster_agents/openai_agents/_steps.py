@@ -16,11 +16,12 @@ from pydantic_core import to_jsonable_python
 from .._frameworks.context.changes import Root
 from .._frameworks.context.steps import TrackedStep, begin_tracking, variables_used_by
 from .._frameworks.uncounted_runs import watching_uncounted_runs
+from .._old_records.openai_agents import apply_changes, began_in_checkpoint
+from .._replay.records import FORMAT
 from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task
-from ._context_changes import Change, apply, in_older_format
 
 # If a step records more than its result, the result is stored under this key.
 _RESULT_KEY = "$result"
@@ -59,15 +60,12 @@ class Steps:
         self.task = task
         self._scope = task._attempt.scope()
         self.is_inside_step = self._scope is not replay.root
-        # Whether an older release began this run. That release saved all progress in one object, the
-        # checkpoint, and stored no digest (hash of the arguments) for a step. It recorded only models and
-        # function tools, so a replay must not add steps for anything else.
+        self._has_old_records = replay.records.oldest_format < FORMAT
+        # _old_records/openai_agents.py says what such a run must leave out.
         if caller:
             self.began_in_checkpoint: bool = caller.began_in_checkpoint
         else:
-            self.began_in_checkpoint = any(
-                record["kind"] == "step" and "digest" not in record for record in replay.records.all()
-            )
+            self.began_in_checkpoint = self._has_old_records and began_in_checkpoint(replay.records)
 
         self.last_error: Exception | None = None
         # The fatal errors of this run's steps. The SDK turns most errors into text for the model, so fatal
@@ -120,8 +118,6 @@ class Steps:
             self.raise_if_fatal()
             if lost:
                 raise _unstorable_value(name, lost[0]["label"].partition(".")[2])
-            if changes := in_older_format(tracked.changes):
-                extras.update(changes=changes, is_tracked=True)
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
             return recorded
 
@@ -138,8 +134,12 @@ class Steps:
 
         if not _has_extras(recorded):
             return recorded
-        if not tracked.has_run and "is_tracked" not in recorded:
-            self._apply(name, recorded.get("changes", []))
+        if self._has_old_records and not tracked.has_run:
+            try:
+                apply_changes(name, recorded, self._context)
+            except Fatal as error:
+                self._fatal_errors.append(error)
+                raise
         extras.update(recorded)
         return extras.pop(_RESULT_KEY)
 
@@ -157,18 +157,6 @@ class Steps:
 
         return recorded
 
-    def _apply(self, name: str, changes: list[Change]) -> None:
-        for change in changes:
-            try:
-                apply(self._context, change)
-            except (AttributeError, LookupError, TypeError, ValueError) as error:
-                message = (
-                    f"step {name!r} changed the context's {_dotted(change[1])} in an earlier attempt. The replay "
-                    "cannot repeat the change, because the context no longer has that field. Create the context "
-                    "with the same structure in every attempt"
-                )
-                raise self.fatal(message) from error
-
 
 def _unstorable_value(name: str, label: str) -> Fatal:
     return Fatal(
@@ -180,7 +168,3 @@ def _unstorable_value(name: str, label: str) -> Fatal:
 
 def _has_extras(recorded: Any) -> bool:
     return isinstance(recorded, dict) and _RESULT_KEY in recorded
-
-
-def _dotted(path: list[Any]) -> str:
-    return ".".join(map(str, path))

@@ -113,8 +113,6 @@ class Tools:
             return decision.outcome == "require_approval"
 
         tool.on_invoke_tool = invoke
-        # An older release saved its progress as a checkpoint, and had no step for this decision. If that
-        # release began the task, leave out the step so that the replay matches.
         if callable(original.needs_approval) and not self._steps.began_in_checkpoint:
             tool.needs_approval = self._recorded_policy(needs_approval)
         tool.tool_input_guardrails = recorded_guardrails(self._steps, original.tool_input_guardrails)

@@ -136,7 +136,7 @@ async def run(
         has_results = bool(options.get("deferred_tool_results"))
         options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
-    # The identity of a run with its own prompt has no memory name, as in the records of older releases.
+    # The identity is in the digests of the run's steps. With its own prompt, a run needs no memory name in it.
     identity = [agent.name, None if has_own_input else memory, options.get("user_prompt")]
     steps = Steps(task, identity, options.get("timeout"))
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)

@@ -5,7 +5,6 @@ new tool cannot be recorded, so that change is only detected.
 """
 
 import dataclasses
-import enum
 import hashlib
 from collections import Counter
 from collections.abc import Callable
@@ -16,14 +15,11 @@ from pydantic_ai.capabilities.abstract import leaf_capabilities
 
 from .._frameworks.context.changes import Root, Roots
 from .._frameworks.context.steps import TrackedStep, variables_used_by
+from .._old_records.pydantic_ai import unrepeated_change
 from .._shared import warnings
-from .._shared.encoding import SCALARS, is_model
 from ._steps import StepResult, Steps
 
 _TOOLSET = "a toolset"
-# Stands in for the digest of a value whose changes are recorded. An older release cannot restore those changes, and
-# this digest makes its replay fail instead of losing them.
-_RECORDED = "recorded"
 
 
 def roots_of(ctx: RunContext[Any]) -> Roots:
@@ -63,60 +59,23 @@ class ChangeDetector:
 
         if self.ctx.tool_manager:
             self.ctx.tool_manager.toolset.apply(add_names)
-        return _digest(names)
+        description = f"[{','.join(map(ascii, names))}]"
+        return hashlib.sha256(description.encode()).hexdigest()[:24]
 
     def since(self, toolset_digest: str) -> StepResult:
         """Warns if the tools have changed, and returns the fields for the step's result."""
-        needed = [
-            change for change in self.tracked.changes if change["is_data"] and not change.get("is_optional")
-        ]
-        roots = {change["label"].partition(".")[0] for change in needed}
-        changed = {f"`{root}`": _RECORDED for root in sorted(roots)}
-        if (digest := self.toolset_digest()) != toolset_digest and not self.has_unrecorded_peer():
-            self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
-            changed[_TOOLSET] = digest
-        return {"changed": changed} if changed else {}
+        digest = self.toolset_digest()
+        if digest == toolset_digest or self.has_unrecorded_peer():
+            return {}
+        self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
+        return {"changed": {_TOOLSET: digest}}
 
     def check_replay(self, recorded: StepResult) -> None:
-        # Of changes to `deps` and the metadata, an older release recorded only a digest.
-        values = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata}
-        for what, digest in recorded.get("changed", {}).items():
-            if digest == _RECORDED:
-                continue
-            present = self.toolset_digest() if what == _TOOLSET else _digest(values[what])
-            if digest != present:
-                self.steps.diverge(self._message_about(what))
+        changed = recorded.get("changed", {})
+        if self.steps.has_old_records and (what := unrepeated_change(changed, self.ctx)):
+            self.steps.diverge(self._message_about(what))
+        if _TOOLSET in changed and changed[_TOOLSET] != self.toolset_digest():
+            self.steps.diverge(self._message_about(_TOOLSET))
 
     def _message_about(self, what: str) -> str:
         return f"{self.subject} changed {what}, and a replay would not repeat that change: {self.advice}"
-
-
-def _digest(value: Any) -> str:
-    return hashlib.sha256(_describe(value, set()).encode()).hexdigest()[:24]
-
-
-def _describe(value: Any, ancestors: set[int]) -> str:
-    """Describes plain data, dataclasses and models for hashing. Other objects, such as clients, are ignored."""
-    if value is None or isinstance(value, (str, bytes, bytearray, int, float, enum.Enum, *SCALARS)):
-        return ascii(value)
-    if id(value) in ancestors:
-        return "?"
-
-    ancestors = ancestors | {id(value)}
-    if isinstance(value, list | tuple):
-        return f"[{','.join(_describe(item, ancestors) for item in value)}]"
-    # The order of a set varies from process to process.
-    if isinstance(value, set | frozenset):
-        return f"{{{','.join(sorted(_describe(item, ancestors) for item in value))}}}"
-    if isinstance(value, dict):
-        items = (
-            f"{_describe(key, ancestors)}:{_describe(item, ancestors)}" for key, item in list(value.items())
-        )
-        return f"{{{','.join(sorted(items))}}}"
-    if is_model(type(value)):
-        return _describe(vars(value) | (value.model_extra or {}), ancestors)
-    if dataclasses.is_dataclass(type(value)):
-        return _describe(
-            {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}, ancestors
-        )
-    return "?"

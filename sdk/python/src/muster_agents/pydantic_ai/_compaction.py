@@ -60,8 +60,7 @@ class _CompactingModel(WrapperModel):
         async def send_request() -> StepResult:
             return {"response": RESPONSE.dump(await compact(meter.acquire))}
 
-        # An older release had no such step, and adding one would make the replay depart from the records.
-        if self._steps.was_replayed_without(_STEP_NAME):
+        if self._steps.has_old_records and self._steps.was_replayed_without(_STEP_NAME):
             return await compact(meter.acquire_mid_step)
 
         recorded = await self._steps.run(_STEP_NAME, send_request)

@@ -138,10 +138,6 @@ class _RecordedModel(WrapperModel):
             }
 
         recorded = await self._steps.request(send_request)
-        # An older release recorded the response as a list with one item.
-        self._steps.is_legacy_response = isinstance(recorded, list)
-        if self._steps.is_legacy_response:
-            recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = RESPONSE.load(recorded["response"])
 
         # Fail if the agent's tools have changed since the response was recorded. Otherwise, the replay could

@@ -41,9 +41,7 @@ class RecordOutput(AbstractCapability[Any]):
         output: Any,
         handler: WrapOutputProcessHandler,
     ) -> Any:
-        # Run the handler without a step if the agent has no output function or validators. Also do so if an
-        # older release recorded the model's response, because that release had no such step.
-        if self.steps.is_legacy_response or not (output_context.has_function or self.view.has_validators):
+        if self.steps.is_old_response or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
 
         declared = DeclaredType(is_exact=True, classes={type(output).__name__: type(output)})

@@ -27,6 +27,7 @@ from pydantic_ai.durable_exec._capability_operation import (
 )
 from pydantic_ai.exceptions import UserError
 
+from .._old_records.pydantic_ai import began_in_checkpoint
 from .._replay.scope import Scope
 from .._shared.values import Object
 from ._calls import RecordedCall
@@ -89,8 +90,7 @@ class RecordRun(AbstractCapability[Any]):
             )
 
     def _refuse(self, what: str, reason: str) -> None:
-        # Older releases did not have this check, so let the tasks that they began finish.
-        if not self.steps.was_begun_by_older_library():
+        if not (self.steps.has_old_records and began_in_checkpoint(self.steps.task._attempt.replay.records)):
             raise UserError(f"Muster cannot run {what}: {reason}")
 
     async def _call(

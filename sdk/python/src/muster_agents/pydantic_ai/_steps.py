@@ -14,9 +14,9 @@ from pydantic_ai import ModelResponse, RunUsage
 from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
+from .._old_records.pydantic_ai import converted_response, has_request_without
 from .._replay.digests import digest_of_arguments
-from .._replay.record_matching import PARTIAL_PREFIX
-from .._replay.records import Record, RecordChanges
+from .._replay.records import FORMAT, Record, RecordChanges
 from .._replay.scope import Scope
 from .._shared import warnings
 from .._shared.errors import Fatal, ReplayDiverged, make_fatal
@@ -73,8 +73,9 @@ class Steps:
         `timeout` is pydantic-ai's option of that name, in seconds.
         """
         self.task = task
-        # Whether the last response was recorded by an older release, which did not record output functions.
-        self.is_legacy_response = False
+        self.has_old_records = task._attempt.replay.records.oldest_format < FORMAT
+        # Whether the last response was recorded in an old form, after which the output function is not a step.
+        self.is_old_response = False
         self.identity = digest_of_arguments((identity,), {})
         self._request_count = 0
         # The steps that the next try can safely run again. The list starts with a model request, and is
@@ -88,21 +89,16 @@ class Steps:
 
     async def request(self, work: Callable[[], Awaitable[Any]]) -> Any:
         self._request_count += 1
-        return await self.run("model", work)
+        recorded = await self.run("model", work)
+        converted = converted_response(recorded) if self.has_old_records else None
+        self.is_old_response = converted is not None
+        return converted or recorded
 
     def was_replayed_without(self, name: str) -> bool:
         """Returns whether an earlier attempt sent the next request, but recorded no step `name` before it."""
         attempt = self.task._attempt
         unreached = attempt.replay.recorded_path_of(attempt.scope()).skipped_effects()
-        recorded = {
-            (record["name"], (record.get("digest") or "").removeprefix(PARTIAL_PREFIX))
-            for record in unreached
-        }
-        own_digest = digest_of_arguments((self.identity, self._request_count), {})
-        next_digest = digest_of_arguments((self.identity, self._request_count + 1), {})
-        # The oldest releases recorded no digest.
-        has_next_request = ("model", next_digest) in recorded or ("model", "") in recorded
-        return has_next_request and (name, own_digest) not in recorded
+        return has_request_without(name, unreached, self.identity, self._request_count)
 
     async def run(self, name: str, work: Callable[[], Awaitable[Any]], *identity: object) -> Any:
         async def identified(*_arguments: object) -> Any:
@@ -150,11 +146,6 @@ class Steps:
         error = ReplayDiverged(message)
         self.task._attempt.fail_with(error)
         raise error
-
-    def was_begun_by_older_library(self) -> bool:
-        records = self.task._attempt.replay.records.all()
-        # Older releases recorded no digest (hash of the arguments) for a step.
-        return any(record.get("name") == "model" and "digest" not in record for record in records)
 
     def mark_unrepeatable(self) -> None:
         """Keeps the next try from running the earlier steps again.

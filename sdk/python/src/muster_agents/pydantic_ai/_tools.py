@@ -29,6 +29,7 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, R
 
 from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._frameworks.approvals import ask_approval, denial_message
+from .._old_records.pydantic_ai import bare_tool_result, is_bare_tool_result
 from .._shared.values import Object
 from .._worker.task import Respondent
 from ._calls import RecordedCall
@@ -36,7 +37,6 @@ from ._changes import ChangeDetector
 from ._steps import Codec, StepResult, Steps
 from ._view import View
 
-_LEGACY_RESULT = Codec(ToolReturn)
 _ADVICE = "set durable=False on the tool, and move its other side effects into steps"
 
 
@@ -147,22 +147,13 @@ class _RecordedToolset(WrapperToolset[Any]):
             recorded = await self.steps.run(f"tool {id}", execute)
         if recorded.get("shown", True):
             self.view.mark_result_shown(id)
-        # An older release recorded this step in a different format.
-        if "result" not in recorded:
-            return self._legacy_result(recorded)
+        if self.steps.has_old_records and is_bare_tool_result(recorded):
+            return bare_tool_result(recorded, Codec(ToolReturn).load, self.steps.mark_unrepeatable)
         return await call.finish(recorded, self._mark_unrepeatable_unless_retry)
 
     def _mark_unrepeatable_unless_retry(self, result: CallToolResult) -> None:
         if not isinstance(_value_or_error(result), ModelRetry | ValidationError):
             self.steps.mark_unrepeatable()
-
-    def _legacy_result(self, recorded: Object) -> Any:
-        if "retry" in recorded:
-            raise ModelRetry(recorded["retry"])
-        self.steps.mark_unrepeatable()
-        if "failed" in recorded:
-            raise ToolFailed(recorded["failed"])
-        return _LEGACY_RESULT.load(recorded)
 
 
 def _code_of(tool: Any) -> Any:

@@ -8,7 +8,6 @@ import dataclasses
 import itertools
 import math
 import os
-import secrets
 import shutil
 import subprocess
 import sysconfig
@@ -30,7 +29,7 @@ from .._shared import values
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import TaskRow, TaskSummary, TaskWarning
 from .._shared.encoding import to_json
-from .._shared.errors import MusterError, NotFound, TaskFailed
+from .._shared.errors import MusterError, TaskFailed
 from .._shared.loops import background_loop as _loop
 from .._shared.marketplace import Target, Team
 from .._shared.options import Amount, SubmitOptions
@@ -142,8 +141,7 @@ class TestServer:
             self.close()
             raise
 
-        # An older server creates no signing key.
-        self._keys = {"MUSTER_SIGNING_KEY": secrets.token_hex(32), **read_env_file(self._folder / ".env")}
+        self._keys = read_env_file(self._folder / ".env")
         self.url: str = self._keys["MUSTER_URL"]
         self.env: dict[str, str] = dict(self._keys)
         """Environment variables with the node's URL and keys. Pass them to any subprocess that your test starts."""
@@ -515,11 +513,7 @@ class TestServer:
 
     def _schedules(self) -> list[Object]:
         """Returns the schedules of all clients and end users."""
-        try:
-            return block_on(_loop(), self._operator.items("/api/v1/admin/schedules"))
-        except NotFound:
-            # An older server has no schedules.
-            return []
+        return block_on(_loop(), self._operator.items("/api/v1/admin/schedules"))
 
     def _skip_until(self, end_ms: int, parked: _ParkedTasks) -> None:
         while True:

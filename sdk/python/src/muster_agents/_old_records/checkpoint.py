@@ -1,17 +1,17 @@
-"""Converts a checkpoint from an older release into step records.
+"""Converts a checkpoint into step records of format 0.
 
-Older releases of the library saved a task's progress as one checkpoint, with an entry for each operation. The
-current release stores a separate record for each operation. The conversion lets it resume tasks that an older
-release left waiting.
+A checkpoint is one document with an entry for each of the task's operations. The record of a step or a call that
+comes from such an entry has no digest (hash of the arguments), and no output.
 """
 
 import re
+from collections.abc import Sequence
 from typing import cast
 
+from .._replay.records import Kind, Record, RecordChanges, Records
+from .._replay.results import encode_result
 from .._shared.documents import TaskError
 from .._shared.values import Object, as_text
-from .records import Kind, Record, RecordChanges, Records
-from .results import encode_result
 
 # The groups are the key of the enclosing operation, then the kind and the name of the operation itself.
 _KEY_PATTERN = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
@@ -46,10 +46,22 @@ def _record_fields_from_entry(entry: Object) -> RecordChanges:
     return {"status": "running"}
 
 
-def import_checkpoint_entries(
-    records: Records, entries: dict[str, Object], attempt: int, now: int
-) -> list[Record]:
-    """Adds a record for each checkpoint entry that has none yet, and returns the new records."""
+def is_from_checkpoint(record: Record) -> bool:
+    """Returns whether a checkpoint's entry became this record of a step or a call."""
+    return "digest" not in record
+
+
+def is_ended_call(record: Record) -> bool:
+    """Returns whether a call had ended in the checkpoint. Its record is still "waiting", but has an `order`."""
+    return record["kind"] == "call" and record["status"] == "waiting" and "order" in record
+
+
+def records_with_checkpoint(stored: Sequence[Record], checkpoint: object, attempt: int, now: int) -> Records:
+    """Returns the stored records, and a pending record for each of the checkpoint's entries that has none yet."""
+    saved = checkpoint if isinstance(checkpoint, dict) else {}
+    entries: dict[str, Object] = saved.get("entries", {})
+    records = Records(stored, saved.get("marks", {}))
+    saving_attempt = max(attempt - 1, 1)
 
     def add(key: str) -> None:
         if records.get(key) or not (key_match := _KEY_PATTERN.fullmatch(key)):
@@ -65,10 +77,15 @@ def import_checkpoint_entries(
             "began": (order or 1) - 1,
             "order": order,
         }
-        fields: RecordChanges = {"kind": cast(Kind, kind), "name": name, "tries": 1, "attempt": attempt}
-        records.legacy_keys.add(key)
+        fields: RecordChanges = {
+            "kind": cast(Kind, kind),
+            "name": name,
+            "tries": 1,
+            "attempt": saving_attempt,
+        }
+        records.stored_formats[key] = 0
         records.put(key, fields | times | _record_fields_from_entry(entry), parent_key)
 
     for key in entries:
         add(key)
-    return records.take_pending()
+    return records
