@@ -140,13 +140,6 @@ describe("a replay", { concurrency: true }, () => {
       assert.deepEqual([end.error.type, end.error.details.field, end.retry], ["invalid_payload", "key", false]);
       assert.equal(model.children.size, 0);
     });
-
-    test(`only warns of a key if the child of ${method} exists`, async () => {
-      const model = new TaskModel({ isStrict: true });
-      const options = (task) => ({ key: task.attempt > 1 ? "invoice-7" : undefined });
-      const end = await model.runTwice((task) => createChild(task, "x", options(task)).then(() => park(task)));
-      assert.deepEqual([end.action, model.warningCodes], ["complete", ["option_ignored"]]);
-    });
   }
 
   test("on a strict worker passes an operation that was rejected before it had a record", async () => {

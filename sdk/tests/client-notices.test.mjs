@@ -36,7 +36,7 @@ test("a list warns once if the default limit cuts it short", async (t) => {
 
 test("an ignored option and the sellers that keep a deleted conversation's tasks are logged", async (t) => {
   const logged = logOf(t);
-  const meta = { ignored: ["files", "budget"] };
+  const meta = { ignored: ["budget"] };
   const client = clientOf(t, () => ({ data: { remaining_with_sellers: ["seller"] }, meta }));
   await client.conversation("chat").stop();
   assert.equal(logged(), "");

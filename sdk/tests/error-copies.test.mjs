@@ -88,13 +88,12 @@ test("a class is not mistaken for another class of the same name", () => {
   assert.ok(!(restoreError(serializeError(new OwnNotFound())) instanceof NotFound));
 });
 
-test("the record of an older library is still read, and an older library can read a new record", () => {
-  const older = (name) => restoreError(JSON.stringify({ class: name, name: "Error", message: "no", code: "c" }));
-  assert.ok(older("CardDeclined") instanceof CardDeclined && older("RangeError") instanceof RangeError);
-  assert.deepEqual([older("Error").code, isExactCopy(older("Error"))], ["c", false]);
-
-  const { class: name, message, reason } = JSON.parse(STORED.subclass);
-  assert.deepEqual([name, message, reason], ["CardDeclined", "declined: no funds", "no funds"]);
+test("a value that cannot be copied becomes an error with its class and message", () => {
+  const fields = Object.fromEntries(Array.from({ length: 5_000 }, (_, index) => [`field${index}`, index]));
+  const copy = restoreError(serializeError(Object.assign(new CardDeclined("no funds"), fields)));
+  assert.ok(copy instanceof CardDeclined && !isExactCopy(copy));
+  assert.deepEqual([copy.message, copy.field0], ["declined: no funds", undefined]);
+  assert.ok(restoreError(serializeError(Symbol("stop"))) instanceof Error);
 });
 
 test("a copy reports the use of a class or a method that it lacks, but not that it is read or printed", () => {

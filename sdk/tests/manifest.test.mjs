@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { VERSION } from "../typescript/dist/client/http/version.js";
 
 const read = (file) => readFileSync(new URL(file, import.meta.url), "utf8");
 
@@ -13,4 +14,8 @@ test("the top-level package.json has the library's version, entry points and dep
   const notMirrored = ["description", "type", "imports", "files", "scripts", "devDependencies"];
   const mirrored = (manifest) => Object.entries(manifest).filter(([field]) => !notMirrored.includes(field));
   assert.deepEqual(mirrored(top), mirrored(library));
+});
+
+test("the version that the library sends to the server is that of its manifest", () => {
+  assert.equal(VERSION, JSON.parse(read("../typescript/package.json")).version);
 });

@@ -110,7 +110,7 @@ test("equal charges take one record each, in whatever order they begin", () => {
   assert.deepEqual(resultsInReplay([small, small, large], [large, small, small, small]), [2, 0, 1, undefined]);
 });
 
-test("calls that differ only in their capability get their own records, and older records stay numbered", () => {
+test("calls that differ only in their capability get their own records, and records without a variant stay numbered", () => {
   const [write, draw, older] = ["write", "draw", undefined].map((variant) => ({
     kind: "call",
     name: "call:a",

@@ -36,14 +36,15 @@ function sharedState(initialState) {
   return { state, sent };
 }
 
-test("a connection's state is plain JSON, which older hosts read, unless that would lose a value", () => {
-  const user = { name: "ada", nickname: undefined };
+test("a connection's state is stored as it is if it is JSON, and an instance of a class becomes its data", () => {
+  const user = { name: "ada" };
+  assert.deepEqual(encodeConnectionState(user, BYTES_MAX), { stored: user, value: user });
+
   const own = new (class {
     field = 1;
   })();
-  for (const given of [user, { a: user, b: [user] }, new Money(), { price: new Decimal() }, { own }]) {
-    const json = JSON.parse(JSON.stringify(given));
-    assert.deepEqual(encodeConnectionState(given, BYTES_MAX), { stored: json, value: json });
+  for (const given of [{ a: user, b: [user] }, new Money(), { price: new Decimal() }, { own }]) {
+    assert.deepEqual(encodeConnectionState(given, BYTES_MAX).value, JSON.parse(JSON.stringify(given)));
   }
 });
 

@@ -40,7 +40,7 @@ export class TaskModel {
 
   createChild({ key, input, capability }) {
     this.children.set(key, input);
-    return { child: { id: key, capability, status: "completed", output: "done" } };
+    return { child: { id: key, capability, status: "completed", output: "done", completed_at: new Date().toJSON() } };
   }
 
   skipSleeps() {

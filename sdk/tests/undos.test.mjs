@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { mock, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Deferred } from "../typescript/dist/deferred.js";
-import { NotFound } from "../typescript/dist/index.js";
+import { Conflict } from "../typescript/dist/index.js";
 import { effects, park, TaskModel } from "./task-model.mjs";
 
 mock.method(console, "warn", () => {});
@@ -31,13 +31,13 @@ test("an undo is registered once, with the stored key, before its step runs", as
   assert.ok(model.attempt.isStrict);
 });
 
-test("a step does not run on a server without undos, even if the handler catches errors", async () => {
+test("a step does not run if its undo is rejected, even if the handler catches errors", async () => {
   const [model, effect] = [new TaskModel(), effects()];
-  model.routes.undos = () => Promise.reject(new NotFound("no such route", "route_not_found"));
+  model.routes.undos = () => Promise.reject(new Conflict("too many undos", "limit_reached"));
   const end = await model.run((task) =>
     task.step(CHARGE, effect("charge")).catch(() => task.step("invoice", effect("invoice"))),
   );
-  assert.deepEqual([end.error.type, end.retry, effect.log], ["undo_unsupported", false, []]);
+  assert.deepEqual([end.error.type, end.retry, effect.log], ["limit_reached", false, []]);
 });
 
 test("a step that outlives a cancellation is reported when it has returned, and its undo gets the result", async () => {

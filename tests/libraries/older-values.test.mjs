@@ -1,4 +1,4 @@
-// A task that an older library has parked gets that library's events and message lists, which may be in its digests.
+// A task with records of format 0 or 1 gets the events and message lists of that format, which may be in its digests.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -7,17 +7,19 @@ import { until } from "../harness/server.mjs";
 import { onNode } from "./lib/project.mjs";
 
 const RECORDS = new URL("../../sdk/typescript/dist/worker/replay/records.js", import.meta.url);
-/** Makes a TypeScript worker omit the language, as older libraries do. Every library accepts such records. */
-const WITHOUT_LANGUAGE = `
+const NAMES = { python: "Python", typescript: "TypeScript", rust: "Rust" };
+
+/** A TypeScript worker whose records have no format number and name this language, or none. */
+function oldWorker(language) {
+  const patch = `
 import { Records } from "${RECORDS}";
 const { takePending } = Records.prototype;
+const origin = { language: ${JSON.stringify(language)}, format: undefined };
 Records.prototype.takePending = function () {
-  return takePending.call(this).map((record) => ({ ...record, state: { ...record.state, language: undefined } }));
+  return takePending.call(this).map((record) => ({ ...record, state: { ...record.state, ...origin } }));
 };`;
-const OLDER_WORKER = {
-  language: "typescript",
-  env: { NODE_OPTIONS: `--import=data:text/javascript;base64,${btoa(WITHOUT_LANGUAGE)}` },
-};
+  return { language: "typescript", env: { NODE_OPTIONS: `--import=data:text/javascript;base64,${btoa(patch)}` } };
+}
 
 const inLatin1 = (text) => `data:text/plain;base64,${btoa(text)}`;
 const CONTEXT = [
@@ -69,27 +71,39 @@ async function valuesOf(project, task) {
   return { events, laterQuery, listed };
 }
 
-describe("only a task of an older library keeps its values", { timeout: 300_000 }, () => {
+/** A worker with one slot parks a waiting task at once. */
+async function parkedBy(project, settings) {
+  const worker = await project.worker({ ...settings, slots: 1 });
+  const task = await parkedTask(project);
+  await worker.kill("SIGTERM");
+  return task;
+}
+
+describe("a task keeps the values of its records' format", { timeout: 300_000 }, () => {
   const open = onNode();
 
-  for (const language of ["python", "typescript", "rust"])
+  for (const [language, name] of Object.entries(NAMES))
     test(language, async (t) => {
       const project = await open(t, language);
-      // A worker with one slot parks a waiting task at once.
-      const olderWorker = await project.worker({ ...OLDER_WORKER, slots: 1 });
-      const olderTask = await parkedTask(project);
-      await olderWorker.kill("SIGTERM");
+      const inFormat0 = await parkedBy(project, oldWorker(undefined));
+      const inFormat1 = await parkedBy(project, oldWorker(name));
 
       await project.worker({ slots: 1 });
-      assert.deepEqual(await valuesOf(project, olderTask), {
+      assert.deepEqual(await valuesOf(project, inFormat0), {
         events: [null, ""],
         laterQuery: "n=2",
         listed: ["Men\ufffd", "T\ufffdr"],
       });
-      assert.deepEqual(await valuesOf(project, await parkedTask(project)), {
+      assert.deepEqual(await valuesOf(project, inFormat1), {
         events: ["café", "n=1"],
         laterQuery: "n=2",
         listed: ["Menü", "logo.png", "Tür", "Too much"],
+      });
+      // The server states no charset for a file in a tool's output.
+      assert.deepEqual(await valuesOf(project, await parkedTask(project)), {
+        events: ["café", "n=1"],
+        laterQuery: "n=2",
+        listed: ["Menü", "logo.png", "T\ufffdr", "Too much"],
       });
     });
 });

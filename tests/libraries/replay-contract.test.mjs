@@ -47,7 +47,7 @@ async function checkVector(project, vector) {
   const statedFields = (record, index) =>
     Object.fromEntries(Object.keys(expected[index] ?? record).map((name) => [name, record[name] ?? null]));
   assert.deepEqual(written.map(withTime).map(statedFields), expected);
-  for (const { state } of written) assert.equal(state.language, NAMES[project.language]);
+  for (const { state } of written) assert.deepEqual([state.language, state.format], [NAMES[project.language], 2]);
 
   await task.notify("recorded", 1);
   assert.deepEqual(await recordsAt(project, task, "replayed"), written);

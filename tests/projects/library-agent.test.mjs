@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import path from "node:path";
 import { describe, test } from "node:test";
 import { parseCronExpression } from "cron-schedule";
+import { Agent, host } from "muster-agents";
 import { random } from "../chaos/scenario.mjs";
 import { range, rawClient } from "../harness/hosted-load.mjs";
 import { Namespace } from "../../sdk/typescript/dist/hosted/remote.js";
@@ -40,11 +41,25 @@ describe("the library's Agent", () => {
     assert.deepEqual((await world.ready("vault", "a", { query: { pass: "open" } })).state, { secret: 1 });
   });
 
+  test("a helper named fetch gets no request: a host rejects a method, and a field fails the request", async () => {
+    class WithHelper extends Agent {
+      fetch(url) {
+        return url;
+      }
+    }
+    const options = { url: world.server.url, key: world.agent.key };
+    assert.throws(() => host({ WithHelper }, options), /WithHelper.fetch\(\) would receive all requests/);
+
+    const response = await world.fetch("scraper/a");
+    assert.equal(response.status, 500);
+    assert.doesNotMatch(await response.text(), /secret/);
+    await world.logged("Scraper.fetch() would receive all requests");
+  });
+
   test("open streams hold no handler's slot", async () => {
     const streams = await Promise.all(range(150).map(() => world.fetch("probe/streams")));
     assert.ok(streams.every(({ ok }) => ok));
     assert.equal(await (await world.ready("probe", "streams")).call("count"), 1);
-    assert.match(world.hosting.logs, /Probe.fetch\(\) is not run/);
     await Promise.all(streams.map(({ body }) => body.cancel()));
   });
 
@@ -72,7 +87,7 @@ describe("the library's Agent", () => {
     );
   });
 
-  test("in a database of an older library, whole numbers go on binding as integers", async () => {
+  test("in a database without Muster's application id, whole numbers go on binding as integers", async () => {
     const [older, newer] = [await world.ready("probe", "older"), await world.ready("probe", "newer")];
     for (const probe of [older, newer]) await probe.call("query", ["CREATE TABLE t (v)"]);
     await older.call("query", ["PRAGMA application_id = 0"]);

@@ -56,10 +56,7 @@ describe("a project's folder", () => {
     const model = await listen(world, (request, response) => request.pipe(response));
     await world.hostProject(
       await copyWith(world, {
-        ".dev.vars": Buffer.from(
-          `\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`,
-          "utf16le",
-        ),
+        ".dev.vars": `\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`,
         "muster.bindings.mjs": bindings.code,
         ...Object.fromEntries(
           ["index.html", "guide.html", "help/index.html", "a ü.js", "private.txt", ".env"].map((name) => [

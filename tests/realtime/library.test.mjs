@@ -88,7 +88,8 @@ describe("channels in the TypeScript library", () => {
     const { client } = await setUp(proxy.url);
     const cutAtRequest = (number) => {
       let count = 0;
-      proxy.passes = () => {
+      proxy.passes = (data) => {
+        if (data.includes("/api/v1/version")) return true;
         count += 1;
         if (count === number) proxy.cut();
         return count !== number;

@@ -6,9 +6,10 @@
 // process is then called the host. A parked task is a task that waits without a worker.
 
 import { parseArgs } from "node:util";
+import { VERSION } from "./client/http/version.js";
 import { hostFile, loadFile } from "./hosted/agent-file.js";
 import { errorText } from "./hosted/encoding.js";
-import { type Host, version } from "./hosted/host.js";
+import type { Host } from "./hosted/host.js";
 import type { Fetch, Server } from "./hosted/project/server.js";
 import { containUncaughtErrors } from "./hosted/uncaught.js";
 
@@ -167,7 +168,7 @@ async function main(): Promise<void> {
     positionals: [file, ...more],
   } = readArguments();
   if (options.help) return console.log(USAGE);
-  if (options.version) return console.log(version);
+  if (options.version) return console.log(VERSION);
   if (more.length > 0) throw new Error(`specify exactly one file.\n\n${USAGE}`);
 
   process.setSourceMapsEnabled(true);

@@ -5,6 +5,8 @@ import { isDeepStrictEqual } from "node:util";
 import { Agent, callable, getAgentByName } from "agents";
 import { env } from "cloudflare:workers";
 
+const withSecretKey = (url) => new Response(`the secret data at ${url}`);
+
 export class Vault extends Agent {
   initialState = { secret: 1 };
 
@@ -17,6 +19,11 @@ export class Vault extends Agent {
   onRequest() {
     return new Response("private");
   }
+}
+
+export class Scraper extends Agent {
+  /** A helper that only has the name of the hook. */
+  fetch = (url) => withSecretKey(url);
 }
 
 export class Sleeper extends Agent {
@@ -61,11 +68,6 @@ export class Probe extends Agent {
     connection.send(message);
     // A turn of a chat goes on while the client may want to stop it.
     return message.length > 1e6 ? new Promise(() => undefined) : undefined;
-  }
-
-  /** A helper that only has the name of the hook. */
-  fetch(url) {
-    return `fetched ${url}`;
   }
 
   @callable()

@@ -252,7 +252,8 @@ export const CHANNEL_CASES = {
     const { member } = await boundMember(market);
     const proxy = await Proxy.before(market.server);
     market.t.after(() => proxy.end());
-    proxy.passes = () => {
+    proxy.passes = (data) => {
+      if (data.includes("/api/v1/version")) return true;
       proxy.passes = () => true;
       setImmediate(() => proxy.cut());
       return false;
@@ -269,6 +270,7 @@ export const CHANNEL_CASES = {
       [503, "backend_error"],
     ];
     const server = createServer((request, response) => {
+      if (request.url === "/api/v1/version") return response.end('{"data": {"version": "0.3.0"}}');
       const [status, error] = errors.shift() ?? [400, "repeated"];
       request.resume().on("end", () => response.writeHead(status).end(JSON.stringify({ error, message: error })));
     });

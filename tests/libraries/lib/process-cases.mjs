@@ -181,14 +181,17 @@ export const PROCESS_CASES = {
     );
   },
 
-  async "a .env is read as editors save it"(projects) {
+  async "a .env is read as editors save it, if it is in UTF-8"(projects) {
     const project = await projects.fresh();
     const { MUSTER_URL, MUSTER_KEY } = project.env;
     const lines = `\ufeffexport MUSTER_URL = "${MUSTER_URL.slice(7)}/api/v1/"\r\nMUSTER_KEY=old\r\nMUSTER_KEY='${MUSTER_KEY}' # für uns\r\n# MUSTER_KEY=older`;
-    for (const encoding of ["utf8", "utf16le"]) {
-      await writeFile(project.home.file(".env"), lines, encoding);
-      assert.deepEqual(await project.caller([["discover", "none"]]), [[]]);
-    }
+    await writeFile(project.home.file(".env"), lines);
+    assert.deepEqual(await project.caller([["discover", "none"]]), [[]]);
+
+    await writeFile(project.home.file(".env"), lines, "utf16le");
+    const worker = project.startWorker();
+    assert.notEqual(await worker.ended, 0);
+    assert.match(worker.err, /save it as UTF-8/i);
   },
 
   async "a handler and its children run under the caller's trace"(projects) {

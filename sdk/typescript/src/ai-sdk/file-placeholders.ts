@@ -3,7 +3,7 @@
 //
 // A saved message has a text placeholder for each file, and the saved state has a separate list of the files. The next
 // turn uses that list to replace the placeholders with the content. A placeholder stays if its file has been deleted or
-// exceeds the history's size limit. An older library that ignores the list still sees valid messages.
+// exceeds the history's size limit.
 
 import type { ModelMessage, UserContent } from "ai";
 import type { Attachments } from "../client/history/attachments.js";

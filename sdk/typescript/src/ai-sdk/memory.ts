@@ -2,14 +2,12 @@
 // one message of a conversation.
 
 import type { ModelMessage, ToolContent } from "ai";
-import { Attachments } from "../client/history/attachments.js";
 import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { HISTORY_SHORTENED, memoryConflict } from "../worker/attempt/warnings.js";
-import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
-import { transfersOf } from "../worker/operations/uploads.js";
+import { attachmentsOf, attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
 import { withFiles, withPlaceholders } from "./file-placeholders.js";
@@ -51,7 +49,7 @@ export async function readMessages(
   input: string | ModelMessage[] | undefined,
 ): Promise<LoadedMessages> {
   const attempt = attempts.get(task.signal) as Attempt;
-  const attachments = new Attachments(transfersOf(attempt));
+  const attachments = attachmentsOf(attempt);
   // A run with its own input continues where an earlier run of this turn has ended. A run that reads the conversation
   // cannot do that, because the earlier run has answered the message already.
   const mayContinue = name !== null && input !== undefined && task.conversation !== null;

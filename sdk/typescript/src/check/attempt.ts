@@ -8,6 +8,7 @@
 import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Part } from "../client/values.js";
+import { hasEndedInCheckpoint } from "../old-records/checkpoints.js";
 import { Attempt } from "../worker/attempt/attempt.js";
 import { ReplayDiverged } from "../worker/errors.js";
 import type { Output } from "../worker/replay/outbox.js";
@@ -164,12 +165,10 @@ export class CheckAttempt extends Attempt {
    * Whether an operation that has no finished record may still run to its end. If the result is false, the handler's
    * branch stops at that operation.
    */
-  #mayContinue({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
-    // Older libraries saved progress in one document, the checkpoint, instead of in records. If a call's record was
-    // converted from a checkpoint, the only sign that the call has ended is that it has an `order`. That is the call's
-    // position among the operations that have ended.
-    if (isRestored) return kind === "call" && order !== undefined;
-    const isAdded = kind === "step" && this.#added.has(label);
+  #mayContinue(scope: Scope): boolean {
+    if (scope.isRestored) return hasEndedInCheckpoint(scope);
+    const { kind, digest } = scope.operation;
+    const isAdded = kind === "step" && this.#added.has(scope.label);
     // The `digest` of a sleep is its duration in milliseconds.
     const isShort = kind === "sleep" && Number(digest) <= HOLD_MS;
     return (isAdded || isShort) && this.unreached.length > 0;

@@ -7,6 +7,7 @@
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
+import { isConverted } from "../old-records/checkpoints.js";
 import { isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
 import { isOpen, ROOT, type StepRecord } from "../worker/replay/records.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
@@ -188,11 +189,12 @@ function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, s
 
 /**
  * Whether a record is known to contain all the output that its operation streamed. Output may be missing if the
- * operation is still open, had an earlier try, is a race, or was imported from an older library's checkpoint.
+ * operation is still open, had an earlier try, is a race, or was converted from a checkpoint.
  */
-function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
+function hasAllOutput(record: StepRecord): boolean {
+  const { kind, status, tries, state } = record;
   // `relayed` is set for a call that copies the output of its child task into this task's stream.
   if (state?.relayed !== undefined) return status === "completed" && !state.output_omitted;
   if (kind !== "step") return kind !== "handler" && kind !== "race";
-  return digest !== undefined && !state?.output_omitted && status === "completed" && tries === 1;
+  return !isConverted(record) && !state?.output_omitted && status === "completed" && tries === 1;
 }

@@ -97,8 +97,8 @@ export class Check {
 
   async #replay(api: ReadOnlyApi, id: string, registration: Registration): Promise<StoppedReplay | undefined> {
     const claim = await nextClaim(api, id);
-    // Skip a task that has saved no progress, either as step records or as an older library's checkpoint. Nothing can
-    // diverge, and the check would run the whole handler for no purpose.
+    // Skip a task that has saved no progress, either as step records or as a checkpoint. Nothing can diverge, and
+    // the check would run the whole handler for no purpose.
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);

@@ -220,7 +220,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.onStateUpdate(state, source);
   }
 
-  /** The older name of `onStateChanged`. */
+  /** Another name for `onStateChanged`, which code for Cloudflare's Agents SDK may use. */
   onStateUpdate(_state: State, _source: Connection | "server"): void | Promise<void> {}
 
   /**

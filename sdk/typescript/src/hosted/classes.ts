@@ -5,7 +5,7 @@
 
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
-import { hasFetchHook } from "./fetch-hook.js";
+import { checkFetchHook } from "./fetch-hook.js";
 import type { HostOptions } from "./host.js";
 import { toKebabCase } from "./names.js";
 
@@ -65,10 +65,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 
     const options = optionsOf(Class);
     checkOptions(className, options);
-
-    // This call is made only for its warning. If the class's `fetch` method does not look like a request handler, the
-    // developer then finds out at startup.
-    hasFetchHook(Class.prototype as object);
+    checkFetchHook(Class.prototype as object);
 
     // A class that is exported under two names receives tasks under the first name.
     const entry = {
@@ -105,7 +102,7 @@ export function warnIfPublicByDefault(classes: HostedClass[], hostOptions: HostO
   const names: string[] = [];
   for (const { Class, className, options } of classes) {
     const prototype = Class.prototype as Agent;
-    const checksRequests = prototype.fetch !== Agent.prototype.fetch && hasFetchHook(prototype);
+    const checksRequests = prototype.fetch !== Agent.prototype.fetch;
     const isOpenToHttp = !onBeforeRequest && prototype.onRequest !== Agent.prototype.onRequest;
     if (options.access === undefined && !checksRequests && (!onBeforeConnect || isOpenToHttp)) names.push(className);
   }

@@ -1,33 +1,21 @@
-// Decides whether an agent class's `fetch` method is meant to handle HTTP requests. In earlier releases, `fetch` was
-// not a hook, so a class may use the name for something else, such as calling an API with a secret key. Passing a
-// client's request to that method would be unsafe, so the method's source code is checked for signs of a request
-// handler.
+// Keeps clients' requests away from a method that is named `fetch` by accident.
+//
+// An agent's `fetch` receives every request, and its result goes to the client. A helper of that name, such as one that
+// calls an API with a secret key, would be open to all clients. Skipping a doubtful method is no safer, because the
+// method may be an access check.
 
-import { Agent } from "./agent.js";
 import { callableOptions, findMethod } from "./callable.js";
 
-const HANDLES_REQUESTS = /super\.fetch|\.onRequest\b|new Response\b|Response\.(json|redirect)|^[^(=]*\(\s*_?req/;
+/** Minifiers rename the parameter, so the usual statements of a request handler count too. */
+const HANDLES_REQUESTS = /^[^(=]*\(\s*_?req|super\.fetch|\.onRequest\b|new Response\b|Response\.(json|redirect)/;
 
-const warnedClasses = new WeakSet<object>();
-
-/** Returns whether `fetch` looks like the request hook, and warns once per class if it does not. */
-export function hasFetchHook(agent: object): boolean {
+/** Throws unless the `fetch` method of an agent or its prototype is meant to handle requests. */
+export function checkFetchHook(agent: object): void {
   const method = findMethod(agent, "fetch");
-  if (!callableOptions(method) && HANDLES_REQUESTS.test(String(method))) return true;
-  const Class = agent.constructor;
-  if (!warnedClasses.has(Class)) {
-    console.error(
-      `muster-agents: ${Class.name}.fetch() is not run for requests unless its parameter is named ` +
-        "`request`. The method must also have no @callable() decorator.",
-    );
-  }
+  if (!callableOptions(method) && HANDLES_REQUESTS.test(String(method))) return;
 
-  warnedClasses.add(Class);
-  return false;
-}
-
-export function fetchOf(agent: Agent): (request: Request) => Promise<Response> {
-  const usesOwnFetch = agent.fetch === Agent.prototype.fetch || hasFetchHook(agent);
-  const owner = usesOwnFetch ? agent : Agent.prototype;
-  return owner.fetch.bind(agent);
+  throw new TypeError(
+    `${agent.constructor.name}.fetch() would receive all requests of clients. If it is meant to, name its parameter ` +
+      "`request`, and do not mark it @callable(). Otherwise, rename the method",
+  );
 }

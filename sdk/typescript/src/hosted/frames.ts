@@ -135,9 +135,8 @@ interface Welcome {
   resumed: boolean;
   got: number;
   frame_bytes_max: number;
-  message_bytes_max?: number;
-  database_bytes_max?: number;
-  tunnels?: boolean;
+  message_bytes_max: number;
+  database_bytes_max: number;
   warnings?: string[];
 }
 

@@ -3,10 +3,10 @@
 // The host and the server exchange JSON messages, called frames, over one WebSocket (the `Link`). This module passes
 // each incoming frame to the instance that it is meant for. `frames.ts` describes the fields of a frame.
 
-import { createRequire } from "node:module";
 import { type AgentClass, announcementOf, hostedClasses, warnIfPublicByDefault } from "./classes.js";
 import { Api } from "../client/http/api.js";
-import { Key, type KeyFunction, setting } from "../client/http/settings.js";
+import { type KeyFunction, setting } from "../client/http/settings.js";
+import { VERSION } from "../client/http/version.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance } from "./instance.js";
@@ -20,7 +20,6 @@ import { loadEngine } from "./sql/engine.js";
 import { containUncaughtErrors } from "./uncaught.js";
 import { Tunnels } from "./tunnels.js";
 
-export const { version } = createRequire(import.meta.url)("../../package.json") as { version: string };
 const IDLE_CHECK_MS = 500;
 
 /** The options of `host`. */
@@ -121,17 +120,18 @@ export class Host<C extends Classes = Classes> {
       });
     }
 
+    const socketUrl = linkUrl(url.trim());
+    const api = new Api({ url, key }, "MUSTER_KEY");
     const link = new Link({
-      url: linkUrl(url.trim()),
-      key: new Key(key, "MUSTER_KEY"),
+      url: socketUrl,
+      api,
       hello: {
-        library: `ts/${version}`,
+        library: `ts/${VERSION}`,
         classes: [...this.#classes.values()].map(({ announcement }) => announcement),
         slots,
         location: describeLocation(options.entryPoint ?? process.argv[1] ?? "."),
         deleted_classes: options.deletedClasses,
       },
-      needsTunnels: objects.size > 0,
       onFrame: (frame) => this.#receive(frame),
       onLost: () => this.#onSessionLost(),
     });
@@ -141,10 +141,9 @@ export class Host<C extends Classes = Classes> {
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(requests, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
 
-    let api: Api | undefined;
     this.#services = {
       link,
-      api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")),
+      api,
       requests,
       env: this.env,
       options,

@@ -8,14 +8,16 @@
 import type { Socket } from "node:net";
 import WebSocket from "ws";
 import { encodeBatch } from "./frame-batch.js";
-import { describeRejection } from "../client/http/handshake-errors.js";
+import { MusterError } from "../client/errors.js";
+import type { Api } from "../client/http/api.js";
+import { readRejection } from "../client/http/handshake-errors.js";
 import { socketOptions } from "../client/http/network.js";
-import type { Key } from "../client/http/settings.js";
+import { isVersionError, VERSION_HEADER } from "../client/http/version.js";
 import { Deferred } from "../deferred.js";
 import { checkSize, json } from "./encoding.js";
 import type { CountedFrame, Frame, IncomingFrame } from "./frames.js";
 import { FrameBuffer } from "./frame-buffer.js";
-import { sizesOf } from "./size-limits.js";
+import { INITIAL_SIZES, sizesOf } from "./size-limits.js";
 
 /**
  * The host ends its session and stops its instances in two cases: it cannot reconnect within `RESUME_WITHIN_MS`, or it
@@ -41,9 +43,8 @@ const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {
   url: string;
-  key: Key;
+  api: Api;
   hello: object;
-  needsTunnels: boolean;
   onFrame: (frame: CountedFrame) => void;
   /** Called when the session has ended. Its instances restart elsewhere, and its open requests get no response. */
   onLost: () => void;
@@ -52,10 +53,18 @@ export interface LinkOptions {
 /** Muster rejected this host permanently, so reconnecting will not help. */
 export class Refused extends Error {
   override name = "Refused";
+
+  /** @param code `server_too_old` or `library_too_old` if the versions do not work together, and otherwise `refused`. */
+  constructor(
+    message?: string,
+    readonly code = "refused",
+  ) {
+    super(message);
+  }
 }
 
 export class Link {
-  sizes = sizesOf({});
+  sizes = INITIAL_SIZES;
   readonly #options: LinkOptions;
   readonly #ready = new Deferred();
   readonly #closed = new Deferred();
@@ -66,8 +75,8 @@ export class Link {
   #isWelcomed = false;
   #wasKeyRejected = false;
   /**
-   * Counts disconnects. Before connecting, the host waits for the `key` function. If this count changes during the
-   * wait, the host does not go on to connect with that key.
+   * Counts disconnects. Before connecting, the host waits for the version check and the `key` function. If this count
+   * changes during the wait, the host does not go on to connect.
    */
   #disconnects = 0;
   #flushPending = false;
@@ -170,21 +179,35 @@ export class Link {
 
   #connect(): void {
     const disconnects = this.#disconnects;
-    this.#options.key
-      .current()
+    this.#prepareConnection()
       .then(
         (key) => disconnects === this.#disconnects && this.#connectWith(key),
-        (error) =>
-          disconnects === this.#disconnects && this.#abandonSession(`the \`key\` function failed: ${String(error)}`),
+        (error: Error) => disconnects === this.#disconnects && this.#onPreparationFailed(error),
       )
       .catch((error: Error) => this.end(error));
+  }
+
+  /** Checks the server's version, and returns the key. */
+  async #prepareConnection(): Promise<string> {
+    const { api } = this.#options;
+    await api.checkVersion();
+    return api.key.current().catch((error: unknown) => {
+      throw new Error(`the \`key\` function failed: ${String(error)}`);
+    });
+  }
+
+  #onPreparationFailed(error: Error): void {
+    if (isVersionError(error)) return this.#endAsRejected(error.message, error.code);
+    // The message of a network error would repeat the address.
+    const cause = error instanceof MusterError ? error.details.cause : undefined;
+    this.#abandonSession(typeof cause === "string" ? cause : error.message);
   }
 
   #connectWith(key: string): void {
     const { url, hello } = this.#options;
     const socket = new WebSocket(url, "muster-host.1", {
       ...socketOptions(url),
-      headers: { "x-api-key": key },
+      headers: { ...VERSION_HEADER, "x-api-key": key },
       maxPayload: INCOMING_BYTES_MAX,
       perMessageDeflate: false,
     });
@@ -214,9 +237,10 @@ export class Link {
     });
 
     socket.on("unexpected-response", (_request, response) => {
-      void describeRejection(response).then((why) => {
-        failure = why;
-        if (response.statusCode === 401 || response.statusCode === 403) this.#onKeyRejected(why);
+      void readRejection(response).then(({ description, versionError }) => {
+        failure = description;
+        if (versionError) this.#endAsRejected(versionError.message, versionError.code);
+        if (response.statusCode === 401 || response.statusCode === 403) this.#onKeyRejected(description);
         socket.terminate();
       });
     });
@@ -244,10 +268,6 @@ export class Link {
 
   #welcome(welcome: Frame<"welcome">): void {
     const { session, resumed, got } = welcome;
-    if (this.#options.needsTunnels && !welcome.tunnels) {
-      return this.#endAsRejected("Durable Objects are unavailable until every node is upgraded");
-    }
-
     this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
@@ -302,12 +322,12 @@ export class Link {
    * with a new key. A second rejection in a row ends the link.
    */
   #onKeyRejected(why: string): void {
-    if (this.#wasKeyRejected || !this.#options.key.isRenewable) this.#endAsRejected(why);
+    if (this.#wasKeyRejected || !this.#options.api.key.isRenewable) this.#endAsRejected(why);
     this.#wasKeyRejected = true;
   }
 
-  #endAsRejected(why: string): void {
-    this.end(new Refused(`Muster rejected this host: ${why}`));
+  #endAsRejected(why: string, code?: string): void {
+    this.end(new Refused(`Muster rejected this host: ${why}`, code));
   }
 
   /**

@@ -14,7 +14,7 @@ import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 import { watchHook } from "./slow-timer.js";
-import { awaitRecordSupport, TaskTransport } from "./task-transport.js";
+import { TaskTransport } from "./task-transport.js";
 import { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import type { RecordPage } from "../worker/attempt/outcomes.js";
@@ -71,14 +71,13 @@ async function readSavedProgress(
   instance: Instance,
   id: string,
 ): Promise<Pick<Claim, "checkpoint" | "records" | "recordsError"> & Pick<TaskView, "charged">> {
-  const api = instance.services.api();
+  const { api } = instance.services;
   try {
     const { checkpoint, charged = "0" } = await api.request<Claim & TaskView>("GET", pathOf("tasks", id));
-    await awaitRecordSupport(api, id);
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
-    // The host may have no access to the REST API, or its key may lack the `read` scope. That does not matter to a
+    // The host may have no access to this route, or its key may lack the `read` scope. That does not matter to a
     // handler that only streams output, so do not fail the task yet. The error is thrown later, if the handler starts a
     // step or another operation that needs the records.
     const message =

@@ -6,7 +6,7 @@
 
 import { warnOnce } from "../client/warn-once.js";
 import { type EventContext, eventContexts } from "./context.js";
-import { fetchOf } from "./fetch-hook.js";
+import { checkFetchHook } from "./fetch-hook.js";
 import type { Instance } from "./instance.js";
 import { toKebabCase } from "./names.js";
 
@@ -54,9 +54,11 @@ async function runGuard(guard: Guard | undefined, request: Request, instance: In
 }
 
 export function fetchFromAgent(scope: EventContext, request: Request): Promise<Response> {
-  const fetch = fetchOf(scope.instance.agent);
+  const { agent } = scope.instance;
+  // The host has checked the class, but an instance may have a field named `fetch`.
+  checkFetchHook(agent);
   scope.request = request;
-  return fetch(request);
+  return agent.fetch(request);
 }
 
 async function fetchThroughHostGuard(scope: EventContext, guardName: GuardName, request: Request): Promise<Response> {

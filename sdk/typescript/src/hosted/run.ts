@@ -21,8 +21,7 @@ export const SLEEP_AFTER_MS = 30_000;
 /** The objects that all instances of a host share. */
 export interface HostServices {
   link: Link;
-  /** Returns the REST client. It is created on demand, because most hosts need only the WebSocket connection. */
-  api: () => Api;
+  api: Api;
   requests: ServerRequests;
   env: object;
   options: HostOptions;

@@ -11,14 +11,13 @@ export interface SizeLimits {
   databaseBytesMax: number;
 }
 
-/**
- * Reads the limits from Muster's `welcome` frame. An older server omits some of them, and enforces the defaults given
- * here.
- */
-export function sizesOf(welcome: Partial<Frame<"welcome">>): SizeLimits {
+/** The limits for what a host queues before it has connected. */
+export const INITIAL_SIZES: SizeLimits = { frameBytesMax: 4 * MIB, messageBytesMax: MIB, databaseBytesMax: 10 * MIB };
+
+export function sizesOf(welcome: Frame<"welcome">): SizeLimits {
   return {
-    frameBytesMax: welcome.frame_bytes_max ?? 4 * MIB,
-    messageBytesMax: welcome.message_bytes_max ?? MIB,
-    databaseBytesMax: welcome.database_bytes_max ?? 10 * MIB,
+    frameBytesMax: welcome.frame_bytes_max,
+    messageBytesMax: welcome.message_bytes_max,
+    databaseBytesMax: welcome.database_bytes_max,
   };
 }

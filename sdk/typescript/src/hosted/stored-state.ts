@@ -2,8 +2,8 @@
 // the decoded value, so that the agent's code immediately sees what it would see after a restart.
 
 import { warnOnce } from "../client/warn-once.js";
-import { fromClone, isJson, CLONE_KEY, unwrapResult } from "./call-values.js";
-import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
+import { isJson, CLONE_KEY, unwrapResult } from "./call-values.js";
+import { isClassInstance, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 
 /** Describes a `Set` or `Map`, as in `Set at "users"`. Returns `undefined` for any other item. */
@@ -60,30 +60,12 @@ const WITHOUT_CLASSES: Reducers = {
   Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isClassInstance(value) && [{ ...value }]),
 };
 
-/**
- * Whether a value can be stored as JSON. Two harmless changes are tolerated: JSON drops undefined properties, and it
- * copies an object that is referenced twice.
- */
-function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
-  if (enclosing.includes(value)) return false;
-  const fits = (item: unknown) => fitsJson(item, [...enclosing, value]);
-  if (Array.isArray(value)) return Object.keys(value).length === value.length && value.every(fits);
-  if (!isPlain(value)) return isJson(value);
-  return !(CLONE_KEY in value) && Object.values(value).every((item) => item === undefined || fits(item));
-}
-
-/**
- * Encodes a connection's state. JSON is preferred, because older hosts cannot read structured clones. A clone is used
- * only if JSON or UTF-8 would lose part of the state.
- */
+/** Encodes a connection's state. A structured clone is used if JSON or UTF-8 would change the state. */
 export function encodeConnectionState(state: unknown, bytesMax: number): { stored: unknown; value: unknown } {
   const what = "The connection's state";
   if (isJson(state) && !opaqueJson(what, state, bytesMax).includes("\\ud")) return { stored: state, value: state };
 
-  const clone = serialize(state, WITHOUT_CLASSES);
-  const cloned = fromClone(clone);
-  const text = fitsJson(cloned) ? JSON.stringify(cloned) : "";
-  const stored: unknown = text && !text.includes("\\ud") ? JSON.parse(text) : { [CLONE_KEY]: clone };
+  const stored = { [CLONE_KEY]: serialize(state, WITHOUT_CLASSES) };
   checkSize(what, JSON.stringify(stored), bytesMax);
   return { stored, value: decodeConnectionState(stored) };
 }

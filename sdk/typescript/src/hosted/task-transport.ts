@@ -6,51 +6,22 @@ import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Api, pathOf } from "../client/http/api.js";
-import { MusterError } from "../client/errors.js";
 import type { Fields, TaskView } from "../client/values.js";
 import { errorText, stringify } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
-import { type Attempt, warn } from "../worker/attempt/attempt.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
 import { Retry } from "../worker/errors.js";
 import { reasonOfStatus, type StopReason } from "../worker/attempt/stop-reason.js";
 import { type Action, sendByRest, type Transport } from "../worker/attempt/transport.js";
 
 /** Larger chunks go by REST, to stay within the connection's size limit for a value. */
 const PART_BYTES_MAX = 512 * 1024;
-const UPGRADE_POLL_MS = 2_000;
 /**
  * When Muster cancels a task's event, the host fetches the reason before it interrupts the handler. This is the timeout
  * for that request.
  */
 const REASON_MS = 2_000;
-
-/**
- * The REST clients whose server is known to support step records. The check is never repeated, because an older node
- * cannot rejoin an upgraded cluster.
- */
-const upgraded = new WeakSet<Api>();
-
-/** Waits until the server supports step records. An older node would silently drop them. */
-export async function awaitRecordSupport(api: Api, task: string): Promise<void> {
-  for (let checks = 0; !upgraded.has(api); checks += 1) {
-    if (checks === 1) {
-      warn(
-        "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do not " +
-          "support.",
-      );
-    }
-
-    if (checks > 0) await sleep(UPGRADE_POLL_MS);
-    try {
-      await api.request("GET", `${pathOf("tasks", task)}/records?waiting=true`);
-      upgraded.add(api);
-    } catch (error) {
-      if (!(error instanceof MusterError) || error.code === "unreachable") throw error;
-      if (!["route_not_found", "upgrade_pending"].includes(error.code)) return;
-    }
-  }
-}
 
 export class TaskTransport implements Transport {
   readonly #reply: Reply;
@@ -65,7 +36,7 @@ export class TaskTransport implements Transport {
   }
 
   get api(): Api {
-    return this.#instance.services.api();
+    return this.#instance.services.api;
   }
 
   get isStrict(): boolean {
@@ -115,7 +86,6 @@ export class TaskTransport implements Transport {
     // Log lines are stored over REST, and a host that only streams output may have no REST access. So drop the log
     // lines unless the task has sent step records, which need REST anyway.
     if (payload.logs && !this.#hasRecords) return;
-    if (payload.records) await awaitRecordSupport(this.api, String(payload.task_id));
 
     if (action === "stream_chunk" && !payload.records) {
       const { content, kind, metadata, part } = payload;

@@ -193,10 +193,7 @@ export class CatchUp<Message extends UIMessage> {
     let cursor: string | undefined;
     for (let count = 0; count < this.#pageCount; count += 1) {
       const path = `${this.#path}/messages?paged=true${cursor ? `&cursor=${cursor}` : ""}`;
-      const response = await this.#client.json<MessagePage<Message> | Message[]>(path, { signal });
-      // An older server returns only the newest messages.
-      const page: MessagePage<Message> = Array.isArray(response) ? { messages: response } : response;
-
+      const page = await this.#client.json<MessagePage<Message>>(path, { signal });
       messages = [...page.messages, ...messages];
       cursor = page.cursor;
       if (!cursor) break;

@@ -14,10 +14,7 @@ import { withRetries, type UserClient } from "./user-client.js";
 const PAGE_ITEMS = 20;
 const REQUEST_ITEMS_MAX = 100;
 const WAIT_MS = 25_000;
-/**
- * The interval for plain polling. Plain polling is used if the server does not support long polling, or if another
- * window is already long polling.
- */
+/** The interval for plain polling, which is used if another window is already long polling. */
 const POLL_MS = 3_000;
 /** The minimum time between two requests. It also debounces typing in a search. */
 const GAP_MS = 200;
@@ -53,7 +50,7 @@ interface ListState extends LiveStatus {
 
 interface Page {
   data: ConversationView[];
-  meta?: { revision?: string; pagination?: { cursor: string | null } };
+  meta: { revision: string; pagination?: { cursor: string | null } };
 }
 
 interface Locks {
@@ -82,7 +79,7 @@ async function read(
   after: string | undefined,
   signal: AbortSignal,
   update: Update<ListState>,
-): Promise<string | undefined> {
+): Promise<string> {
   const { search, count } = query;
   const get = (more: Record<string, string> = {}): Promise<Page> => {
     const params = { ...(search && { search }), limit: String(Math.min(count, REQUEST_ITEMS_MAX)), ...more };
@@ -95,31 +92,23 @@ async function read(
         mayWait ? get({ wait_ms: String(WAIT_MS), after }) : pause(POLL_MS, signal).then(() => get()),
       ));
 
-  const revision = first.meta?.revision;
+  const { revision } = first.meta;
   // A revision covers only the first page, so a longer list is always read again.
-  if (revision !== undefined && revision === after && count <= REQUEST_ITEMS_MAX) return revision;
+  if (revision === after && count <= REQUEST_ITEMS_MAX) return revision;
 
   // A conversation that moves between two requests may be on both pages.
   const conversationsById = new Map(first.data.map((conversation) => [conversation.id, conversation]));
-  let cursor = first.meta?.pagination?.cursor;
+  let cursor = first.meta.pagination?.cursor;
   while (cursor && conversationsById.size < count) {
     const { data, meta } = await get({
       cursor,
       limit: String(Math.min(count - conversationsById.size, REQUEST_ITEMS_MAX)),
     });
     for (const conversation of data) conversationsById.set(conversation.id, conversation);
-    cursor = meta?.pagination?.cursor;
+    cursor = meta.pagination?.cursor;
   }
 
-  // A server that has no revisions also ignores `search`, so the list is filtered here.
-  const words = revision === undefined ? search.toLowerCase().split(/\s+/) : [];
-  const matches = ({ title }: ConversationView): boolean => words.every((word) => title.toLowerCase().includes(word));
-  update({
-    ...LOADED,
-    conversations: [...conversationsById.values()].filter(matches),
-    hasMore: Boolean(cursor),
-    query,
-  });
+  update({ ...LOADED, conversations: [...conversationsById.values()], hasMore: Boolean(cursor), query });
   return revision;
 }
 
@@ -135,7 +124,7 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
 
   await repeat(signal, report, async () => {
     revision = await read(client, query, revision, signal, update);
-    await pause(revision === undefined ? POLL_MS : GAP_MS, signal);
+    await pause(GAP_MS, signal);
     return false;
   });
 }

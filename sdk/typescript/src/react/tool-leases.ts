@@ -119,7 +119,8 @@ export async function runOnOneDevice(
     // The call belongs to the previous user if another one has signed in meanwhile.
     if (client.number !== userNumber) return;
 
-    // An older server has no leases, and the turn would wait for ever if no device ran the tool.
+    // An outage may have outlasted the retries, or the application's proxy may not forward this route. The turn would
+    // wait for ever if no device ran the tool.
     console.warn("Muster could not choose one device for a tool call, so other devices may run it too.", error);
     return run();
   }

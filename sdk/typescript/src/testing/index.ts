@@ -12,7 +12,6 @@ import { toDecimal, toMicros } from "../client/agents/amounts.js";
 import { Api } from "../client/http/api.js";
 import {
   Client,
-  NotFound,
   type ScheduleOwner,
   type ScheduleView,
   type SubmitOptions,
@@ -533,14 +532,8 @@ export class TestServer {
   }
 
   /** Returns the schedules of all clients and end users. */
-  async #schedules(): Promise<ScheduleView[]> {
-    try {
-      return await this.#operator.list<ScheduleView>("/api/v1/admin/schedules");
-    } catch (error) {
-      // An older server has no schedules.
-      if (error instanceof NotFound) return [];
-      throw error;
-    }
+  #schedules(): Promise<ScheduleView[]> {
+    return this.#operator.list<ScheduleView>("/api/v1/admin/schedules");
   }
 
   async #skipUntil(endMs: number, firstWakeMs: number): Promise<void> {

@@ -31,6 +31,7 @@ import {
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./operations/calls.js";
 import { charge } from "./deals/charges.js";
 import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } from "./operations/cleanups.js";
+import { listFormatFor } from "../old-records/message-lists.js";
 import { earlierIdsOf } from "./replay/earlier-ids.js";
 import { checkedDepth, checkedJson, checkedString } from "./replay/encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
@@ -622,6 +623,11 @@ export const attempts = new WeakMap<object, Attempt>();
 /** @internal */
 export const attemptOf = ({ signal }: WorkerTask): Attempt => attempts.get(signal) as Attempt;
 
+/** @internal */
+export function attachmentsOf(attempt: Attempt, options?: HistoryFiles): Attachments {
+  return new Attachments(transfersOf(attempt), options, listFormatFor(attempt.replay.records.lowestFormat));
+}
+
 /**
  * `editTurn` runs before the files are loaded, so the files that it removes use none of the size limit.
  * @internal
@@ -632,17 +638,15 @@ export async function readHistory(
   attachments: Attachments,
   editTurn = (turn: Turn): Turn => turn,
 ): Promise<History> {
-  const { api, replay } = attempt;
+  const { api } = attempt;
   const { id } = attempt.task;
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
-  const query = new URLSearchParams({ ...bounds, files: "reference" });
+  const query = new URLSearchParams({ ...bounds, ...attachments.query });
   const storedTurns = await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`);
   const turns = await attachments.loadTurns(storedTurns.map(editTurn));
-  // The second argument is true if an older library began this task. The history then keeps that library's format, so
-  // that the replay sees the same values.
   const history = historyOf(
     turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)),
-    replay.records.olderKeys.size > 0,
+    attachments.format,
   );
 
   const warn = (): void => attempt.warn(HISTORY_SHORTENED);
@@ -692,7 +696,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
     part: (part: unknown) => attempt.write(checkedPart(part)),
-    history: async (options = {}) => readHistory(attempt, options, new Attachments(transfersOf(attempt), options)),
+    history: async (options = {}) => readHistory(attempt, options, attachmentsOf(attempt, options)),
     read: (file) => transfersOf(attempt).read(file),
     readStream: (file) => transfersOf(attempt).readStream(file),
     download: (file, path) => transfersOf(attempt).download(file, path),

@@ -88,11 +88,7 @@ export async function discover(
     if (value !== undefined && value !== null) query.set(parameter, String(value));
   }
 
-  // An older server ignores `online_only` beside `status`, so that filter is applied here, before the limit.
-  const filtersHere = Boolean(filters.online && filters.status);
-  const path = `/api/v1/agents/discover?${query.toString()}`;
-  const listed = await api.list<AgentSummary>(path, filtersHere ? undefined : limit);
-  const found = filtersHere ? listed.filter(({ online }) => online).slice(0, limit) : listed;
+  const found = await api.list<AgentSummary>(`/api/v1/agents/discover?${query.toString()}`, limit);
   // Remove duplicates. Each page is ranked separately, so an agent that goes offline meanwhile can appear on two pages.
   return [...new Map(found.map((agent) => [agent.id, { ...agent, capability }])).values()];
 }

@@ -66,8 +66,6 @@ export async function withdrawDispute(api: Api, taskId: string): Promise<Dispute
 }
 
 /** @internal */
-export async function disputedTasks(api: Api, limit: number | undefined): Promise<TaskView[]> {
-  const tasks = await api.listNewest<TaskView>("/api/v1/tasks?disputed=true", limit, "disputedTasks");
-  // An older server ignores the filter.
-  return tasks.filter((task) => task.dispute);
+export function disputedTasks(api: Api, limit: number | undefined): Promise<TaskView[]> {
+  return api.listNewest<TaskView>("/api/v1/tasks?disputed=true", limit, "disputedTasks");
 }

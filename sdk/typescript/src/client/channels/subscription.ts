@@ -12,7 +12,8 @@ import {
   Unavailable,
 } from "../errors.js";
 import { type Api, backOff, deliveryUnknown } from "../http/api.js";
-import type { Socket } from "../http/runtime-interfaces.js";
+import type { Socket, SocketOpener } from "../http/runtime-interfaces.js";
+import { isVersionError } from "../http/version.js";
 import { randomKey } from "../values.js";
 import type { ChannelEvent, SubscribeOptions } from "./events.js";
 import { explainRejectedKey } from "./requests.js";
@@ -174,14 +175,11 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
 
   async #stayConnected(): Promise<void> {
     const open = await socketOpener();
-    const url = `${this.#api.url.replace("http", "ws")}/v1/listen?direct=${Boolean(this.#options.direct)}`;
     let wasKeyRejected = false;
 
     while (!this.#hasEnded) {
-      const key = await this.#nextKey();
-      if (this.#hasEnded) return;
-      const error = await this.#read(open(url, key));
-      if (this.#hasEnded) return;
+      const error = await this.#connect(open);
+      if (!error || this.#hasEnded) return;
 
       // A key function gets a second chance to return a valid key.
       const isKeyRejected = error.code === "unauthorized";
@@ -195,6 +193,21 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
       else await backOff(this.#failures);
       this.#failures += 1;
     }
+  }
+
+  /** Serves one connection, and returns why it has ended. Returns `undefined` if the subscription has ended first. */
+  async #connect(open: SocketOpener): Promise<MusterError | undefined> {
+    try {
+      await this.#api.checkVersion();
+    } catch (error) {
+      if (error instanceof Unavailable) return error;
+      throw error;
+    }
+
+    const key = await this.#nextKey();
+    if (this.#hasEnded) return undefined;
+    const url = `${this.#api.url.replace("http", "ws")}/v1/listen?direct=${Boolean(this.#options.direct)}`;
+    return this.#read(open(url, key));
   }
 
   async #nextKey(): Promise<string> {
@@ -232,7 +245,9 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
         else if (connection.isWelcomed) socket.send('{"type":"ping"}');
       }, PING_MS);
 
-      socket.addEventListener("error", ({ message }) => end(this.#api.unreachable(message || "the WebSocket failed")));
+      socket.addEventListener("error", ({ message, error }) => {
+        end(isVersionError(error) ? error : this.#api.unreachable(message || "the WebSocket failed"));
+      });
       socket.addEventListener("close", ({ code, reason }) => end(this.#closeError(connection, code, reason)));
       socket.addEventListener("message", ({ data }) => {
         silentPings = 0;

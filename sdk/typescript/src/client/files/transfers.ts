@@ -121,6 +121,13 @@ export class Transfers {
     return content;
   }
 
+  /** Returns the encoding of a text file, or `undefined` for UTF-8 and for a binary file. */
+  async charset({ id }: StoredFile, mediaType: string): Promise<string | undefined> {
+    const query = new URLSearchParams({ media_type: mediaType }).toString();
+    const path = `${pathOf("files", id)}/charset?${query}${this.#taskQuery("&")}`;
+    return (await this.#api.request<{ charset?: string }>("GET", path)).charset;
+  }
+
   async read(file: FileLike): Promise<Uint8Array<ArrayBuffer>> {
     return isInline(urlOf(file)) ? inlineBytes(urlOf(file)) : this.content(await this.metadata(storedId(file)));
   }

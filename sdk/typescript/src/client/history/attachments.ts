@@ -7,12 +7,14 @@ import { MusterError } from "../errors.js";
 import { referencedId, type StoredFile } from "../files/file-values.js";
 import type { Transfers } from "../files/transfers.js";
 import type { Part, Turn } from "../values.js";
+import { LIST_FORMAT, type ListFormat } from "./list-format.js";
 
 /** Even after base64 encoding, this many bytes stay within Anthropic's limit of 32 MB per request. */
 const BYTES_MAX = 20 * 1024 * 1024;
 const FILES_MAX = 100;
 /** The media types that model providers can download from a URL. */
 const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|video\/)/i;
+const BINARY_TYPE = /^(image\/|application\/pdf$)/i;
 
 /** Specifies how stored files appear in a history. */
 export interface HistoryFiles {
@@ -53,17 +55,24 @@ function base64Of(bytes: Uint8Array): string {
 export class Attachments {
   /** The parts whose content has been loaded. */
   readonly loaded: Part[] = [];
+  readonly format: ListFormat;
   readonly #transfers: Transfers;
   readonly #mode: NonNullable<HistoryFiles["files"]>;
   #bytesLeft = BYTES_MAX;
   #filesLeft = FILES_MAX;
 
-  constructor(transfers: Transfers, { files = "content" }: HistoryFiles = {}) {
+  constructor(transfers: Transfers, { files = "content" }: HistoryFiles = {}, format = LIST_FORMAT) {
     if (!["content", "reference", "url"].includes(files)) {
       throw new TypeError('`files` must be "content", "reference" or "url"');
     }
+    this.format = format;
     this.#transfers = transfers;
     this.#mode = files;
+  }
+
+  /** The query parameters with which to request the turns. */
+  get query(): Record<string, string> {
+    return { files: "reference", ...(this.format.usesStatedCharsets && { charsets: "true" }) };
   }
 
   get wantsReferences(): boolean {
@@ -108,10 +117,18 @@ export class Attachments {
       if (url) Object.assign(part, { url, file_id: file.id });
     } else if (file.size <= this.#bytesLeft) {
       this.#bytesLeft -= file.size;
-      const content = await unlessDeleted(this.#transfers.content(file));
+      const [content, charset] = await Promise.all([
+        unlessDeleted(this.#transfers.content(file)),
+        this.#charsetOf(file, part.media_type ?? ""),
+      ]);
       if (!content) return;
       const url = `data:${file.media_type.replace(/[, ]/g, "")};base64,${base64Of(content)}`;
-      this.loaded.push(Object.assign(part, { url, file_id: file.id }));
+      this.loaded.push(Object.assign(part, { url, file_id: file.id }, charset && { charset }));
     }
+  }
+
+  async #charsetOf(file: StoredFile, mediaType: string): Promise<string | undefined> {
+    if (!this.format.usesStatedCharsets || BINARY_TYPE.test(mediaType)) return undefined;
+    return unlessDeleted(this.#transfers.charset(file, mediaType));
   }
 }

@@ -1,10 +1,10 @@
 // A file in a conversation history. The class detects the file's type, and knows which model providers accept the file.
 // It also supplies the text that the other providers get instead of the file.
 
-import { decodeText } from "../files/charset.js";
 import { InvalidRequest } from "../errors.js";
 import { referenceTo, UNKNOWN_TYPE as UNKNOWN } from "../files/file-values.js";
 import { isFields, type Part } from "../values.js";
+import type { ListFormat } from "./list-format.js";
 
 const PDF = "application/pdf";
 /**
@@ -56,11 +56,7 @@ export class HistoryFile {
   readonly reference: string;
   /** The content as a string with one character per byte, because browsers have no `Buffer`. */
   readonly #content: string = "";
-  /**
-   * The media type of the part and the media type of its `data:` URL, in one string. Both are kept, because either may
-   * name a charset.
-   */
-  readonly #declaredTypes: string = "";
+  readonly #part: Part;
   readonly #isInLastMessage: boolean;
 
   constructor(part: Part, isInLastMessage = false) {
@@ -68,6 +64,7 @@ export class HistoryFile {
     const declared = (part.media_type as string).toLowerCase();
     this.name = part.name ?? "";
     this.reference = typeof part.file_id === "string" ? referenceTo(part.file_id) : "";
+    this.#part = part;
     this.#isInLastMessage = isInLastMessage;
 
     const [prefix, header] = /^data:([^,]*),?/i.exec(url)?.map((text) => text.toLowerCase()) ?? [];
@@ -80,7 +77,6 @@ export class HistoryFile {
 
     const body = percentDecoded(url.slice(prefix.length));
     this.#content = header.endsWith("base64") ? fromBase64(body) : body;
-    this.#declaredTypes = `${declared};${header}`;
     const isVague = baseMediaType(declared) === UNKNOWN || declared.includes("*");
     this.mediaType = typeOf(this.#content, baseMediaType(isVague ? header : declared));
   }
@@ -144,14 +140,11 @@ export class HistoryFile {
     return (this.#isImageOrPdf && this.#isReachable) || (isRecording && this.#isInlineOrHttps);
   }
 
-  /**
-   * Returns the content of a text file, or a placeholder for any other file. If `usesOlderFormat` is true, the text is
-   * decoded in the same way as in older releases of the library.
-   */
-  asText(usesOlderFormat: boolean, bytesMax = Infinity): string {
+  /** Returns the content of a text file, or a placeholder for any other file. */
+  asText(format: ListFormat, bytesMax = Infinity): string {
     const included = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
     if (this.#isImageOrPdf || included.length > bytesMax) return this.placeholder;
-    const text = this.#decode(included, usesOlderFormat);
+    const text = format.decode(this.#part, bytesOf(this.#content), included.length);
     if (!text || CONTROL_CHARACTER.test(text)) return this.placeholder;
     if (included.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
     return `[${this.#label}${this.#location}]\n${text}\n${CUT_FILE_NOTE}`;
@@ -169,13 +162,6 @@ export class HistoryFile {
   get #location(): string {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
-  }
-
-  #decode(included: string, usesOlderFormat: boolean): string {
-    if (!usesOlderFormat) return decodeText(bytesOf(this.#content), this.#declaredTypes, included.length);
-    if (included.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(included));
-    if (included.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(included));
-    return this.#declaredTypes.includes("iso-8859-1") ? included : new TextDecoder().decode(bytesOf(included));
   }
 }
 
@@ -196,18 +182,18 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
  * Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens.
  * `onLeftOut` is called if the text omits content that a model was meant to read.
  */
-export function withoutFiles(output: unknown, usesOlderFormat: boolean, onLeftOut?: () => void): unknown {
-  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, usesOlderFormat, onLeftOut));
+export function withoutFiles(output: unknown, format: ListFormat, onLeftOut?: () => void): unknown {
+  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, format, onLeftOut));
   if (typeof output === "string") {
     const [prefix, mediaType] = /^data:(.*?);base64,/s.exec(output) ?? [];
-    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, usesOlderFormat, onLeftOut)) ?? output;
+    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, format, onLeftOut)) ?? output;
   }
   if (!isFields(output)) return output;
 
   const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
   const cleaned = Object.entries(output).map(([name, value]) => {
-    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, usesOlderFormat, onLeftOut) : undefined;
-    return [name, text ?? withoutFiles(value, usesOlderFormat, onLeftOut)];
+    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, format, onLeftOut) : undefined;
+    return [name, text ?? withoutFiles(value, format, onLeftOut)];
   });
   return Object.fromEntries(cleaned);
 }
@@ -215,14 +201,14 @@ export function withoutFiles(output: unknown, usesOlderFormat: boolean, onLeftOu
 function encodedAsText(
   encoded: unknown,
   mediaType: string | undefined,
-  usesOlderFormat: boolean,
+  format: ListFormat,
   onLeftOut: (() => void) | undefined,
 ): string | undefined {
   const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
   if (!isBase64 || mediaType === undefined) return undefined;
 
   const file = new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType });
-  const text = file.asText(usesOlderFormat);
+  const text = file.asText(format);
   if ((text === file.placeholder && file.isMeantForModel) || text.endsWith(CUT_FILE_NOTE)) onLeftOut?.();
   return text;
 }

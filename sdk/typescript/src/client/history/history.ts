@@ -1,17 +1,16 @@
 // Converts a conversation's turns into messages, and converts the messages into the formats of model providers. A turn
 // is one user message together with its answer.
-//
-// The `usesOlderFormat` flag selects the formatting of older releases of this library. If such a release began a task,
-// a replay of the task must get exactly the same messages as before.
 
 import {
   type NormalizedMessage,
   normalizeMessages,
   type HistoryMessage,
-  olderFormatMessages,
+  listFormatOf,
+  listFormats,
   SYSTEM_ROLES,
 } from "./normalization.js";
 import type { HistoryFile } from "./history-file.js";
+import { LIST_FORMAT } from "./list-format.js";
 import { fieldsAt, isReasoning, openaiSignature, providerOptions } from "./reasoning.js";
 import { noteSystemOmitted, noteSystemRead } from "./system-prompts.js";
 import { asText, type Fields, type Json, type Part, textOf, type Turn } from "../values.js";
@@ -49,14 +48,14 @@ export class History extends Array<HistoryMessage> {
 
   /** Returns the history as model messages for the AI SDK. */
   aiSdk(): Json[] {
-    const withNames = !this.some((message) => olderFormatMessages.has(message));
+    const withNames = this.every((message) => listFormatOf(message).namesFiles);
     return normalizeMessages(this, (file) => file.isSupportedByAiSdk()).flatMap((normalized) =>
       aiSdk(normalized, withNames),
     );
   }
 }
 
-export function historyOf(turns: Turn[], usesOlderFormat = false): History {
+export function historyOf(turns: Turn[], format = LIST_FORMAT): History {
   const history = new History();
   const suspects = suspectsAmong(turns);
   for (const turn of turns) {
@@ -71,7 +70,7 @@ export function historyOf(turns: Turn[], usesOlderFormat = false): History {
     }
   }
 
-  if (usesOlderFormat) for (const message of history) olderFormatMessages.add(message);
+  for (const message of history) listFormats.set(message, format);
   return history;
 }
 

@@ -9,6 +9,7 @@
 
 import { referencedId } from "../files/file-values.js";
 import { CUT_FILE_NOTE, HistoryFile, withoutFiles } from "./history-file.js";
+import { LIST_FORMAT, type ListFormat } from "./list-format.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
 import { asText, type Fields, isFields, type Part } from "../values.js";
 
@@ -83,9 +84,9 @@ class ToolCall {
     }
   }
 
-  end(result: Fields, usesOlderFormat: boolean, onLeftOut: () => void): void {
+  end(result: Fields, format: ListFormat, onLeftOut: () => void): void {
     const error = result.denied ? "denied" : (result.error ?? undefined);
-    const text = asText(withoutFiles(error ?? result.output, usesOlderFormat, onLeftOut));
+    const text = asText(withoutFiles(error ?? result.output, format, onLeftOut));
     this.hasResult = true;
     this.isError = error !== undefined;
     // Anthropic rejects an error without text.
@@ -93,14 +94,10 @@ class ToolCall {
   }
 }
 
-/**
- * The messages that must be converted exactly as an older library converted them. A replay matches steps by their
- * arguments, so a task that an older library started must keep getting the same message lists.
- *
- * The older format supports fewer charsets, and does not say why a tool call was denied. It also omits file names from
- * messages for the AI SDK.
- */
-export const olderFormatMessages = new WeakSet<HistoryMessage>();
+/** The format of each message that the library has loaded. It stays with a message that a handler moves elsewhere. */
+export const listFormats = new WeakMap<HistoryMessage, ListFormat>();
+
+export const listFormatOf = (message: HistoryMessage): ListFormat => listFormats.get(message) ?? LIST_FORMAT;
 
 /** For the messages that a task has loaded, the function to call if a message list omits some content. */
 export const shorteningListeners = new WeakMap<HistoryMessage, () => void>();
@@ -188,7 +185,7 @@ class HistoryReader {
   /** True if the next text part continues the last paragraph, and false if it starts a new one. */
   #isInText = false;
   #isSuspect = false;
-  #usesOlderFormat = false;
+  #format = LIST_FORMAT;
   #wantsReferences = false;
   /**
    * Maps a tool call id to the message that contains the call. Some models reuse the same ids in every reply, so the
@@ -209,7 +206,7 @@ class HistoryReader {
 
   read(message: HistoryMessage, isLast: boolean): void {
     const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
-    this.#usesOlderFormat = olderFormatMessages.has(message);
+    this.#format = listFormatOf(message);
     this.#wantsReferences = referenceOnlyMessages.has(message);
     this.#current = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
@@ -254,7 +251,7 @@ class HistoryReader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      const reason = !this.#usesOlderFormat && this.#denialReasons.get(part.call);
+      const reason = this.#format.explainsDenials && this.#denialReasons.get(part.call);
       this.#denialReasons.delete(part.call);
       this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {
@@ -314,8 +311,8 @@ class HistoryReader {
       return;
     }
 
-    const fullText = file.asText(this.#usesOlderFormat);
-    const text = this.#isSuspect ? file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX) : fullText;
+    const fullText = file.asText(this.#format);
+    const text = this.#isSuspect ? file.asText(this.#format, SUSPECT_LENGTH_MAX) : fullText;
     const isLeftOut = role === "user" && text === file.placeholder && this.#isMissed(file);
     this.isShortened ||= isAttachment || isLeftOut || text !== fullText || text.endsWith(CUT_FILE_NOTE);
     this.#messageForContent(role).paragraphs.push(text);
@@ -355,7 +352,7 @@ class HistoryReader {
     const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);
-    call?.end(result, this.#usesOlderFormat, () => (this.isShortened = true));
+    call?.end(result, this.#format, () => (this.isShortened = true));
     if (call) call.result = this.#truncated(call.result);
   }
 }

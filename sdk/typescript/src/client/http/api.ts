@@ -1,9 +1,10 @@
 // The HTTP client for Muster's REST API and event streams. It retries requests while the server is unavailable.
 
-import { routeTo, uploadRouteTo } from "#network";
+import { asksForVersion, routeTo, uploadRouteTo } from "#network";
 import { Conflict, InvalidRequest, MusterError, NotFound, Unauthorized, Unavailable } from "../errors.js";
 import type { HttpRoute, HttpRequest } from "./runtime-interfaces.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
+import { VERSION_CODES, VERSION_HEADER, versionUnknown } from "./version.js";
 import type { Fields, Turn } from "../values.js";
 import { warnOnce } from "../warn-once.js";
 
@@ -25,8 +26,6 @@ const PAGE_ITEMS_MAX = 100;
 const DEFAULT_LIMIT = 100;
 /** Matches the routes that take the application's own options. Requests to other routes may have spare fields. */
 const ROUTE_WITH_OPTIONS = /^[^?]*\/(tasks|turns|children|retry|bulk|(schedules|rules)\/[^/?]+)(\?|$)/;
-/** The library gives the right result even if an older server ignores these query parameters. */
-const PARAMETERS_WITH_FALLBACK = ["disputed", "files"];
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
 /** The code of the error for a request that the server may or may not have carried out. */
@@ -73,6 +72,7 @@ interface RetryState {
 }
 
 export const headersWith = (key: string): Record<string, string> => ({
+  ...VERSION_HEADER,
   authorization: `Bearer ${key}`,
   "content-type": "application/json",
 });
@@ -121,6 +121,7 @@ export class Api {
   readonly #route: HttpRoute | undefined;
   readonly #queued: (() => void)[] = [];
   #uploadRoute: HttpRoute | undefined;
+  #versionCheck: Promise<void> | undefined;
   #activeRequests = 0;
   #retryForMs = FIRST_CONTACT_MS;
 
@@ -133,6 +134,16 @@ export class Api {
   /** The request headers, with the most recently used key. */
   get headers(): Record<string, string> {
     return headersWith(this.key.latest);
+  }
+
+  /**
+   * Makes sure that the server accepts this library's version. Call it before each try of a request or a socket. Only
+   * success is remembered, so a failure is retried together with that request.
+   */
+  async checkVersion(): Promise<void> {
+    if (!asksForVersion) return;
+    this.#versionCheck ??= this.#requestVersion();
+    await this.#versionCheck;
   }
 
   async request<T>(method: string, path: string, body?: object): Promise<T> {
@@ -183,6 +194,7 @@ export class Api {
     while (yieldedBytes < size) {
       const connection = new AbortController();
       try {
+        await this.checkVersion();
         const headers = {
           ...headersWith(retryState.key),
           ...(yieldedBytes > 0 && { range: `bytes=${yieldedBytes}-` }),
@@ -281,6 +293,7 @@ export class Api {
       signal?.addEventListener("abort", disconnect);
 
       try {
+        await this.checkVersion();
         const headers = { ...headersWith(retryState.key), accept: "text/event-stream", "last-event-id": after };
         const response = await this.#withTimeout(this.#fetch(path, { headers, signal: connection.signal }), connection);
         if (!response.body || !response.headers.get("content-type")?.includes("text/event-stream")) {
@@ -332,7 +345,21 @@ export class Api {
     }
   }
 
+  async #requestVersion(): Promise<void> {
+    try {
+      await this.#exchange("/api/v1/version", { method: "GET", headers: VERSION_HEADER });
+    } catch (error) {
+      this.#versionCheck = undefined;
+      throw error instanceof NotFound ? versionUnknown(this.url) : error;
+    }
+  }
+
   async #sendOnce(path: string, init: Omit<HttpRequest, "signal">, { isRepeatable = true } = {}): Promise<Envelope> {
+    await this.checkVersion();
+    return this.#exchange(path, init, { isRepeatable });
+  }
+
+  async #exchange(path: string, init: Omit<HttpRequest, "signal">, { isRepeatable = true } = {}): Promise<Envelope> {
     this.#activeRequests += 1;
     if (this.#activeRequests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
 
@@ -404,12 +431,13 @@ export class Api {
     const [first] = envelope.errors ?? [];
     const { message, details = {} } = first ?? { message: envelope.message, details: { reason: envelope.error } };
     const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
+    if (VERSION_CODES.includes(code)) return new MusterError(String(message), code, details);
 
     const advice: Record<string, string> = {
       unreachable: this.unreachable(`HTTP ${status}`).message,
       unauthenticated: `${this.url} rejected this key (${message})${this.key.advice}.`,
       method_not_allowed: `${this.url} does not have this API route: correct MUSTER_URL.`,
-      route_not_found: `${this.url} does not have this API route: correct MUSTER_URL, or upgrade the server.`,
+      route_not_found: `${this.url} does not have this API route: correct MUSTER_URL.`,
     };
 
     const isTemporary =
@@ -430,11 +458,7 @@ function logIgnoredFields(path: string, { meta }: Envelope): void {
   if (!ROUTE_WITH_OPTIONS.test(path)) return;
 
   for (const name of meta?.ignored ?? []) {
-    if (PARAMETERS_WITH_FALLBACK.includes(name)) continue;
-    warnOnce(
-      `The server ignored \`${name}\` in a request, so that option had no effect. Correct the option, or upgrade ` +
-        "the server.",
-    );
+    warnOnce(`The server ignored \`${name}\` in a request, so that option had no effect. Correct the option.`);
   }
 }
 

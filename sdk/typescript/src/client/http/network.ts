@@ -7,10 +7,15 @@ import https from "node:https";
 import { isIP } from "node:net";
 import { type Duplex, Readable } from "node:stream";
 import tls from "node:tls";
+import { readRejection } from "./handshake-errors.js";
 import { findProxy, hostOf, isTls, namesAnyProxy, portOf, type Proxy } from "./proxy.js";
 import type { HttpRoute, HttpRequest, SocketOpener } from "./runtime-interfaces.js";
+import { VERSION_HEADER } from "./version.js";
 
 export { disk } from "../files/disk.js";
+
+/** Whether a client asks for the server's version before its first request. */
+export const asksForVersion: boolean = true;
 
 const TUNNEL_WITHIN_MS = 5_000;
 const UPLOAD_SILENCE_MAX_MS = 40_000;
@@ -80,7 +85,18 @@ export function socketOptions(url: string): { agent?: http.Agent } {
 /** Imports `ws` lazily, because most clients never open a socket. */
 export async function socketOpener(): Promise<SocketOpener> {
   const { default: WebSocket } = await import("ws");
-  return (url, key) => new WebSocket(url, { ...socketOptions(url), headers: { authorization: `Bearer ${key}` } });
+  return (url, key) => {
+    const headers = { ...VERSION_HEADER, authorization: `Bearer ${key}` };
+    const socket = new WebSocket(url, { ...socketOptions(url), headers });
+    // Bun has its own implementation of `ws`, which logs a warning about a listener for this event.
+    if (process.versions.bun) return socket;
+
+    return socket.on("unexpected-response", (_, response) => {
+      void readRejection(response).then(({ description, versionError }) => {
+        socket.emit("error", versionError ?? new Error(`HTTP ${description}`));
+      });
+    });
+  };
 }
 
 function sendBlob(request: http.ClientRequest, blob: Blob): void {

@@ -1,5 +1,6 @@
-// Chooses the proxy for a URL from the usual environment variables. All three libraries pass the cases in
-// sdk/tests/proxies.json.
+// Chooses the proxy for a URL from the usual environment variables. The cases are in sdk/tests/proxies.json.
+//
+// The packages for this job send loopback traffic to the proxy, and do not match networks in NO_PROXY.
 
 import { BlockList, isIP } from "node:net";
 import { unescape } from "node:querystring";

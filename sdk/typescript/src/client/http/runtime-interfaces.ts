@@ -17,7 +17,7 @@ export interface HttpRoute {
 /** What the WebSockets of browsers and of `ws` have in common. */
 export interface Socket {
   addEventListener(event: "open", listener: () => void): void;
-  addEventListener(event: "error", listener: (failure: { message?: string }) => void): void;
+  addEventListener(event: "error", listener: (failure: { message?: string; error?: unknown }) => void): void;
   addEventListener(event: "close", listener: (closing: { code: number; reason: string }) => void): void;
   addEventListener(event: "message", listener: (message: { data: unknown }) => void): void;
   send(text: string): void;

@@ -13,7 +13,6 @@ const RETRYABLE = [
   "starting",
   "store_unavailable",
   "unmatched topic",
-  "upgrade_pending",
 ];
 
 export function socketError(response: { reason: string; message?: string }): MusterError {

@@ -93,7 +93,8 @@ export class Conversation {
    */
   async history(options: HistoryFiles = {}): Promise<History> {
     const attachments = new Attachments(new Transfers(this.#api), options);
-    const turns = await this.#turns(`${this.#path("/turns")}${this.#query ? "&" : "?"}files=reference`);
+    const query = new URLSearchParams(attachments.query).toString();
+    const turns = await this.#turns(`${this.#path("/turns")}${this.#query ? "&" : "?"}${query}`);
     const visibleTurns = turns.map((turn) => (turn.is_instruction ? { ...turn, message: null } : turn));
     return historyOf(await attachments.loadTurns(visibleTurns));
   }

@@ -58,6 +58,8 @@ export type FilePart = Common & {
    * field then contains the file's content or a signed URL, instead of the usual `muster:file:<id>`.
    */
   file_id?: string | undefined;
+  /** The encoding of a text file in a conversation history, such as `windows-1252`. It is absent for UTF-8. */
+  charset?: string | undefined;
   size?: number | undefined;
 };
 /** Custom JSON data. Set `transient` to omit the part from the conversation history. */

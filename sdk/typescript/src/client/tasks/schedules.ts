@@ -164,7 +164,7 @@ export function scheduleRequest(
     every_ms: wholeMilliseconds("every_ms", every_ms),
     at: at instanceof Date ? at.toISOString() : at,
     after_ms: wholeMilliseconds("after_ms", after_ms),
-    // Omit the field if it is unset. Otherwise the request's hash could differ from the hash that earlier releases
+    // Omit the field if it is unset. Otherwise the request's hash could differ from the hash that a parked task has
     // recorded for this step.
     ...(latest_ms !== undefined && { latest_ms: wholeMilliseconds("latest_ms", latest_ms) }),
     time_zone,

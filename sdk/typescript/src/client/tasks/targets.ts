@@ -35,7 +35,7 @@ export interface NegotiatedDeal extends Deal {
 
 /**
  * Adds `numericAmount` to a value that is a deal, and returns the value. A replay finds a step by the enumerable
- * properties of its arguments, so an enumerable property would hide the steps that an earlier release has recorded.
+ * properties of its arguments, so an enumerable property would hide the steps that parked tasks have recorded.
  * A deal is recognised by its fields, because those records do not mark their deals in any other way.
  */
 export function withNumericAmount(value: unknown): unknown {

@@ -1,9 +1,9 @@
 // Identifies a Cloudflare project to the Muster server, which does not let two projects share a class.
 
 import { createHash } from "node:crypto";
-import { statSync } from "node:fs";
+import { readFileSync, statSync } from "node:fs";
 import path from "node:path";
-import { readText } from "../../client/http/env-file.js";
+import { decodeText } from "../../client/files/charset.js";
 import { packageOf } from "../location.js";
 import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
@@ -46,7 +46,8 @@ export function identityOf(config: Config, environment: string | undefined, stor
     const fingerprints = [location];
     // The bundler also accepts an entry point without its extension.
     if (statSync(entryPoint, { throwIfNoEntry: false })?.isFile()) {
-      fingerprints.push(fingerprint(JSON.stringify({ ...portableConfig, main: readText(entryPoint) })));
+      const main = decodeText(readFileSync(entryPoint));
+      fingerprints.push(fingerprint(JSON.stringify({ ...portableConfig, main })));
     }
     return { project_fingerprints: fingerprints, former_projects: formerProjects };
   }

@@ -21,7 +21,7 @@ import { now, serverClock } from "./clock.js";
 import { checkedName } from "../replay/encoding.js";
 import { awaitedLater, Fatal, Interrupted, ReplayDiverged, StrictStop } from "../errors.js";
 import { Inboxes } from "../replay/event-queues.js";
-import { languageError } from "../replay/language.js";
+import { foreignRecordError } from "../replay/foreign-records.js";
 import { Notifier } from "../notifier.js";
 import type { Output } from "../replay/outbox.js";
 import { type AgentEvent, Outcomes } from "./outcomes.js";
@@ -143,8 +143,6 @@ export class Attempt {
   isHandlerRunning = false;
   /** True on a strict worker, and once the handler has reached a step that has an undo. */
   isStrict: boolean;
-  /** True if the handler has passed `key` to a child that an older library created. */
-  hasKeyedChild = false;
   /** True if the worker is shutting down. The task is then released before its next step. */
   isDraining = false;
   /** When the handler's timeout passes, as a time of `performance.now()`. */
@@ -236,13 +234,12 @@ export class Attempt {
 
   /** Loads the task's step records, including the pages that did not fit into the claim. */
   async load(): Promise<void> {
-    // A checkpoint is a single document in which an older library saved the task's progress instead of records.
     const { records: first, checkpoint } = this.#unloadedClaim ?? {};
     this.#unloadedClaim = undefined;
     if (!first && !checkpoint) return;
 
     const records = first ? await this.outcomes.readRecords(first) : [];
-    const error = languageError(records);
+    const error = foreignRecordError(records);
     if (error) return this.failWith(error);
 
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);

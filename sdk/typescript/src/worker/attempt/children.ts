@@ -201,12 +201,8 @@ export class Children {
       if (!this.areBlocked) lastUnblockedMs = replay.now();
       else if (replay.now() > lastUnblockedMs + BLOCKED_MS_MAX) attempt.warn(CHILD_BLOCKED);
 
-      try {
-        if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked();
-      } catch (error) {
-        // An older server does not have this route.
-        if (error instanceof NotFound) return;
-      }
+      // If the request fails, the next round repeats it.
+      if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked().catch(() => {});
     }
   }
 

@@ -64,9 +64,9 @@ export class Outcomes {
     return this.#outcomes.get(`child:${id}`) as Child | undefined;
   }
 
-  /** Returns the time at which the server stored an outcome. Older servers do not report it. */
-  timeOf(name: `question:${string}` | `child:${string}`): number | undefined {
-    return this.#storedTimes.get(name);
+  /** Returns the time at which the server stored an outcome. The outcome must have arrived. */
+  timeOf(name: `question:${string}` | `child:${string}`): number {
+    return this.#storedTimes.get(name) as number;
   }
 
   /** Calls `listener` once the outcome is known, which may be at once. */
@@ -84,7 +84,7 @@ export class Outcomes {
     } else if (agentEvent.task) {
       this.childEnded(agentEvent.task);
     } else if (agentEvent.answer) {
-      this.#addAnswer(String(agentEvent.question), agentEvent.answer, agentEvent.answered_at);
+      this.#addAnswer(String(agentEvent.question), agentEvent.answer, agentEvent.answered_at as string);
     } else {
       this.refreshSoon();
     }
@@ -93,7 +93,7 @@ export class Outcomes {
   childEnded(child: Child): void {
     const { id, capability, status, output, output_omitted = false, is_private = false, error } = child;
     const outcome = { id, capability, status, output, output_omitted, is_private, error };
-    if (this.#addOutcome(`child:${id}`, outcome, child.completed_at)) {
+    if (this.#addOutcome(`child:${id}`, outcome, child.completed_at as string)) {
       this.#attempt.children.onChildEnded();
     }
   }
@@ -133,7 +133,7 @@ export class Outcomes {
     for (;;) {
       for (const { outcome, answered_at, ...record } of page.records) {
         records.push(record);
-        if (outcome && record.question) this.#addAnswer(record.question, outcome, answered_at);
+        if (outcome && record.question) this.#addAnswer(record.question, outcome, answered_at as string);
         else if (outcome) this.childEnded(outcome as Child);
       }
       if (page.next === null) return records;
@@ -142,16 +142,16 @@ export class Outcomes {
   }
 
   /** Stores an outcome and notifies its listener. Returns false if the outcome was already known. */
-  #addOutcome(name: string, outcome: Outcome, at: string | null | undefined): boolean {
+  #addOutcome(name: string, outcome: Outcome, at: string): boolean {
     if (this.#outcomes.has(name)) return false;
     this.#outcomes.set(name, outcome);
-    if (at) this.#storedTimes.set(name, Date.parse(at));
+    this.#storedTimes.set(name, Date.parse(at));
     this.#listeners.get(name)?.();
     this.#listeners.delete(name);
     return true;
   }
 
-  #addAnswer(question: string, answer: Outcome, at: string | null | undefined): void {
+  #addAnswer(question: string, answer: Outcome, at: string): void {
     this.#attempt.seen.question_id = question;
     this.#addOutcome(`question:${question}`, answer, at);
   }

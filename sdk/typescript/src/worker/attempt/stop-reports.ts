@@ -14,7 +14,7 @@ import { pathOf } from "../../client/http/api.js";
 import type { Fields } from "../../client/values.js";
 import { causesOf, Interrupted } from "../errors.js";
 import { encodeResult } from "../replay/encoding.js";
-import { LANGUAGE } from "../replay/records.js";
+import { OWN_ORIGIN } from "../replay/records.js";
 import type { Attempt } from "./attempt.js";
 
 /** The server starts a cleanup after this long, even without a report. */
@@ -113,14 +113,14 @@ export class StopReports {
     return [...this.unstoredResults].slice(0, RESULTS_MAX).flatMap(([step, value]) => {
       try {
         const { result, state } = encodeResult("a step's result", value);
-        return { step, result, state: { ...state, language: LANGUAGE } };
+        return { step, result, state: { ...state, ...OWN_ORIGIN } };
       } catch {
         return [];
       }
     });
   }
 
-  /** Returns false if the report was rejected, as it is by an older server, or if the server cannot be reached. */
+  /** Returns false if the report was rejected, or if the server cannot be reached. */
   async #send(route: string, fields: Fields, keepsProcessAlive: boolean): Promise<boolean> {
     const { claim } = this.#attempt;
     const path = `${pathOf("tasks", claim.task_id)}/${route}`;
@@ -131,8 +131,7 @@ export class StopReports {
         await this.#attempt.api.requestOnce("POST", path, { attempt: claim.attempt, ...fields });
         return true;
       } catch (error) {
-        const isTemporary = error instanceof Unavailable && error.code !== "upgrade_pending";
-        if (!isTemporary || performance.now() > deadline) return false;
+        if (!(error instanceof Unavailable) || performance.now() > deadline) return false;
       }
       await sleep(RETRY_MS, undefined, { ref: keepsProcessAlive });
     }

@@ -5,7 +5,7 @@ import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import type { Fields, TaskView } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
-import type { Checkpoint } from "../replay/checkpoint.js";
+import type { Checkpoint } from "../../old-records/checkpoints.js";
 import type { RecordPage } from "./outcomes.js";
 import type { StepRecord } from "../replay/records.js";
 import type { Signer } from "../../client/agents/signing.js";
@@ -42,7 +42,7 @@ export interface Claim {
   attempt: number | undefined;
   // The sequence number of the last chunk in the task's output stream, or 0 if the stream is empty.
   last_seq: number;
-  // The progress that an older library saved in a single document, instead of one record for each step.
+  // The progress that was saved in a single document, instead of one record for each step.
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
   /**

@@ -25,7 +25,6 @@ export interface Negotiation {
   ended_by: string | null;
   reason: string | null;
   agreement_id: string | null;
-  created_at: string;
   expires_at: string;
 }
 

@@ -8,7 +8,6 @@ import type { Amount } from "../../client/tasks/options.js";
 import { agentId, agentName, type AgentTarget, type Deal, type NegotiatedDeal } from "../../client/tasks/targets.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { optionIgnored } from "../attempt/warnings.js";
 import { buyerMove, currentPrice } from "./bargaining.js";
 import { checkedAmount } from "../replay/encoding.js";
 import { Fatal, isNotFound, NoDeal } from "../errors.js";
@@ -48,8 +47,7 @@ interface OpeningOffer {
 
 interface SellerProfile {
   base_price: string;
-  /** An older server does not list the prices. */
-  prices?: { capability: string; price: string | null }[];
+  prices: { capability: string; price: string | null }[];
 }
 
 /** Converts an error into `NoDeal` if the seller is its cause. The buyer's own mistakes stay as they are. */
@@ -74,7 +72,7 @@ async function listedPrice({ api }: Attempt, sellerId: string, { capability }: F
 
   if (typeof capability !== "string") return toMicros(profile.base_price);
   const normalized = (name: string): string => name.trim().toLowerCase();
-  const price = profile.prices?.find((listed) => normalized(listed.capability) === normalized(capability))?.price;
+  const price = profile.prices.find((listed) => normalized(listed.capability) === normalized(capability))?.price;
   return price ? toMicros(price) : undefined;
 }
 
@@ -84,7 +82,7 @@ async function sendOffer(attempt: Attempt, id: string, sellerId: string, offer: 
   const { agent, key } = await signerOf(attempt).identity();
 
   try {
-    const { created_at, expires_at } = await api.request<Negotiation>("POST", "/api/v1/negotiations", {
+    await api.request("POST", "/api/v1/negotiations", {
       to_agent_id: sellerId,
       session_id: id,
       amount: toDecimal(amount),
@@ -93,9 +91,6 @@ async function sendOffer(attempt: Attempt, id: string, sellerId: string, offer: 
       waiting_task_id: task.id,
       timeout_ms: timeoutMs,
     });
-    if (timeoutMs !== undefined && Date.parse(expires_at) - Date.parse(created_at) > timeoutMs) {
-      attempt.warn(optionIgnored("timeoutMs", "the server is too old for it"));
-    }
   } catch (error) {
     // An earlier attempt may have opened the negotiation, before the seller's price changed.
     if (!(error instanceof MusterError && error.code === "already_exists")) throw error;

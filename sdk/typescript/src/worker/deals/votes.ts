@@ -6,7 +6,6 @@
 
 import { pathOf } from "../../client/http/api.js";
 import type { Team } from "../../client/agents/accounts.js";
-import { InvalidRequest } from "../../client/errors.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
@@ -95,13 +94,8 @@ export async function castBallot(attempt: Attempt, choice: unknown): Promise<voi
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });
     } catch (error) {
       // "Not found" means that the vote has closed, perhaps because an earlier attempt already cast this ballot.
-      if (isNotFound(error)) {
-        if (option !== null) warn(`task ${attempt.task.id}: ${LATE_BALLOT}`);
-        return;
-      }
-      // An older server knows no abstentions, and waits until the vote's timeout.
-      if (option === null && error instanceof InvalidRequest) return;
-      throw error;
+      if (!isNotFound(error)) throw error;
+      if (option !== null) warn(`task ${attempt.task.id}: ${LATE_BALLOT}`);
     }
   });
 }

@@ -67,7 +67,7 @@ export async function start(
   const given = { id: givenId, input: checkedJson("a child's input", rawInput) };
   const hasRecord = (child: typeof given): boolean => recordsNamed(attempt, operationFor(child).name).length > 0;
   const recorded = asRecorded(attempt.task, given, hasRecord);
-  checkChildOptions(attempt, "start", rest, () => hasRecord(recorded));
+  checkChildOptions(attempt, "start", rest);
   const task = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
 
   async function create(): Promise<StartedChild> {
@@ -150,14 +150,9 @@ export async function schedule(
   const request: Fields = scheduleApi.scheduleRequest(target, checkedJson("a schedule's input", input), timing);
   const path = schedulePath(attempt, name);
 
-  const readStored = async (): Promise<unknown> => {
-    const stored = await scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
-    return stored.find((one) => one.name === name);
-  };
-
   const put = (): Promise<unknown> => {
     checkedJson("a schedule", request);
-    return declare(attempt.api, path, request, readStored);
+    return declare(attempt.api, path, request);
   };
   return libraryStep(attempt, { name: `schedule ${name}` }, put, [request]);
 }

@@ -15,6 +15,7 @@ import { ONLY_CALLS_STREAM, taskRequest } from "../../client/tasks/submission.js
 import { resolveTarget, isId, type Target } from "../../client/tasks/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../../client/typed/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../../client/values.js";
+import { isConverted, textOfEndedCall } from "../../old-records/checkpoints.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkNewOperation } from "../attempt/path-checks.js";
 import { asRecorded } from "../replay/earlier-ids.js";
@@ -187,17 +188,13 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
     await attempt.commitWaiting(scope, { child: id }, taskPart(child, isStreamed));
   }
 
-  const text = record?.state?.text;
-  // Older libraries saved a task's progress in one checkpoint instead of in records. A record that was converted from a
-  // checkpoint has no `digest`. The server does not report the child's outcome for such a record, so fetch the child
-  // here. `text` is set if the call had already ended when the checkpoint was saved. The record then keeps its `order`
-  // below.
-  if (record?.status === "waiting" && !record.digest) {
+  if (record?.status === "waiting" && isConverted(record)) {
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
   }
 
   const child = await awaitChildEnd(attempt, scope, id, isStreamed);
+  const text = textOfEndedCall(record);
   const end = await outcomeFields(attempt, child, text);
   if (end.status === "caught") {
     scope.buffered = [];
@@ -212,6 +209,7 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
     throw error;
   }
 
+  // A call that has ended before keeps its `order`.
   if (text === undefined) await attempt.finish(scope, end, taskPart(child, isStreamed));
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
 }
@@ -252,7 +250,7 @@ export function call(
   });
 
   const operation = operationFor(recorded);
-  checkChildOptions(attempt, "call", rest, () => recordsNamed(attempt, operation.name).some(({ child }) => child));
+  checkChildOptions(attempt, "call", rest);
   const request = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
   const task = { ...request, ...(stream && { stream: true }) };
 
@@ -303,7 +301,7 @@ class MapRun {
   readonly #endedChildIds: string[] = [];
   #currentPull: Scope | undefined;
   /** Whether an earlier attempt has recorded a child of this map. */
-  hasRecordedChild = false;
+  #hasRecordedChild = false;
   isClosed = false;
 
   constructor(
@@ -345,7 +343,7 @@ class MapRun {
         this.#attempt.replay.records.put(record.key, { status: "withdrawn" });
 
       if (pullNumber <= this.#lastRecordedPull) return this.#replay(scope, pullNumber);
-      const isNew = pullNumber === 1 && !record && !this.hasRecordedChild;
+      const isNew = pullNumber === 1 && !record && !this.#hasRecordedChild;
       const checking = isNew ? checkNewOperation(this.#attempt, scope, this.#keyOf(0)) : undefined;
       if (checking) await checking;
       return this.#run(scope, pullNumber);
@@ -361,7 +359,7 @@ class MapRun {
 
   #restore(index: number): void {
     const record = this.#attempt.replay.reach(this.#parent, this.#keyOf(index));
-    this.hasRecordedChild ||= record !== undefined;
+    this.#hasRecordedChild ||= record !== undefined;
     checkInput(record, this.#digests[index] ?? "", asText(this.id));
     if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
@@ -500,8 +498,8 @@ class MapRun {
   }
 
   #orderFirstEnd(scope: Scope): Promise<void> {
-    const timeOf = (child = ""): number | undefined => this.#attempt.outcomes.timeOf(`child:${child}`);
-    this.#endedChildIds.sort((a, b) => (timeOf(a) ?? 0) - (timeOf(b) ?? 0));
+    const timeOf = (child = ""): number => this.#attempt.outcomes.timeOf(`child:${child}`);
+    this.#endedChildIds.sort((a, b) => timeOf(a) - timeOf(b));
     return orderOutcome(this.#attempt, scope, timeOf(this.#endedChildIds[0]));
   }
 
@@ -581,7 +579,7 @@ export async function* map(
 
   const taskOf = (input: unknown): Fields => taskRequest(target, input, options, Boolean(type), attempt.reportUnknown);
   const mapRun = new MapRun(attempt, recordedAs, recorded.inputs, limit, recorded.id, taskOf, options);
-  checkChildOptions(attempt, "map", rest, () => mapRun.hasRecordedChild);
+  checkChildOptions(attempt, "map", rest);
 
   try {
     let remaining = inputs.length;

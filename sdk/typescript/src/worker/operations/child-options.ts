@@ -5,23 +5,16 @@ import type { Attempt } from "../attempt/attempt.js";
 import { optionIgnored } from "../attempt/warnings.js";
 import { RejectedOption } from "../errors.js";
 
-/**
- * Rejects `key`, because the library chooses a child's idempotency key itself. Older libraries ignored the option, and
- * a task that such a library began must be able to finish. `hasChild` tells whether the operation has a recorded child.
- */
+/** Rejects `key`, because the library chooses a child's idempotency key itself. */
 export function checkChildOptions(
   attempt: Attempt,
   method: "call" | "start" | "map",
   { key, parent_task_id }: TaskOptions,
-  hasChild: () => boolean,
 ): void {
   if (parent_task_id && parent_task_id !== attempt.task.id) {
     attempt.warn(optionIgnored("parent_task_id", "a child's parent is the task that creates it"));
   }
   if (key === undefined || key === null) return;
-
-  attempt.hasKeyedChild ||= hasChild();
-  if (attempt.hasKeyedChild) return attempt.warn(optionIgnored("key", "a child belongs to one parent"));
 
   throw new RejectedOption(
     `task.${method}() does not accept \`key\`, because a child belongs to one parent. A replay never repeats a ` +

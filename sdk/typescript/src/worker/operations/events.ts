@@ -10,6 +10,7 @@ import { pathOf } from "../../client/http/api.js";
 import { decodeText } from "../../client/files/charset.js";
 import { InvalidRequest, MusterError } from "../../client/errors.js";
 import type { Json } from "../../client/values.js";
+import { oldEventTexts } from "../../old-records/events.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkedString } from "../replay/encoding.js";
 import { errorToJson, Fatal, TimedOut } from "../errors.js";
@@ -53,24 +54,12 @@ function parseJsonOrNull(text: string): unknown {
   }
 }
 
-/**
- * Converts a stored event to the object that the handler gets.
- *
- * An event that an older library recorded keeps the shape that it had in that library. The handler may have passed the
- * event to a step, and a replay recognizes the step by a hash of its arguments. A different shape would change that
- * hash.
- */
-function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFromOlderLibrary: boolean): TaskEvent {
-  const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
-  if (isFromOlderLibrary) return { name, body: parseJsonOrNull(text ?? "null"), raw, headers: { ...headers } };
-  const event = {
-    name,
-    body: parseJsonOrNull(decodeText(raw, headers?.["content-type"])),
-    raw,
-    headers: { ...headers },
-  };
-  // Omit an empty `query`. Earlier releases had no such field, and adding it would change the recorded hash of a step
-  // that takes the event as an argument.
+/** Converts a stored event to the object that the handler gets. `format` is that of the event's record. */
+function eventOf(stored: StoredEvent, format: number): TaskEvent {
+  const { name, base64 = "", charset, headers } = stored;
+  const raw = new Uint8Array(stored.text === undefined ? Buffer.from(base64, "base64") : Buffer.from(stored.text));
+  const { text, query } = oldEventTexts(format, stored, raw) ?? { text: decodeText(raw, charset), query: stored.query };
+  const event = { name, body: parseJsonOrNull(text ?? "null"), raw, headers: { ...headers } };
   return query ? { ...event, query } : event;
 }
 
@@ -110,8 +99,7 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
     // If the operation lost its race just before it ended, its event is back in the queue and must not be used.
     attempt.throwIfEnded(ownScope);
     if (ownScope) inboxes.undelivered.delete(ownScope);
-    const isFromOlderLibrary = ownScope !== undefined && replay.records.olderKeys.has(ownScope.key);
-    return event ? eventOf(event, isFromOlderLibrary) : options.default;
+    return event && ownScope ? eventOf(event, replay.records.formatAt(ownScope.key)) : options.default;
   } finally {
     // Leave the inbox. If the handler did not get the event, put the event back and wake the other receivers.
     if (ownScope && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(ownScope, replay.records));

@@ -139,7 +139,7 @@ async function awaitAnswer(
       }
 
       // The question has already been answered, so fetch the answer. The server finds the answer through the question's
-      // record, which may be missing if an older library began the task. So save the record first.
+      // record, so save the record first.
       await attempt.save(scope);
       await outcomes.refresh();
     }

@@ -26,12 +26,12 @@ export function timerStart({ replay }: Attempt, { participant, isRestored }: Sco
 /**
  * Waits until no operation in another branch of the race can have ended before this one. Call it when a wait has
  * received its outcome (such as an answer), before using that outcome. `storedAt` is the time at which the server
- * stored the outcome, if known.
+ * stored the outcome.
  */
-export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: number, eventNumber = 0): Promise<void> {
+export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt: number, eventNumber = 0): Promise<void> {
   const { participant } = scope;
   if (participant) {
-    const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
+    const end = participant.positionOf(storedAt, eventNumber);
     await holdForCompetitors(attempt, scope, participant, end);
   } else if (scope.isRestored) {
     // This wait was started outside any race, but a branch of a race may be awaiting its promise. Remember when the

@@ -8,7 +8,7 @@ import type { Json, TaskView } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { Fatal } from "../errors.js";
 import { decodeResult, type EncodedResult } from "../replay/encoding.js";
-import { LANGUAGE } from "../replay/records.js";
+import { isForeign } from "../replay/foreign-records.js";
 import type { Scope } from "../replay/scope.js";
 
 /** How long a task sleeps if the server could not be reached to register an undo. */
@@ -31,9 +31,9 @@ export function undoingOf({ outcome }: TaskView): Undoing | null {
   if (!outcome?.undoing) return null;
   const { step, key, finished } = outcome.undoing;
   const encoded = outcome.undoing as EncodedResult;
-  // Another language's library has its own type tags, so its result is passed on as plain JSON.
-  const isOwnEncoding = (encoded.state?.language ?? LANGUAGE) === LANGUAGE;
-  const result = isOwnEncoding ? decodeResult({ result: encoded.result, state: encoded.state ?? {} }) : encoded.result;
+  // A foreign library has its own type tags, so its result is passed on as plain JSON.
+  const { state = {} } = encoded;
+  const result = isForeign(state) ? encoded.result : decodeResult({ result: encoded.result, state });
   return { step, key, finished, result: finished ? result : undefined };
 }
 
@@ -49,13 +49,7 @@ export function undoCapability(step: string, undo: string | TaskType): string {
 
 function registrationError(step: string, error: Error): Error {
   if (!(error instanceof MusterError)) return error;
-  if (error.code === "upgrade_pending") return new MusterError(error.message, "undo_unsupported", { step });
-  if (error.code !== "route_not_found" && error.code !== "method_not_allowed") {
-    return new MusterError(`the undo of step '${step}' was not registered: ${error.message}`, error.code, { step });
-  }
-
-  const message = `step '${step}' has an undo, which this server does not support. Upgrade Muster on every node`;
-  return new MusterError(message, "undo_unsupported", { step });
+  return new MusterError(`the undo of step '${step}' was not registered: ${error.message}`, error.code, { step });
 }
 
 /**
@@ -70,8 +64,7 @@ export async function registerUndo(attempt: Attempt, scope: Scope, capability: s
   try {
     await attempt.interruptIfClaimLost(attempt.api.request("POST", path, body));
   } catch (error) {
-    const isOutage = error instanceof Unavailable && error.code !== "upgrade_pending";
-    if (isOutage) attempt.parkFor(OUTAGE_SLEEP_MS);
+    if (error instanceof Unavailable) attempt.parkFor(OUTAGE_SLEEP_MS);
     else attempt.failWith(registrationError(scope.label, error as Error));
   }
   attempt.throwIfEnded(scope);

@@ -3,9 +3,8 @@
 
 import type { TaskView } from "../../client/values.js";
 
-/** Returns the ids of the tasks that this task retries or continues, oldest first. An older server reports only one. */
-export const earlierIdsOf = ({ earlier_task_ids, retry_of }: TaskView): string[] =>
-  earlier_task_ids ?? (retry_of ? [retry_of] : []);
+/** Returns the ids of the tasks that this task retries or continues, oldest first. */
+export const earlierIdsOf = ({ earlier_task_ids = [] }: TaskView): string[] => earlier_task_ids;
 
 /** Returns a JSON value with each earlier id in place of this task's id, newest first. Without that id, returns none. */
 export function withEarlierIds<Value>(task: TaskView, value: Value): Value[] {

@@ -17,6 +17,8 @@ import { TypeMismatch } from "../../client/typed/task-type.js";
 import { ChildFailed, Fatal, NoDeal, RejectedOption, Retry, RetryLater, TimedOut } from "../errors.js";
 
 type AnyClass = { prototype: object };
+/** Returns the index of a class among a copy's class names, or -1. */
+export type ClassFinder = (names: string[], Class: AnyClass) => number;
 
 const BUILT_IN_CLASSES = [AggregateError, EvalError, RangeError, ReferenceError, SyntaxError, TypeError, URIError];
 const LIBRARY_CLASSES = {
@@ -43,8 +45,8 @@ export const isFixedName = (name: string): boolean => name.startsWith("$");
 
 /** The prototypes that this process knows. The key is the list of class names, joined by spaces. */
 const knownPrototypes = new Map<string, object>();
-/** The class names of each copy. If `hasBases` is false, an older library has recorded only the first name. */
-const copies = new WeakMap<object, { names: string[]; hasBases: boolean }>();
+/** The class names of each copy. */
+const copies = new WeakMap<object, { names: string[]; findClass: ClassFinder }>();
 /** The class names of each error that a step has thrown in this process. */
 const originals = new WeakMap<object, string[]>();
 /** The classes that have the same names as the class of a thrown error, but are known to be different classes. */
@@ -94,7 +96,7 @@ export function prototypeChain(first: object | null): object[] {
   return chain;
 }
 
-function nameOf(prototype: object): string {
+export function nameOf(prototype: object): string {
   const Class = Object.getOwnPropertyDescriptor(prototype, "constructor")?.value as { name?: unknown } | undefined;
   return FIXED_NAMES.get(prototype) ?? (typeof Class?.name === "string" ? Class.name : "");
 }
@@ -107,6 +109,9 @@ function rememberPrototype(prototype: object): string[] {
 }
 
 for (const prototype of FIXED_NAMES.keys()) rememberPrototype(prototype);
+
+/** Returns the names of each class that this process knows, followed by the names of its bases. */
+export const knownClassLists = (): string[][] => [...knownPrototypes.keys()].map((key) => key.split(" "));
 
 /** Returns a prototype that inherits from `base` through one stand-in for each name. The first name is the subclass. */
 function withStandIns(names: string[], base: object): object {
@@ -134,7 +139,7 @@ function adoptClass(value: object, Class: AnyClass): boolean {
   if (!copy && originalNames && indexOfClass(originalNames, Class) >= 0) namesakes.add(Class);
   if (!copy || !Class.prototype || namesakes.has(Class) || FIXED_NAMES.has(Class.prototype)) return false;
 
-  const index = copy.hasBases ? indexOfClass(copy.names, Class) : copy.names.indexOf(nameOf(Class.prototype));
+  const index = copy.findClass(copy.names, Class);
   return index >= 0 && Reflect.setPrototypeOf(value, withStandIns(copy.names.slice(0, index), Class.prototype));
 }
 
@@ -174,7 +179,12 @@ interface ClassGaps {
 }
 
 /** Gives a copy the class that `recordClass` has described. */
-export function restoreClass(copy: Error, names: string[], gaps?: ClassGaps, hasBases = true): void {
+export function restoreClass(
+  copy: Error,
+  names: string[],
+  gaps?: ClassGaps,
+  findClass: ClassFinder = indexOfClass,
+): void {
   const knownFrom = (index: number): object | undefined => knownPrototypes.get(names.slice(index).join(" "));
   let index = 0;
   while (index < names.length && !knownFrom(index)) index += 1;
@@ -185,14 +195,6 @@ export function restoreClass(copy: Error, names: string[], gaps?: ClassGaps, has
   if (gaps && index > 0) watchMethods(prototype, gaps.methods, gaps.onUse);
 
   Object.setPrototypeOf(copy, prototype);
-  copies.set(copy, { names, hasBases });
+  copies.set(copy, { names, findClass });
   if (!names.every(isFixedName)) extendInstanceof();
-}
-
-/** Gives a copy its class if an older library has recorded the name of that class, but not the names of its bases. */
-export function restoreClassByName(copy: Error, name: string): void {
-  if (name === "Error") return;
-  const knownNames = [...knownPrototypes.keys()].map((key) => key.split(" "));
-  const names = knownNames.findLast(([first]) => first === name || first === `$${name}`);
-  restoreClass(copy, names ?? [name], undefined, false);
 }

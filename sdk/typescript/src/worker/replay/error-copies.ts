@@ -9,6 +9,7 @@
 import { EventEmitter } from "node:events";
 import { types } from "node:util";
 import type { Fields } from "../../client/values.js";
+import { restoreSummary } from "../../old-records/error-summaries.js";
 import { printable } from "../errors.js";
 import {
   isAdoptable,
@@ -16,19 +17,18 @@ import {
   prototypeChain,
   recordClass,
   restoreClass,
-  restoreClassByName,
   watchedPrototype,
   watchMethods,
 } from "./error-classes.js";
 import { isSecretField, isSecretParameter, withoutSecrets } from "./secrets.js";
 
-/** The field of `state.thrown` that holds the copy. Older libraries read only the other fields. */
+/** The field of `state.thrown` that holds the copy. */
 const COPY_FIELD = "$muster";
 /** The approximate limit on the size of the nested data, in characters. */
 const NESTED_CHARS_MAX = 48 * 1024;
 /** The limit on each of the error's own texts, such as its message. */
 const OWN_TEXT_CHARS_MAX = 128 * 1024;
-const SUMMARY_CHARS_MAX = 1_000;
+const OUTLINE_CHARS_MAX = 1_000;
 /** The approximate size of a field without its name and text. */
 const FIELD_CHARS = 24;
 
@@ -275,37 +275,31 @@ class Copier {
 }
 
 interface StoredCopy {
-  value: Copy | undefined;
+  value: Copy;
   isExact: boolean;
+}
+
+/** Returns an error with only a class, a name and a message, which stands for a value that cannot be copied. */
+function outlineOf(thrown: unknown): Copy {
+  const error = isError(thrown) ? thrown : new Error(isObject(thrown) ? "" : printable(thrown));
+  const fields: CopiedField[] = [
+    { name: "name", isHidden: true, value: printable(error.name).slice(0, OUTLINE_CHARS_MAX) },
+    { name: "message", isHidden: true, value: printable(error.message).slice(0, OUTLINE_CHARS_MAX) },
+  ];
+  return { type: "error", fields, classes: recordClass(error), text: undefined };
 }
 
 function copyOf(thrown: unknown): StoredCopy {
   for (const limits of LIMITS) {
     const copier = new Copier(limits);
     const value = copier.copy(thrown, "");
-    if (!copier.isTooLarge) return { value, isExact: copier.isExact && value !== undefined };
+    if (value !== undefined && !copier.isTooLarge) return { value, isExact: copier.isExact };
   }
-  return { value: undefined, isExact: false };
-}
-
-/** Returns the fields from which an older library restores the error, if that library continues the task. */
-function summaryOf(thrown: unknown, copy: Copy | undefined): Fields {
-  const message = printable(isError(thrown) ? thrown.message : thrown).slice(0, SUMMARY_CHARS_MAX);
-  if (!isError(thrown)) return { class: "Error", name: "Error", message: isObject(thrown) ? "" : message };
-
-  const summary: Fields = {};
-  for (const { name, value, isHidden, isSymbol } of isObject(copy) && "fields" in copy ? copy.fields : []) {
-    const isShort = typeof value === "string" ? value.length <= SUMMARY_CHARS_MAX : !isObject(value);
-    if (isShort && !isHidden && !isSymbol) summary[name] = value;
-  }
-  return { ...summary, class: printable(thrown.constructor?.name), name: printable(thrown.name), message };
+  return { value: outlineOf(thrown), isExact: false };
 }
 
 /** Returns the text that a record stores in `state.thrown`. Any value can be thrown, not only an `Error`. */
-export function serializeError(thrown: unknown): string {
-  const copy = copyOf(thrown);
-  return JSON.stringify({ ...summaryOf(thrown, copy.value), [COPY_FIELD]: copy });
-}
+export const serializeError = (thrown: unknown): string => JSON.stringify({ [COPY_FIELD]: copyOf(thrown) });
 
 /** Called when the handler reads a field that the copy lacks, or has only in part. */
 type OnPartialRead = () => void;
@@ -387,13 +381,6 @@ const inexactCopies = new WeakSet<object>();
 
 /** Whether a value that `restoreError` has returned has everything that the original had. */
 export const isExactCopy = (copy: unknown): boolean => !isObject(copy) || !inexactCopies.has(copy);
-
-/** Restores an error from the summary, which is all that an older library has stored. */
-function restoreSummary({ class: className = "Error", ...fields }: Fields): Error {
-  const error = Object.assign(new Error(), fields);
-  restoreClassByName(error, String(className));
-  return error;
-}
 
 /** Returns a copy of the value that `serializeError` has stored. */
 export function restoreError(text: string | undefined, onPartialRead: OnPartialRead): unknown {

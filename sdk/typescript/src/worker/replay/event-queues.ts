@@ -16,6 +16,8 @@ export interface StoredEvent {
   at: string;
   text?: string;
   base64?: string;
+  /** The encoding of the body, unless it is UTF-8. */
+  charset?: string;
   headers?: Record<string, string>;
   query?: string;
 }

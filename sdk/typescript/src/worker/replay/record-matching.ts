@@ -6,6 +6,8 @@
 // gives each operation the record with the same digest (the hash of its arguments). If there is no such record, the
 // operation gets a new one.
 
+import { isConverted } from "../../old-records/checkpoints.js";
+import { fitsAnyVariant } from "../../old-records/variants.js";
 import { ReplayDiverged } from "../errors.js";
 import type { RecordState, StepRecord } from "./records.js";
 
@@ -123,11 +125,11 @@ export class RecordMatcher {
 
   /**
    * Returns the record key for a call. `variant` is a hash of the call's capability and agreement, and the call gets a
-   * record with the same hash. Older libraries did not store this hash, so their records are matched by position.
+   * record with the same hash.
    */
   keyByVariant(position: number, variant: string): string {
     const recordAtPosition = this.#recordAt(position);
-    if (recordAtPosition && (recordAtPosition.state?.variant ?? variant) === variant) {
+    if (recordAtPosition && (recordAtPosition.state?.variant === variant || fitsAnyVariant(recordAtPosition))) {
       return this.#take(recordAtPosition.key);
     }
     for (const { key, state } of this.#recordsByKey.values()) {
@@ -165,9 +167,7 @@ export class RecordMatcher {
     isInterchangeable = false,
   ): string | undefined {
     const recordAtPosition = this.#recordAt(position);
-    // Older libraries saved progress in one document, the checkpoint. Records that were converted from a checkpoint
-    // have no digest, so they match by position.
-    if (recordAtPosition && recordAtPosition.digest === undefined) return this.#take(recordAtPosition.key);
+    if (recordAtPosition && isConverted(recordAtPosition)) return this.#take(recordAtPosition.key);
     if (this.#suspectDigests.has(digest)) {
       throw orderError(name, "started in a different order than in an earlier attempt");
     }

@@ -8,6 +8,7 @@
 // reaches that operation.
 
 import type { Fields } from "../../client/values.js";
+import { formatOf } from "../../old-records/formats.js";
 import type { Output } from "./outbox.js";
 
 /** The key of the handler's own scope. */
@@ -19,6 +20,8 @@ export const STARTED_CHILD_PREFIX = "/started:";
  * keep any subset of the records.
  */
 export const LANGUAGE = "TypeScript";
+/** The format of the records that this library creates. Increase it if a replay must tell new records from these. */
+export const FORMAT = 2;
 
 export type RecordKind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
@@ -31,6 +34,8 @@ export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "ca
 export interface RecordState {
   /** The language of the library that wrote the record. */
   language?: string;
+  /** The format in which the record was created. Read it with `formatOf`. */
+  format?: number;
   /**
    * `tagged` is true if `result` contains type tags, and `as_text` is true if `result` is JSON text. See `encoding.ts`.
    */
@@ -94,8 +99,15 @@ export interface RecordState {
   restart?: number;
   /** The number of the batch in which `task.map` yielded the child's result. */
   pull?: number;
-  /** The child's text. It is set only for a call that had already ended in an older library's checkpoint. */
-  text?: string;
+}
+
+/** The fields of `state` that say which library has created a record. They never change. */
+export type RecordOrigin = Pick<RecordState, "language" | "format">;
+
+export const OWN_ORIGIN: RecordOrigin = { language: LANGUAGE, format: FORMAT };
+
+function originOf({ language, format }: RecordState = {}): RecordOrigin {
+  return { ...(language !== undefined && { language }), ...(format !== undefined && { format }) };
 }
 
 /**
@@ -176,6 +188,8 @@ export class Records {
    */
   readonly marks: Map<string, string>;
   lastOrder = 0;
+  /** The lowest format among the records. The task's message lists have that format. */
+  lowestFormat = FORMAT;
   /** The lowest number that no stored record has. A gap between the numbers means that a retry has dropped records. */
   readonly firstGap: number = 1;
   readonly #byKey = new Map<string, StepRecord>();
@@ -183,21 +197,21 @@ export class Records {
   readonly #byKeyPrefix = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
   /**
-   * The keys of the records that an older library wrote. Such a record has no `language` field. This library must not
-   * add the field, because later replays use its absence to recognise the record.
+   * The origins of the records that this attempt has not created, by key. They are kept apart from the records, because
+   * an update may replace a record's whole `state`.
    */
-  readonly olderKeys: Set<string>;
+  readonly #origins = new Map<string, RecordOrigin>();
   #revision = 0;
   #lastNumber = 0;
 
   /** `stored` must be sorted by record number. */
   constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
     this.marks = new Map(Object.entries(marks));
-    this.olderKeys = new Set(stored.filter(({ state }) => !state?.language).map(({ key }) => key));
 
     const keys = new Map(stored.map(({ number, key }) => [number, key]));
     for (const record of stored) {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
+      this.setOrigin(record.key, originOf(record.state));
       this.#revision = Math.max(this.#revision, record.revision);
       if (record.number === this.firstGap) this.firstGap += 1;
     }
@@ -224,6 +238,15 @@ export class Records {
 
   all(): Iterable<StepRecord> {
     return this.#byKey.values();
+  }
+
+  formatAt(key: string): number {
+    return formatOf(this.#origins.get(key) ?? OWN_ORIGIN);
+  }
+
+  setOrigin(key: string, origin: RecordOrigin): void {
+    this.#origins.set(key, origin);
+    this.lowestFormat = Math.min(this.lowestFormat, formatOf(origin));
   }
 
   /** The records directly inside a scope. */
@@ -260,9 +283,10 @@ export class Records {
   takePending(): StepRecord[] {
     const pending = [...this.#pending.values()];
     this.#pending.clear();
-    return pending.map((record) =>
-      this.olderKeys.has(record.key) ? record : { ...record, state: { ...record.state, language: LANGUAGE } },
-    );
+    return pending.map((record) => {
+      const origin = this.#origins.get(record.key) ?? OWN_ORIGIN;
+      return { ...record, state: { ...record.state, ...origin } };
+    });
   }
 
   #add(record: StepRecord, parentKey: string): void {

@@ -18,7 +18,7 @@
 //
 // An operation commits by sending its changed records together with a `step` part.
 
-import { type Checkpoint, importEntries } from "./checkpoint.js";
+import { type Checkpoint, importEntries } from "../../old-records/checkpoints.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
 import { Fatal, ReplayDiverged } from "../errors.js";
 import { type FailedTry, Failures } from "./failures.js";
@@ -69,7 +69,7 @@ export class Replay {
   /** The open operations that are about to end, sorted by their `order`. */
   readonly #endingScopes: Scope[] = [];
   readonly #reachedKeys = new Set<string>();
-  /** The records that were converted from an older library's checkpoint. They are sent before the first new record. */
+  /** The records that were converted from a checkpoint. They are sent before the first new record. */
   readonly #imported: StepRecord[];
   /** The scope that has written output to the stream since the last `step` part. That output is not final yet. */
   #writer = this.root;

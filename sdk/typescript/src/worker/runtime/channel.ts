@@ -1,11 +1,12 @@
 // The worker's WebSocket connection to the server, which speaks the Phoenix channel protocol. It reconnects
 // automatically, and resends requests that got no reply.
 
+import type { IncomingMessage } from "node:http";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
 import { type Api, backOff, headersWith } from "../../client/http/api.js";
 import { Unauthorized, Unavailable } from "../../client/errors.js";
-import { describeRejection } from "../../client/http/handshake-errors.js";
+import { readRejection } from "../../client/http/handshake-errors.js";
 import { socketOptions } from "../../client/http/network.js";
 import { socketError } from "../../client/http/socket-errors.js";
 import type { Fields } from "../../client/values.js";
@@ -183,18 +184,22 @@ export class Channel {
     socket.on("error", ({ message, code }: NodeJS.ErrnoException) => end(api.unreachable(message || String(code))));
     socket.on("close", () => end(api.unreachable("disconnected")));
 
-    socket.on("unexpected-response", (_, response) => {
-      const { statusCode } = response;
-      if (statusCode !== 401 && statusCode !== 403) {
-        return end(api.unreachable(`the WebSocket connection failed: HTTP ${statusCode}`));
-      }
-      void describeRejection(response).then((reason) => {
-        const message = `Muster rejected this key (${reason}): set MUSTER_KEY to a valid agent key that has all scopes.`;
-        end(new Unauthorized(message, "unauthorized"));
-      });
-    });
+    socket.on("unexpected-response", (_, response) => void this.#rejectionError(response).then(end));
 
     return promise.finally(() => clearInterval(pingTimer));
+  }
+
+  async #rejectionError(response: IncomingMessage): Promise<Error> {
+    const { statusCode } = response;
+    const { description, versionError } = await readRejection(response);
+    if (statusCode !== 401 && statusCode !== 403) {
+      return versionError ?? this.#api.unreachable(`the WebSocket connection failed: HTTP ${statusCode}`);
+    }
+
+    return new Unauthorized(
+      `Muster rejected this key (${description}): set MUSTER_KEY to a valid agent key that has all scopes.`,
+      "unauthorized",
+    );
   }
 
   async #join(): Promise<void> {

@@ -8,7 +8,6 @@
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../../client/http/api.js";
-import { MusterError } from "../../client/errors.js";
 import type { WorkerPart } from "../../client/tasks/parts.js";
 import type { Accepted, Parsed, Schema } from "../../client/typed/schema.js";
 import type { TaskType } from "../../client/typed/task-type.js";
@@ -45,7 +44,6 @@ const DISCONNECTS_MAX = 2;
  * below the lowest `quiet_ms` that is allowed.
  */
 const RENEW_MS = 3_000;
-const UPGRADE_POLL_MS = 2_000;
 /** How long a stopping worker waits for a reply from a server that may have stopped too. */
 const SHUTDOWN_REPLY_MS = 1_000;
 const REJOIN_POLL_MS = 100;
@@ -181,9 +179,8 @@ export class Consumer implements Transport, ChannelListener {
   readonly #attemptsByTaskId = new Map<string | undefined, Attempt>();
   readonly #changed = new Notifier();
   #slots: number;
-  #serverSupportsRecords = false;
   #hasLoggedUnpaidPrice = false;
-  /** The server's name for the latest connection. An older server reports none. */
+  /** The server's name for the latest connection. */
   #connection: string | undefined;
   /** The watchdog's `releaseCount` when the server last confirmed this consumer's claims. */
   #confirmedReleaseCount = 0;
@@ -308,7 +305,6 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   async onJoin(): Promise<void> {
-    await this.#awaitUpgrade();
     const claimedAttempts = [...this.#attempts];
     const { capability, version, continues, sticky } = this.#registration;
     const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
@@ -327,7 +323,7 @@ export class Consumer implements Transport, ChannelListener {
     const { watchdog } = this.#context;
     const { releaseCount } = watchdog;
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
-    const { lost, reasons, connection } = reply as { lost: string[]; reasons?: Fields; connection?: string };
+    const { lost, reasons, connection } = reply as { lost: string[]; reasons?: Fields; connection: string };
 
     // Assignments may have been lost with the previous connection.
     void this.#releaseOthers([...this.#attempts]);
@@ -379,29 +375,6 @@ export class Consumer implements Transport, ChannelListener {
 
     this.#hasLoggedUnpaidPrice = true;
     console.warn(`task ${task.id}: ${warning.message} ${warning.remedy} [${warning.code}]`);
-  }
-
-  /**
-   * Waits until the server supports step records. An older node would silently drop them, so the worker checks this
-   * before it takes any task.
-   */
-  async #awaitUpgrade(): Promise<void> {
-    for (let checks = 0; !this.#serverSupportsRecords; checks += 1) {
-      if (checks === 1) {
-        console.warn(
-          "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do " +
-            "not support.",
-        );
-      }
-
-      if (checks > 0) await sleep(UPGRADE_POLL_MS);
-      try {
-        this.#serverSupportsRecords =
-          (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
-      } catch (error) {
-        if (!(error instanceof MusterError && error.code === "upgrade_pending")) throw error;
-      }
-    }
   }
 
   /**

@@ -5,7 +5,6 @@
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Api } from "../../client/http/api.js";
-import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Fields } from "../../client/values.js";
 import { requirePrice } from "../deals/charges.js";
@@ -14,8 +13,6 @@ import { attemptOf } from "../task.js";
 import { bargain, insistOnPrice, ON_OFFER_FIXED, ON_OFFER_FOR } from "./triggers.js";
 
 const BARGAINING_SLOTS = 10;
-/** The fields that an older server drops from a handler. */
-const NEWER_FIELDS = ["agreement_ms", "disputes", "peers"];
 
 /** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
@@ -155,23 +152,10 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
     handlers.set(canonicalName(capability), isTrigger ? triggerOptions : terms);
   }
 
-  const agent = await api.request<{ id: string; handlers?: Record<string, Fields> }>("PUT", "/api/v1/agents/me", {
+  const agent = await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {
     add_capabilities: served.map(({ capability }) => capability),
     input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
     handlers: Object.fromEntries(handlers),
   });
-
-  // An older server drops the handlers and the options that it does not know.
-  const isIgnored = ([name, terms]: [string, Fields | null]): boolean => {
-    if (terms === null) return false;
-    const stored = agent.handlers?.[name];
-    return !stored || NEWER_FIELDS.some((field) => stored[field] !== terms[field]);
-  };
-  const [ignored] = [...handlers].find(isIgnored) ?? [];
-  if (ignored === undefined) return agent.id;
-  throw new MusterError(
-    `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
-      "`dealLifetimeMs`, `disputes`, `handoffs`, `peers` or `worker.on`.",
-    "server_too_old",
-  );
+  return agent.id;
 }

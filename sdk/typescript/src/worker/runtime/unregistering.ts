@@ -22,15 +22,8 @@ export async function unregisterHandlers(api: Api, names: Set<string>, served: R
   }
 
   const triggers = [...names].filter((name) => name.startsWith("on:"));
-  const agent = await api.request<{ capabilities: string[] }>("PUT", "/api/v1/agents/me", {
+  await api.request("PUT", "/api/v1/agents/me", {
     remove_capabilities: [...names].filter((name) => !triggers.includes(name)),
     handlers: Object.fromEntries(triggers.map((name) => [name, null])),
   });
-
-  if (agent.capabilities.some((name) => names.has(canonicalName(name)))) {
-    throw new MusterError(
-      `the server at ${api.url} is too old to unregister a capability: upgrade the server.`,
-      "server_too_old",
-    );
-  }
 }

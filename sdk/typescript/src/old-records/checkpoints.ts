@@ -1,12 +1,25 @@
-// Converts a checkpoint into step records. Older libraries saved a task's progress in one JSON document, the
-// checkpoint. This library stores one record for each operation, but must still resume the tasks that older libraries
-// began.
+// Converts a checkpoint into step records of format 0. Before there were records, the library saved a task's progress in
+// one JSON document, the checkpoint.
 //
-// `StepRecord` in `records.ts` describes the fields that the conversion fills in.
+// `StepRecord` in `records.ts` describes the fields that the conversion fills in. The format number does not tell a
+// converted record from other records of format 0, so the checks below look at its fields.
 
-import { asText, type Fields, type Part } from "../../client/values.js";
-import { encodeResult } from "./encoding.js";
-import { type RecordChanges, type RecordKind, type Records, ROOT, type StepRecord } from "./records.js";
+import { asText, type Fields, type Part } from "../client/values.js";
+import { encodeResult } from "../worker/replay/encoding.js";
+import {
+  type RecordChanges,
+  type RecordKind,
+  type Records,
+  type RecordState,
+  ROOT,
+  type StepRecord,
+} from "../worker/replay/records.js";
+import type { Scope } from "../worker/replay/scope.js";
+
+interface ConvertedState extends RecordState {
+  /** The child's text, if the call had ended when the checkpoint was saved. */
+  text?: string;
+}
 
 interface CheckpointEntry {
   value?: unknown;
@@ -39,7 +52,11 @@ function recordFields(entry: CheckpointEntry | undefined): RecordChanges {
     return { kind, status: "completed", question, digest, ...encodeResult("an answer", answer) };
   }
 
-  if (child) return { status: "waiting", child, state: text === undefined ? {} : { text } };
+  if (child) {
+    const state: ConvertedState = text === undefined ? {} : { text };
+    return { status: "waiting", child, state };
+  }
+
   if (until !== undefined) return { status: order ? "completed" : "waiting", state: { until } };
   if (!error) return { status: "completed", ...encodeResult("a result", value) };
   return { status: "caught", error: { message: error.message }, state: { thrown: asText(error) } };
@@ -58,7 +75,7 @@ export function importEntries(
     add(parentKey);
     const order = entries[key]?.order;
     const times = { started_ms: now, ended_ms: order ? now : undefined, began: (order ?? 1) - 1, order };
-    records.olderKeys.add(key);
+    records.setOrigin(key, {});
     records.put(
       key,
       { kind: kind as RecordKind, name, tries: 1, attempt, ...times, ...recordFields(entries[key]) },
@@ -69,3 +86,17 @@ export function importEntries(
   Object.keys(entries).forEach(add);
   return records.takePending();
 }
+
+/**
+ * Whether the record of a step or a call was converted. Such a record has no digest and no output, and the server does
+ * not report the outcome of its child.
+ */
+export const isConverted = ({ digest }: StepRecord): boolean => digest === undefined;
+
+/** Returns the child's text if the record is of a call that had ended in the checkpoint. */
+export const textOfEndedCall = (record: StepRecord | undefined): string | undefined =>
+  (record?.state as ConvertedState | undefined)?.text;
+
+/** Whether a restored operation is a call that had ended in the checkpoint. Its record waits, but has an `order`. */
+export const hasEndedInCheckpoint = ({ operation, order }: Scope): boolean =>
+  operation.kind === "call" && order !== undefined;
