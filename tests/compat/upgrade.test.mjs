@@ -35,7 +35,7 @@ describeUnless(WITHOUT_PREVIOUS_RELEASE, "a cluster of the previous release", ()
     await until("the new node has ended", () => !node.alive, UPGRADE_MS);
     assert.equal(node.child.ended.code, 1);
     assert.match(tail(node.log), REFUSAL);
-    assert.equal(await layoutOfStore(), layout);
+    assert.deepEqual(await layoutOfStore(), layout);
   }
 
   test("refuses a rolling update, and loses nothing when all its nodes stop for the upgrade", async (t) => {
