@@ -158,10 +158,6 @@ const fn event_name(team_event: TeamEvent) -> &'static str {
     }
 }
 
-/// The number of log entries that are added to the search index in one transaction. It is small, so
-/// that other writes are not delayed.
-const INDEX_BATCH_SIZE: usize = 100;
-
 /// A payment to the author of a knowledge entry.
 #[derive(Clone, Debug, Deserialize)]
 pub struct RewardRequest {
@@ -204,16 +200,6 @@ impl Teams {
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.sessions.child()
-    }
-
-    /// Adds one batch of old log entries to the search index. These entries were written before the
-    /// index existed.
-    pub async fn index_older_entries(&self) -> Result<(), Refusal> {
-        self.context
-            .store
-            .index_team_entries(INDEX_BATCH_SIZE)
-            .await?;
-        Ok(())
     }
 
     /// Closes expired votes.

@@ -367,27 +367,6 @@ describe("a task's files", () => {
     assert.deepEqual([await exists(sent), await exists(answered), await exists(named)], [false, false, false]);
   });
 
-  test("stay after an upgrade from a release that stored no holds", async () => {
-    const { fleet, worker, as } = await working();
-    const mine = as(fleet.client);
-    const [scheduled, sent, answered] = [await mine.upload("a"), await mine.upload("b"), await mine.upload("c")];
-    const [draft, foreign] = [await as(worker.agent).upload("d"), await as(await fleet.agent()).upload("e")];
-    await new Schedules(fleet).set("report", { every_ms: 30 * DAY_MS, task: { input: scheduled } });
-    const task = await fleet.give();
-    const record = { number: 1, revision: 1, key: "/a", kind: "step", name: "a", status: "completed", result: draft };
-    await act(worker, "release", await worker.next(), { records: [record], questions: [{ id: "q", kind: "input" }] });
-    await worker.push("work.ready", { slots: 0 });
-    await fleet.ok(fleet.client, `POST /${task.id}/events`, { name: "scan", body: { sent, foreign } });
-    await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("q", answered));
-
-    await query(world.server, "DELETE FROM file_holds");
-    await query(world.server, "INSERT INTO meta SELECT 'unheld_references', value FROM meta LIMIT 1");
-    await passDays(2);
-    const kept = await Promise.all([scheduled, sent, answered, draft, foreign].map(exists));
-    assert.deepEqual(kept, [true, true, true, true, false]);
-    assert.equal(await rowCount(world.server, "meta WHERE key = 'unheld_references'"), 0);
-  });
-
   test("stay for the state of a conversation, which does not keep the file of a deleted turn", async () => {
     const { fleet, worker, as } = await working();
     const chat = new Chat(fleet);

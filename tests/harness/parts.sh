@@ -29,7 +29,7 @@ files_of() {
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/{tasks/{cleanups,undos,retries,named-workers},operations/failing-store}.test.mjs
       lines postgres:tests/compat/{previous-store,earlier-stores,copy}.test.mjs
-      lines tests/store/upgrades.test.mjs postgres:tests/store/upgrades.test.mjs
+      lines {,postgres:}tests/store/{upgrades,rewrites}.test.mjs
       lines postgres:tests/{console/{admin-api,deals,map-api,tasks},rest/null-characters,hosted/durable,money/{recovery,strangers,invitations}}.test.mjs
       lines tests/{store/{postgres-providers,round-trips,separate-migration},queues/query-plans,tasks/statement-count}.test.mjs
       ;;

@@ -794,27 +794,6 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
       assert.equal((await receiver.next("task.cancelled")).body.data.task.id, task.id);
   });
 
-  test("a webhook that an older release gave an expiry time is kept, unless it has already expired", async () => {
-    const { server } = world;
-    const agent = await server.agent();
-    const [ofExpired, ofLive] = [await world.receiver(), await world.receiver()];
-    const expired = await world.ok("POST", "/webhooks", agent, { url: ofExpired.url });
-    const live = await world.ok("POST", "/webhooks", agent, { url: ofLive.url });
-    const expireIn = (ms, hook) =>
-      query(server, `UPDATE webhooks SET ends_at = created_at + ${ms} WHERE id = ${idIn(server, hook)}`);
-    await expireIn(-1, expired);
-    await expireIn(DAY_MS, live);
-
-    await server.task(await server.agent(), agent);
-    await ofLive.next("task.created");
-    await server.advanceClock(0, { purge: true });
-    await server.advanceClock(2 * DAY_MS, { purge: true });
-    await world.ok("POST", `/webhooks/${live.id}/test`, agent);
-    await ofLive.next("webhook.test");
-    assert.deepEqual(ofExpired.events(), []);
-    assert.equal((await world.ok("GET", `/webhooks/${expired.id}`, agent)).status, "disabled");
-  });
-
   test("a suspended agent's events are given up after 30 days, and counted", async () => {
     const { server } = world;
     const [provider, client] = [await server.agent(), await server.agent()];

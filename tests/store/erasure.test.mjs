@@ -63,12 +63,6 @@ describe("erasure", () => {
     const [canaries, requests] = [new Canaries(), new Requests(world.server)];
     const provider = await world.server.agent();
     const task = await plantTask(fleet, provider, canaries.word, requests);
-    // As an older node stores them.
-    await query(
-      world.server,
-      "DELETE FROM response_subjects WHERE key IN (SELECT key FROM keyed_requests WHERE status = 200)",
-    );
-    await query(world.server, "UPDATE keyed_requests SET is_indexed = false");
     assert.deepEqual(await stored(canaries), canaries.kinds);
 
     await ok("DELETE", `/tasks/${task.id}`, fleet.owner);

@@ -327,10 +327,6 @@ impl Erasure {
 
     async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
-        // The server stores its responses to idempotent requests, and these responses may contain
-        // the data to erase. The erasure finds them through an index. Older releases stored
-        // responses without indexing them, so index those responses first.
-        self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;
         let mut remaining_cleanups = Vec::new();

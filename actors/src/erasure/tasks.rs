@@ -99,10 +99,6 @@ impl Erasure {
             }
         }
 
-        // The server stores its responses to idempotent requests, and these responses may contain
-        // the task. The erasure finds them through an index. Older releases stored responses
-        // without indexing them, so index those responses first.
-        self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         self.erase_tasks(selection, &mut erased).await?;
         // Delete the files that were attached only to the erased tasks.

@@ -64,7 +64,6 @@ impl Files {
         }
 
         let run = self.context.expiry.begin(ExpiringData::Files);
-        Box::pin(self.older_references.hold_files(&self.context, stop)).await?;
 
         let now = self.context.environment.now();
         while !stop.is_cancelled() {

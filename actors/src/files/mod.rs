@@ -11,7 +11,6 @@
 //! * `charsets` states the encodings of text files.
 //! * [`attaching`] attaches files to tasks.
 //! * [`holding`] keeps the files that other documents mention, such as events and step results.
-//! * `older_references` adds the holds that an older release did not store.
 //! * `deletion` deletes the files that are neither attached nor held.
 //! * `shared_bucket` warns if another database uses the same bucket.
 //!
@@ -34,7 +33,6 @@ mod charsets;
 mod deletion;
 pub mod holding;
 mod inline;
-mod older_references;
 mod shared_bucket;
 mod upload;
 
@@ -49,7 +47,6 @@ use muster_protocol::files::signed_urls::FileUrlSigner;
 use muster_protocol::limits::rate_limiter::Rate;
 use tokio::sync::Semaphore;
 
-use self::older_references::OlderReferences;
 use self::shared_bucket::SharedBucketCheck;
 pub(crate) use self::upload::FileUpload;
 pub use self::upload::NewFile;
@@ -74,7 +71,6 @@ pub struct Files {
     bucket: Option<Arc<dyn FileBucket>>,
     pub signer: FileUrlSigner,
     piece_writes: Semaphore,
-    older_references: OlderReferences,
     shared_bucket: SharedBucketCheck,
     foreign_read_logs: RateLimitBuckets<AgentId>,
 }
@@ -91,7 +87,6 @@ impl Files {
             bucket,
             signer,
             piece_writes: Semaphore::new(PIECE_WRITES_MAX),
-            older_references: OlderReferences::default(),
             shared_bucket: SharedBucketCheck::default(),
             foreign_read_logs: RateLimitBuckets::new(FOREIGN_READ_LOG_RATE),
         })

@@ -111,7 +111,7 @@ impl Maintenance {
 
         let others = async {
             let (webhooks, _) = purge_all(stop, || {
-                store.purge_webhooks(now, before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
+                store.purge_webhooks(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
             let (credentials, _) = purge_all(stop, || {

@@ -44,7 +44,6 @@ use tokio::sync::Mutex;
 
 use crate::context::Context;
 use crate::files::attaching::require_readable;
-use crate::files::holding::hold;
 use crate::ports::store::files::{FileParty, FilesToHold};
 use crate::ports::store::schedules::{DueCursor, ScheduleDeclaration, ScheduleSelection};
 use crate::ports::store::storage::RECORD_BYTES;
@@ -168,8 +167,6 @@ impl Schedules {
             // Programs declare their schedules at every start, and must be able to start even if
             // the quota is full.
             Some(stored) if stored.definition == schedule.definition => {
-                // A schedule that an older release has stored holds no files yet.
-                hold(context, vec![*id.as_bytes()], &files).await?;
                 return Ok(ScheduleView {
                     warnings,
                     ..stored.view()

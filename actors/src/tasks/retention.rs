@@ -48,7 +48,6 @@ impl TaskRetention {
             return Ok(());
         }
 
-        self.context.store.index_responses().await?;
         // `run` records that a purge is in progress, so that monitoring can tell if purging falls
         // behind.
         let run = self.context.expiry.begin(ExpiringData::Tasks);

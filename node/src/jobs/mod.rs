@@ -83,10 +83,6 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // crashed.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
-        // Adds old entries of the teams' histories to the search index. These entries were written
-        // before the index existed.
-        job!("team index", EveryMs(1_000), |app| app.core.teams.index_older_entries().await?)
-            .skipping(skips_unless_first_node),
         // Adds the prices that an older release has written to the index by which agents are found.
         job!("price index", EveryMs(60_000), |app| app.core.agents.store_missing_prices().await?)
             .skipping(skips_unless_first_node),

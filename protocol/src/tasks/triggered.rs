@@ -48,10 +48,10 @@ impl TriggeredTask<'_> {
             // makes progress. A task with `tries_max: 1` could then run twice. The server skips the
             // reset if the limit is explicit, so mark the limit as explicit for a task that must
             // not be repeated.
-            explicit_options: Some(ExplicitOptions {
+            explicit_options: ExplicitOptions {
                 tries: !self.may_repeat,
                 ..ExplicitOptions::default()
-            }),
+            },
             ..JobPolicy::default()
         };
 

@@ -252,8 +252,7 @@ pub struct WebhookDelivery {
     /// The id is the same in every attempt.
     pub id: DeliveryId,
     pub event: String,
-    /// See [`WebhookEvent::subject`]. `None` for a test, and for a delivery that a release without
-    /// subjects has queued.
+    /// See [`WebhookEvent::subject`]. `None` for a test.
     pub subject: Option<[u8; 16]>,
     pub data: Json,
     pub created_at: Timestamp,

@@ -172,11 +172,6 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
     /// Erases the content of some completed cleanups whose own task was erased. Returns their ids.
     async fn erase_finished_cleanups(&self) -> StoreResult<Vec<TaskId>>;
-    /// Indexes the HTTP responses that older releases stored without indexing them. A response is
-    /// stored so that a request with the same idempotency key can be answered again. The index
-    /// lists the records that each response mentions, so that erasing a record also erases the
-    /// responses that mention it.
-    async fn index_responses(&self) -> StoreResult<()>;
 
     /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked
     /// credentials.

@@ -10,7 +10,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use muster_protocol::base::ids::{AgentId, ConversationId, FileId, ScheduleId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, ConversationId, FileId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::file::StoredFile;
@@ -84,21 +84,6 @@ pub struct FilesToHold {
     /// Whether the document is sent to a task, like its input. The files are then deleted with the
     /// task, even if they were uploaded only a moment ago.
     pub is_task_input: bool,
-}
-
-/// The files that a stored schedule mentions.
-#[derive(Clone, Debug)]
-pub struct MentionsOfSchedule {
-    pub schedule: ScheduleId,
-    pub client: AgentId,
-    pub files: MentionedFiles,
-}
-
-/// The files that a task's events, answers, steps, checkpoint and cleanups mention.
-#[derive(Clone, Debug)]
-pub struct MentionsOfTask {
-    pub task: TaskId,
-    pub files: MentionedFiles,
 }
 
 /// The next piece of an upload.
@@ -188,24 +173,6 @@ pub trait FileStore: Send + Sync + 'static {
         files: FilesToHold,
         stored_by: Timestamp,
     ) -> StoreResult<()>;
-
-    /// Returns whether an older release may have stored references to files that nothing holds yet.
-    async fn has_unheld_references(&self) -> StoreResult<bool>;
-
-    /// Records that the references of older releases have their holds.
-    async fn mark_references_held(&self) -> StoreResult<()>;
-
-    /// Returns the next page of all schedules, including those that mention no file.
-    async fn mentions_of_schedules(
-        &self,
-        after: Option<ScheduleId>,
-    ) -> StoreResult<Vec<MentionsOfSchedule>>;
-
-    /// Returns the next page of all open tasks, including those that mention no file.
-    async fn mentions_of_open_tasks(
-        &self,
-        after: Option<TaskId>,
-    ) -> StoreResult<Vec<MentionsOfTask>>;
 
     /// Lists the files that are attached to a task, oldest first.
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>>;

@@ -49,8 +49,6 @@ pub trait TeamStore: Send + Sync + 'static {
         search_terms: Vec<String>,
         page: PageRequest,
     ) -> StoreResult<ResultPage<TeamLogEntry>>;
-    /// Indexes up to `limit` entries that predate the search index. Returns the number indexed.
-    async fn index_team_entries(&self, limit: usize) -> StoreResult<usize>;
     /// Teams with a vote past its deadline, most overdue first.
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>>;
 }

@@ -76,12 +76,7 @@ pub trait WebhookStore: Send + Sync + 'static {
     /// Deletes what is left of removed and disabled webhooks. Gives up on the events of suspended
     /// accounts that have waited since `ended_before`. Returns the number of changed rows, which is
     /// 0 once nothing is left to do.
-    async fn purge_webhooks(
-        &self,
-        now: Timestamp,
-        ended_before: Timestamp,
-        rows_max: usize,
-    ) -> StoreResult<usize>;
+    async fn purge_webhooks(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(
         &self,

@@ -278,8 +278,7 @@ macro_rules! conformance_of {
                 agents_are_found_in_order, capabilities_have_no_letter_case, names_sort_by_their_bytes,
                 several_spellings_take_one_place_in_a_search, blocks_work_both_ways_and_end;
             tasks: tasks_begin_and_end_once, changes_by_a_clock_that_is_behind_are_later, tasks_are_listed_by_party, tasks_are_reassigned_while_pending,
-                hirings_are_where_their_task_is, hirings_follow_who_does_and_who_owns, notes_are_bounded, documents_come_back_byte_for_byte, outcomes_count_for_the_provider,
-                a_sellers_stored_traceback_is_not_read_back;
+                hirings_are_where_their_task_is, hirings_follow_who_does_and_who_owns, notes_are_bounded, documents_come_back_byte_for_byte, outcomes_count_for_the_provider;
             ledger: entries_are_posted_once_and_whole, accounts_are_listed_newest_first, stranded_money_is_found_and_released_once,
                 escrows_follow_their_task,
                 hirings_hold_or_do_not_happen, much_at_once_adds_up, fees_are_counted_and_taken_out;

@@ -44,31 +44,6 @@ const PAGE: PageRequest = PageRequest {
     after: None,
 };
 
-/// An earlier release stored every error as its worker had reported it.
-pub async fn a_sellers_stored_traceback_is_not_read_back(store: &dyn Store) {
-    let owner = user(1);
-    store.create_user(owner.clone()).await.unwrap();
-    let client = add_agent(store, 1, Some(owner.id)).await;
-    let colleague = add_agent(store, 2, Some(owner.id)).await;
-    let seller = add_agent(store, 3, None).await;
-
-    let whole_error =
-        Json::from_value(&serde_json::json!({ "details": { "traceback": "line 7" } }));
-    let public_error = Json::from_value(&serde_json::json!({ "details": {} }));
-    for (number, provider, expected) in [(1, &colleague, &whole_error), (2, &seller, &public_error)]
-    {
-        let order = task(number, &client, provider);
-        store.create_task(order.clone(), None).await.unwrap();
-        let outcome = TaskOutcome::failed(whole_error.clone());
-        finish(store, &order, outcome).await.unwrap();
-
-        let stored = store.task(order.id).await.unwrap();
-        assert_eq!(stored.error.as_ref(), Some(expected));
-        let page = store.tasks(TaskFilter::default(), PAGE).await.unwrap();
-        assert_eq!(page.items[0].error.as_ref(), Some(expected));
-    }
-}
-
 pub async fn tasks_begin_and_end_once(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;

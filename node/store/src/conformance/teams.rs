@@ -237,7 +237,6 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     assert_eq!(found(None, Some("Migrate")).await, [3, 1]);
     assert_eq!(found(Some("deploy"), Some("migrate")).await, [1]);
     assert_eq!(found(None, Some("nothing")).await, [] as [i64; 0]);
-    assert_eq!(store.index_team_entries(10).await, Ok(0), "all of it is");
 
     // Evicting the first entry also removes its words from the search index.
     let mut later = crew.clone();

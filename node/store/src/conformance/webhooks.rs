@@ -715,6 +715,6 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         .unwrap();
     assert_eq!(listed(store, WebhookScope::Everybody).await, []);
     assert!(drain(store).await.is_empty());
-    assert!(store.purge_webhooks(at(2), at(1), 10_000).await.unwrap() > 2_000);
-    assert_eq!(store.purge_webhooks(at(2), at(1), 10_000).await, Ok(0));
+    assert!(store.purge_webhooks(at(1), 10_000).await.unwrap() > 2_000);
+    assert_eq!(store.purge_webhooks(at(1), 10_000).await, Ok(0));
 }

@@ -164,6 +164,15 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     rolling!("70_file_holds"),
     rolling!("71_app_losses"),
     rewrite("webhook_expiry", &rewrites::webhook_expiry::REWRITE),
+    rewrite("task_records", &rewrites::task_records::REWRITE),
+    rewrite("seller_errors", &rewrites::seller_errors::REWRITE),
+    rewrite("answer_times", &rewrites::answer_times::REWRITE),
+    rewrite("response_index", &rewrites::erasure_indexes::RESPONSES),
+    rewrite("delivery_index", &rewrites::erasure_indexes::DELIVERIES),
+    rewrite("team_terms", &rewrites::team_terms::REWRITE),
+    rewrite("schedule_holds", &rewrites::file_holds::OF_SCHEDULES),
+    rewrite("task_holds", &rewrites::file_holds::OF_TASKS),
+    stopping!("81_rewrite_marks"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

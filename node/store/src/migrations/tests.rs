@@ -1,4 +1,3 @@
-
 use super::embedded::without_table_checks;
 use super::runner::run;
 use super::*;

@@ -111,7 +111,7 @@ pub async fn store_response(
         body = Some(ERASED_BODY);
     }
 
-    let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
+    let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3
         WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
     let state = response.key_state().as_str();
     let values = values![state, response.status, body, &request.key, &request.attempt];
@@ -137,33 +137,6 @@ async fn index_response(
         .map(|id| Vec::from(values![*id, key, created_at]))
         .collect();
     sql.execute_for_each(insert, &rows).await.map(drop)
-}
-
-const SELECT_UNINDEXED: &str =
-    "SELECT key FROM keyed_requests WHERE body IS NOT NULL AND is_indexed = false";
-
-pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
-    sql.exists(&format!("{SELECT_UNINDEXED} LIMIT 1"), &[])
-        .await
-}
-
-/// Indexes up to `rows_max` responses that a node of an older release has stored without an index.
-pub async fn index_legacy_responses(sql: &Sql<'_>, rows_max: usize) -> Result<(), SqlFailure> {
-    let mark_indexed = format!(
-        "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({SELECT_UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
-    );
-    let read = |row: &mut Row<'_>| {
-        Ok((
-            row.take()?,
-            row.take()?,
-            ReferencedRecords::from_body(row.take::<Option<_>>()?.unwrap_or_default()),
-        ))
-    };
-
-    for (key, created_at, subjects) in sql.many(&mark_indexed, &values![rows_max], read).await? {
-        index_response(sql, &key, created_at, &subjects).await?;
-    }
-    Ok(())
 }
 
 /// Erases the stored responses that mention any of these ids. Returns the number of index rows that

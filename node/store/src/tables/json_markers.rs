@@ -11,8 +11,6 @@
 //!
 //! The databases' JSON functions are not used, because one damaged row would fail the whole query.
 
-use std::collections::BTreeMap;
-
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::record::questions::Respondent;
@@ -219,32 +217,6 @@ pub fn creation_key_marker(key_hash: u64) -> String {
     format!(r#""created_with":{key_hash}"#)
 }
 
-/// Returns whether the data of a webhook event has `id` in one of the server's own id fields.
-/// Callers first search `deliveries.data` for the id, and then check each match with this function.
-/// An id that a user merely mentions, for example in a task's input, does not count.
-///
-/// Damaged data counts as a reference, so that an erasure does not leave it behind.
-pub fn event_refers_to(data: &[u8], id: &str) -> bool {
-    const OTHER_ID_FIELDS: [&str; 5] = ["id", "agent_a", "agent_b", "reference", "retry_of"];
-
-    // The data has an object for each record that the event is about, such as `task` or `payment`.
-    let Ok(records) = serde_json::from_slice::<BTreeMap<String, Json>>(data) else {
-        return true;
-    };
-
-    for record in records.values() {
-        let fields: BTreeMap<String, Json> = record.parse().unwrap_or_default();
-        for (name, value) in fields {
-            let is_id_field = name.ends_with("_id") || OTHER_ID_FIELDS.contains(&name.as_str());
-            if is_id_field && value.as_str().contains(id) {
-                return true;
-            }
-        }
-    }
-
-    false
-}
-
 /// Like [`preselect`], for a column that PostgreSQL stores as `bytea`, which `strpos` does not
 /// accept. The parameter must be bound to a [`like_pattern`].
 pub fn preselect_bytes(column: &str, parameter: &str) -> String {
@@ -266,17 +238,5 @@ mod tests {
 
         assert!(holds(br#"{"is_erased":"in a newer format"}"#).is_err());
         assert!(matches!(holds(br#"{"is_erased":tr"#), Ok(false)));
-    }
-
-    #[test]
-    fn an_event_refers_only_to_the_ids_that_the_server_wrote() {
-        let data = br#"{"output_omitted":false,"task":{"id":"own","parent_task_id":"parent",
-            "capability":"in-text","input":{"id":"in-json","task_id":"in-json"}}}"#;
-
-        assert!(event_refers_to(data, "own"));
-        assert!(event_refers_to(data, "parent"));
-        assert!(!event_refers_to(data, "in-text"));
-        assert!(!event_refers_to(data, "in-json"));
-        assert!(event_refers_to(br#"{"task":{"id":"own","#, "own"));
     }
 }

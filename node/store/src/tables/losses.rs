@@ -146,8 +146,7 @@ async fn troubled_accounts(
     let lost_messages = "SELECT owner FROM apps WHERE lost_at > ?1 ORDER BY lost_at DESC LIMIT ?2";
     let lost_params = values![lost_since, limit];
 
-    // A webhook with `ends_at` comes from version 0.1.0, and stops when its credential expires.
-    let expired_makers = "SELECT agent, user_id FROM webhooks w WHERE disabled_at IS NULL AND ends_at IS NULL
+    let expired_makers = "SELECT agent, user_id FROM webhooks w WHERE disabled_at IS NULL
         AND (SELECT c.expires_at FROM credentials c WHERE c.id = w.made_by) <= ?1 ORDER BY id LIMIT ?2";
     let expired_params = values![now, limit];
 

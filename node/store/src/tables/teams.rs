@@ -168,30 +168,13 @@ async fn queue_escalation_events(
     Ok(())
 }
 
-/// Returns knowledge entries that are not in the search index yet.
-pub async fn unindexed_entries(
-    sql: &Sql<'_>,
-    limit: usize,
-) -> Result<Vec<(TeamId, EntryId, Json)>, SqlFailure> {
-    let list = "SELECT team, id, body FROM team_entries WHERE kind = 'knowledge' AND is_indexed = false LIMIT ?1";
-    sql.many(list, &values![limit], |row| {
-        Ok((row.take()?, row.take()?, row.take()?))
-    })
-    .await
-}
-
-/// Adds an entry's terms to the search index, unless the entry has been deleted.
-pub async fn index_entry(
+/// Adds an entry's terms to the search index.
+async fn index_entry(
     sql: &Sql<'_>,
     team: TeamId,
     entry: EntryId,
     terms: &[String],
 ) -> Result<(), SqlFailure> {
-    let mark = "UPDATE team_entries SET is_indexed = true WHERE team = ?1 AND id = ?2";
-    if sql.execute(mark, &values![team, entry]).await? == 0 {
-        return Ok(());
-    }
-
     let rows: Vec<_> = terms
         .iter()
         .map(|term| Vec::from(values![team, term, entry]))
@@ -458,25 +441,6 @@ impl TeamStore for SqlStore {
             |sql| entries(sql, team, kind, &terms, &page).await
         ))
         .await
-    }
-
-    async fn index_team_entries(&self, limit: usize) -> StoreResult<usize> {
-        let found = self
-            .read(transaction!(|sql| unindexed_entries(sql, limit).await))
-            .await?;
-
-        let indexed = found.len();
-        if indexed > 0 {
-            let index_entries = transaction!(|sql| {
-                for (team, entry, body) in &found {
-                    index_entry(sql, *team, *entry, &search_terms::entry_terms(body)).await?;
-                }
-                Ok(())
-            });
-            self.write(index_entries).await?;
-        }
-
-        Ok(indexed)
     }
 
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {

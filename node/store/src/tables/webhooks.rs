@@ -402,8 +402,7 @@ pub async fn queue_delivery(
 
 /// Selects the webhooks that have a due delivery, including those that a node is already sending
 /// to. The recursive query jumps from one webhook to the next in the index of deliveries, so it
-/// reads only one delivery for each webhook. A webhook that has expired under an older release is
-/// skipped, even before the purge has disabled it.
+/// reads only one delivery for each webhook.
 pub const SELECT_DUE_WEBHOOKS: &str = concat!("WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
@@ -411,7 +410,7 @@ pub const SELECT_DUE_WEBHOOKS: &str = concat!("WITH RECURSIVE waited (webhook) A
         WHERE waited.webhook IS NOT NULL
     )
     SELECT w.id, w.agent, w.user_id, w.leased_until, w.claimed_at FROM waited CROSS JOIN webhooks w
-    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND (w.ends_at IS NULL OR w.ends_at > ?1)
+    WHERE w.id = waited.webhook AND w.disabled_at IS NULL
         AND ", next_delivery_id!(), " IS NOT NULL");
 
 pub async fn has_due_delivery(sql: &Sql<'_>, now: Timestamp) -> Result<bool, SqlFailure> {
@@ -670,15 +669,9 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn purge_webhooks(
-        &self,
-        now: Timestamp,
-        ended_before: Timestamp,
-        rows_max: usize,
-    ) -> StoreResult<usize> {
+    async fn purge_webhooks(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(|sql| purge::purge(
             sql,
-            now,
             ended_before,
             rows_max
         )

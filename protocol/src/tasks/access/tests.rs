@@ -3,10 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::base::time::Timestamp;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::record::TaskStatus;
-use crate::tasks::record::queue_record::QueueRecord;
 
 const fn side(agent: u8, owner: u8) -> Side {
     Side {
@@ -45,34 +42,6 @@ fn the_client_of_the_root_has_a_role_only_in_its_own_owners_children() {
     assert_eq!(roles(buyer, &own_child, &facts), [TaskRole::RootClient]);
     let sellers_child = task(SELLER, SELLERS_COLLEAGUE);
     assert_eq!(roles(buyer, &sellers_child, &facts), []);
-}
-
-#[test]
-fn a_stored_dead_letter_keeps_its_traceback_for_the_side_that_reported_it() {
-    let error_with = |details| {
-        let tries = json!([
-            { "agent_id": SELLER.agent, "reason": "failed" },
-            { "agent_id": BUYERS_COLLEAGUE.agent, "reason": "lease" },
-        ]);
-        json!({ "details": { "tries": tries, "last_error": { "details": details } } })
-    };
-    let whole_error = error_with(json!({ "traceback": "line 7" }));
-    let mut record = QueueRecord::for_named_provider(SELLER.agent, Timestamp::default(), None);
-    record.is_dead_letter = true;
-    let mut task = Task {
-        status: TaskStatus::Failed,
-        error: Some(Json::from_value(&whole_error)),
-        queue: Some(record),
-        ..task(BUYER, BUYERS_COLLEAGUE)
-    };
-
-    assert_eq!(task.author_of_unsplit_error(), Some(SELLER.agent));
-    task.split_stored_error(SELLER);
-    assert_eq!(task.author_of_unsplit_error(), None);
-
-    let error_for = |side| task.error_for(reader(side))?.parse().ok();
-    assert_eq!(error_for(BUYER), Some(error_with(json!({}))));
-    assert_eq!(error_for(SELLERS_COLLEAGUE), Some(whole_error));
 }
 
 #[test]

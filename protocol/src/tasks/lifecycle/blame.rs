@@ -81,7 +81,7 @@ pub fn is_failure_excused(task: &Task) -> bool {
     };
     let policy = record.options.policy;
     let has_missed_clients_deadline =
-        task_error.error_type == DEADLINE_EXCEEDED && policy.explicit_options().deadline;
+        task_error.error_type == DEADLINE_EXCEEDED && policy.explicit_options.deadline;
     // If no attempt has reported an error, then all of them were lost.
     let has_lost_all_tries = last_error.error_type == "tries_exhausted";
     let has_got_invalid_answer = record

@@ -248,17 +248,12 @@ impl Job {
         let mut state = match &mut entry {
             Some(entry) => {
                 entry.state.waits = record.waits.clone();
-                entry.state.policy.infer_explicit_options(task.created_at);
                 entry.state.clone()
             }
-            None => {
-                let mut policy = record.options.policy;
-                policy.infer_explicit_options(task.created_at);
-                JobState {
-                    waits: record.waits.clone(),
-                    ..JobState::new(policy, first_phase)
-                }
-            }
+            None => JobState {
+                waits: record.waits.clone(),
+                ..JobState::new(record.options.policy, first_phase)
+            },
         };
 
         // The task's record says that the task has ended, but the queue state does not. Trust the

@@ -467,7 +467,7 @@ impl JobState {
 
     /// Returns when the current pause of the deadline began. A hard deadline is never paused.
     pub(super) fn deadline_paused_at(&self) -> Option<Timestamp> {
-        if self.policy.explicit_options().hard_deadline {
+        if self.policy.explicit_options.hard_deadline {
             return None;
         }
         self.waits.paused_at

@@ -121,7 +121,7 @@ fn work() -> impl Strategy<Value = JobState> {
                 lease_ms,
                 quiet_ms: 10_000,
                 review_ms: review * 9_000,
-                explicit_options: None,
+                explicit_options: Default::default(),
             };
             JobState::new(policy, JobPhase::Delayed(at(delay_ms)))
         },

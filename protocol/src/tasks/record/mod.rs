@@ -44,7 +44,6 @@ mod timeline;
 pub mod tool_lease;
 pub mod trigger;
 pub mod unpaid;
-mod unsplit_errors;
 mod view;
 pub mod waits;
 pub mod warnings;

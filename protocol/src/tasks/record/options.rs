@@ -103,11 +103,11 @@ impl QueueRecord {
             quiet_ms: check_range("quiet_ms", quiet_ms, 10_000..=DAY_MS)?
                 .unwrap_or(defaults.quiet_ms),
             review_ms: check_range("review_ms", review_ms, DELAY_MS_RANGE)?.unwrap_or(0),
-            explicit_options: Some(ExplicitOptions {
+            explicit_options: ExplicitOptions {
                 tries: tries_max.is_some(),
                 deadline: deadline_ms.is_some(),
                 hard_deadline: request.has_hard_deadline(),
-            }),
+            },
         };
 
         let (audience, agents, min_reputation) = match request.provider_agent_id {

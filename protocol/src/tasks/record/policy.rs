@@ -33,10 +33,10 @@ pub struct JobPolicy {
     pub quiet_ms: i64,
     /// How long the task's price stays in escrow after the task has completed.
     pub review_ms: i64,
-    /// Which options the client set explicitly. It is `None` in tasks created by older releases.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Which options the client set explicitly.
+    #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "given")]
-    pub explicit_options: Option<ExplicitOptions>,
+    pub explicit_options: ExplicitOptions,
 }
 
 impl Default for JobPolicy {
@@ -48,21 +48,16 @@ impl Default for JobPolicy {
             lease_ms: None,
             quiet_ms: 600_000,
             review_ms: 0,
-            explicit_options: None,
+            explicit_options: ExplicitOptions::default(),
         }
     }
 }
 
 impl JobPolicy {
-    #[must_use]
-    pub fn explicit_options(&self) -> ExplicitOptions {
-        self.explicit_options.unwrap_or_default()
-    }
-
     /// Returns the deadline of a job whose pauses and extensions add up to `paused_ms`.
     #[must_use]
     pub fn deadline_after_pauses(&self, paused_ms: i64) -> Option<Timestamp> {
-        if self.explicit_options().hard_deadline {
+        if self.explicit_options.hard_deadline {
             return self.deadline_at;
         }
         Some(self.deadline_at?.plus_ms(paused_ms))
@@ -75,18 +70,6 @@ impl JobPolicy {
             || self
                 .lease_ms
                 .is_some_and(|lease_ms| lease_ms < LEASE_MS_DEFAULT)
-    }
-
-    /// Fills in the explicit options for a task from an older release, which did not record them.
-    /// Every value that differs from its default counts as explicit.
-    pub(crate) fn infer_explicit_options(&mut self, created_at: Timestamp) {
-        let tries = self.tries_max != Self::default().tries_max;
-        let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
-        self.explicit_options.get_or_insert(ExplicitOptions {
-            tries,
-            deadline,
-            hard_deadline: false,
-        });
     }
 
     /// Returns whether the client sees the task return to `pending` when a worker loses or releases

@@ -20,7 +20,7 @@ use super::cleanup::CleanupOf;
 use super::dispute::TaskDispute;
 use super::last_worker::LastWorker;
 use super::links::TaskLinks;
-use super::policy::{ExplicitOptions, JobPolicy};
+use super::policy::JobPolicy;
 use super::post_chain::PostChain;
 use super::private_error::PrivateError;
 use super::questions::Respondent;
@@ -221,7 +221,7 @@ pub struct QueueRecord {
     /// inherits only the steering messages that the client sent to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<TaskId>,
-    /// Who set the options in the task's input. Earlier releases did not record this.
+    /// Who set the options in the task's input. `None` counts as the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options_by: Option<Respondent>,
     /// Whether this is a turn whose message is visible only to the worker.
@@ -416,7 +416,7 @@ impl QueueRecord {
         let policy = JobPolicy {
             has_named_provider: true,
             deadline_at,
-            explicit_options: Some(ExplicitOptions::default()),
+
             ..JobPolicy::default()
         };
 

@@ -34,21 +34,12 @@ impl SenderSettings {
     /// Applies these settings to a turn that was derived from another turn. The turn keeps its own
     /// tags and budget, except where these settings replace them.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Tasks from older releases do not record who set their options, so the author is inferred
-        // from the token claims. This must happen first, because the claims are overwritten below.
-        let options_by = if turn.has_end_users_options() {
-            Respondent::Client
-        } else {
-            Respondent::Owner
-        };
-
         if let Some(tags) = &self.tags {
             turn.set_tags(turn.backend_tags(), tags);
         }
 
         turn.claims.clone_from(&self.claims);
         if let Some(record) = &mut turn.queue {
-            record.set_options_source(Some(options_by), record.has_forwarded_options);
             record.options.budget = self.budget.clone().or(record.options.budget.take());
         }
     }

@@ -191,12 +191,8 @@ impl Task {
     /// Returns whether an end user set the task's options, and may therefore read and replace them.
     #[must_use]
     pub fn has_end_users_options(&self) -> bool {
-        match self.queue.as_ref().and_then(|record| record.options_by) {
-            Some(author) => author == Respondent::Client,
-            // Older releases did not record who set the options. Assume the end user if the task
-            // has token claims, because only an end user's task has them.
-            None => self.claims.is_some(),
-        }
+        let record = self.queue.as_ref();
+        record.is_some_and(|record| record.options_by == Some(Respondent::Client))
     }
 
     #[must_use]

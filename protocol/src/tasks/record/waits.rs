@@ -249,12 +249,7 @@ impl TaskWaits {
     /// owner may answer.
     #[must_use]
     pub fn involves_staff(&self) -> bool {
-        // Earlier releases did not set `has_asked_owner`, so check the open questions too.
-        self.has_asked_owner
-            || self.asked_provider.is_some()
-            || self
-                .questions()
-                .any(|question| question.to == Some(Respondent::Owner))
+        self.has_asked_owner || self.asked_provider.is_some()
     }
 
     /// Returns whether the task has open questions of its own, and not only copies of its

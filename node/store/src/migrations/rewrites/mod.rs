@@ -8,7 +8,13 @@
 //! No node is running meanwhile, so a rewrite locks nothing. Triggers fire, but SQLite does not
 //! enforce foreign keys.
 
+pub mod answer_times;
+pub mod erasure_indexes;
+pub mod file_holds;
 mod json_object;
+pub mod seller_errors;
+pub mod task_records;
+pub mod team_terms;
 pub mod webhook_expiry;
 
 use futures_util::future::BoxFuture;

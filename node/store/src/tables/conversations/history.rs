@@ -25,7 +25,6 @@ use crate::damage::Damage;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
-use crate::tables::tasks::boundary::split_stored_errors;
 use crate::tables::tasks::columns::{ALL_COLUMNS, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
 use crate::tables::tasks::reads;
@@ -272,9 +271,6 @@ async fn read_turns(
         )
         .await?;
     turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
-
-    let mut tasks: Vec<&mut Task> = turns.iter_mut().map(|turn| &mut turn.task).collect();
-    Box::pin(split_stored_errors(sql, &mut tasks)).await?;
 
     let predecessor_key = |turn: &StoredTurn| {
         let previous = turn

@@ -1,11 +1,10 @@
 //! Erases the remaining rows of agents and users, after their own tasks have been deleted.
 
 use muster_actors::ports::store::erasure::{AccountId, UnsettledFunds};
-use muster_protocol::base::ids::AgentId;
 use muster_protocol::realtime::app::RealtimeApp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
-use super::{ROWS_MAX, former_owners, id_list_parameter, ledger, tasks};
+use super::{ROWS_MAX, former_owners, id_list_parameter, ledger};
 use crate::catalog::{self, ErasureRule};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::realtime::apps;
@@ -140,10 +139,6 @@ pub async fn delete(
     former_owners::record(sql, accounts).await?;
     former_owners::forget(sql, accounts).await?;
 
-    let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
-    // Webhook deliveries that an older release queued are not linked to an account, and need a
-    // separate search.
-    tasks::erase_legacy_deliveries(sql, &ids).await?;
     sql.execute(
         "DELETE FROM agents WHERE id = ANY(?1)",
         &id_list_parameter(accounts),

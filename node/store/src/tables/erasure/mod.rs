@@ -23,7 +23,6 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::Task;
 
-use super::idempotency;
 use super::tasks::retries;
 use crate::sql::{Value, transaction, values};
 use crate::{Backend, SqlStore};
@@ -185,22 +184,6 @@ impl ErasureStore for SqlStore {
                 .await?;
         }
         Ok(finished)
-    }
-
-    /// Indexes the responses that older releases stored for requests with an idempotency key. An
-    /// erasure needs this index to find the responses that mention the erased data.
-    async fn index_responses(&self) -> StoreResult<()> {
-        while self
-            .read(transaction!(|sql| idempotency::has_unindexed(sql).await))
-            .await?
-        {
-            self.write(transaction!(|sql| idempotency::index_legacy_responses(
-                sql, ROWS_MAX
-            )
-            .await))
-                .await?;
-        }
-        Ok(())
     }
 
     async fn begin_erasure(

@@ -23,7 +23,7 @@ use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::selection::creation_time;
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::usage::gaps::UsageGaps;
-use crate::tables::{files, idempotency, json_markers, losses, messages};
+use crate::tables::{files, idempotency, losses, messages};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -326,8 +326,7 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFail
     subjects.extend(handoffs);
     subjects.extend(tasks.iter().map(TaskId::as_bytes));
     idempotency::erase_responses(sql, &subjects, usize::MAX).await?;
-    erase_deliveries(sql, tasks).await?;
-    erase_legacy_deliveries(sql, tasks).await
+    erase_deliveries(sql, tasks).await
 }
 
 /// Deletes the pending webhook deliveries about these tasks, and counts them as lost. A
@@ -360,39 +359,6 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFail
         )
         .await?;
     sql.execute_for_each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked)
-        .await
-        .map(drop)
-}
-
-/// Deletes the webhook deliveries about these ids that a node of an older release has queued. Those
-/// rows have no `subject`, so their data is searched for the ids.
-pub async fn erase_legacy_deliveries(
-    sql: &Sql<'_>,
-
-    ids: &[impl ToString + Sync],
-) -> Result<(), SqlFailure> {
-    let rows: Vec<_> = ids
-        .iter()
-        .map(|id| Vec::from(values![id.to_string()]))
-        .collect();
-
-    let query = format!(
-        "SELECT id, ?1::text, data FROM deliveries WHERE subject IS NULL AND {}",
-        json_markers::preselect("data", "?1")
-    );
-    let read_if_affected = |row: &mut Row<'_>| {
-        let delivery_id: [u8; 16] = row.take()?;
-        let erased_id: String = row.take()?;
-        let is_affected = json_markers::event_refers_to(row.cell()?.bytes(), &erased_id);
-        Ok(is_affected.then_some(delivery_id))
-    };
-    let candidates = sql.query_for_each(&query, &rows, read_if_affected).await?;
-
-    let delivery_ids: Vec<[u8; 16]> = candidates.into_iter().flatten().collect();
-    if delivery_ids.is_empty() {
-        return Ok(());
-    }
-    losses::discard_deliveries(sql, "id = ANY(?1)", &[Value::Ids(delivery_ids)])
         .await
         .map(drop)
 }

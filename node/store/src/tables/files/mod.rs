@@ -11,16 +11,15 @@
 mod attachments;
 pub mod deletion;
 pub mod holds;
-mod older_references;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::store::files::{
     DUE_IMMEDIATELY, DuplicateCriteria, FileAttachment, FileReader, FileSelection, FileStore,
-    FilesToHold, HolderId, MentionsOfSchedule, MentionsOfTask, NewPiece,
+    FilesToHold, HolderId, NewPiece,
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_protocol::base::ids::{AgentId, FileId, ScheduleId, TaskId};
+use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
@@ -354,36 +353,6 @@ impl FileStore for SqlStore {
                 .await?;
         }
         Ok(())
-    }
-
-    async fn has_unheld_references(&self) -> StoreResult<bool> {
-        self.read(transaction!(|sql| older_references::exist(sql).await))
-            .await
-    }
-
-    async fn mark_references_held(&self) -> StoreResult<()> {
-        self.write(transaction!(|sql| older_references::mark_held(sql).await))
-            .await
-    }
-
-    async fn mentions_of_schedules(
-        &self,
-        after: Option<ScheduleId>,
-    ) -> StoreResult<Vec<MentionsOfSchedule>> {
-        self.read(transaction!(|sql| {
-            older_references::of_schedules(sql, after).await
-        }))
-        .await
-    }
-
-    async fn mentions_of_open_tasks(
-        &self,
-        after: Option<TaskId>,
-    ) -> StoreResult<Vec<MentionsOfTask>> {
-        self.read(transaction!(|sql| {
-            older_references::of_open_tasks(sql, after).await
-        }))
-        .await
     }
 
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {

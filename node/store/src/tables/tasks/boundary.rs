@@ -4,11 +4,9 @@
 //!
 //! `protocol/src/tasks/access.rs` has the rest of the access policy.
 
-use std::collections::HashMap;
-
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::record::{Side, Task};
+use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
@@ -29,34 +27,6 @@ pub fn has_foreign_root() -> String {
         side("r"),
         side("tasks")
     )
-}
-
-/// Hides the sellers' tracebacks that an earlier release has stored in these tasks' errors. This runs
-/// no statement unless one of the tasks may have such an error.
-pub async fn split_stored_errors(sql: &Sql<'_>, tasks: &mut [&mut Task]) -> Result<(), SqlFailure> {
-    let mut authors = HashMap::new();
-    for task in tasks.iter() {
-        if let Some(author) = task.author_of_unsplit_error() {
-            authors.insert(task.id, author);
-        }
-    }
-    if authors.is_empty() {
-        return Ok(());
-    }
-
-    let query = "SELECT id, owner FROM agents WHERE id = ANY(?1)";
-    let ids = [Value::ids(authors.values().copied())];
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let owners: Vec<(AgentId, Option<UserId>)> = sql.many(query, &ids, read).await?;
-
-    for (agent, owner) in owners {
-        for task in tasks.iter_mut() {
-            if authors.get(&task.id) == Some(&agent) {
-                task.split_stored_error(Side { agent, owner });
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Locks and reads tasks, which may be open. Like a queue transaction, this locks their roots first.

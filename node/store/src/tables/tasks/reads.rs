@@ -4,9 +4,8 @@
 use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::{Task, TaskStatus, TimelineEntry};
+use muster_protocol::tasks::record::{Task, TimelineEntry};
 
-use super::boundary::split_stored_errors;
 use super::columns::{ALL_COLUMNS, LIST_COLUMNS, WITH_SMALL_INPUT, WITHOUT_INPUT, read_task};
 use crate::sql::pages;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
@@ -18,27 +17,18 @@ use crate::tables::tasks::lists::{
 /// A page ends once its tasks have this many bytes.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Reads the one task that a query selects.
-async fn one_task(sql: &Sql<'_>, query: &str, key: Value<'_>) -> Result<Task, SqlFailure> {
-    let mut task = sql.one(query, &[key], read_task).await?;
-    if task.status == TaskStatus::Failed {
-        Box::pin(split_stored_errors(sql, &mut [&mut task])).await?;
-    }
-    Ok(task)
-}
-
 /// Reads a task, omitting its input if that is large.
 pub async fn with_small_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE id = ?1", *WITH_SMALL_INPUT);
-    one_task(sql, &query, id.into()).await
+    sql.one(&query, &values![id], read_task).await
 }
 
 pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT);
-    one_task(sql, &query, id.into()).await
+    sql.one(&query, &values![id], read_task).await
 }
 
-/// Like [`without_input`], for a task that may have been deleted and whose error is not shown.
+/// Like [`without_input`], for a task that may have been deleted.
 pub async fn find_without_input(sql: &Sql<'_>, id: TaskId) -> Result<Option<Task>, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT);
     sql.optional(&query, &values![id], read_task).await
@@ -70,20 +60,18 @@ pub async fn load_large_tasks(
         bytes += task.input_bytes() + output_bytes;
     }
 
-    let mut tasks: Vec<&mut Task> = page.items.iter_mut().collect();
-    Box::pin(split_stored_errors(sql, &mut tasks)).await?;
     Ok(page)
 }
 
 pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE id = ?1", *ALL_COLUMNS);
-    one_task(sql, &query, id.into()).await
+    sql.one(&query, &values![id], read_task).await
 }
 
 /// Reads the task that was created by the request with this idempotency key.
 pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE request = ?1", *ALL_COLUMNS);
-    one_task(sql, &query, (&request).into()).await
+    sql.one(&query, &values![&request], read_task).await
 }
 
 /// Lists tasks, newest first.

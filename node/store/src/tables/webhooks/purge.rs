@@ -10,49 +10,24 @@ use crate::tables::losses;
 /// Changes up to `rows_max` rows of each kind, and returns the total.
 pub async fn purge(
     sql: &Sql<'_>,
-    now: Timestamp,
     ended_before: Timestamp,
     rows_max: usize,
 ) -> Result<usize, SqlFailure> {
-    let mut changed = settle_expiry_times(sql, now, rows_max).await?;
-    changed += delete_ended(sql, ended_before, rows_max).await?;
+    let mut changed = delete_ended(sql, rows_max).await?;
     changed += give_up_on_paused(sql, ended_before, rows_max).await?;
     Ok(changed)
 }
 
-/// Older releases give a webhook the expiry time of its credential. This removes that time from the
-/// webhooks that still work, and disables those that have expired.
-async fn settle_expiry_times(
-    sql: &Sql<'_>,
-    now: Timestamp,
-    rows_max: usize,
-) -> Result<usize, SqlFailure> {
-    let keep = "UPDATE webhooks SET ends_at = NULL WHERE id IN (SELECT w.id FROM webhooks w
-        WHERE w.ends_at > ?1 LIMIT ?2 FOR NO KEY UPDATE OF w SKIP LOCKED)";
-    let kept = sql.execute(keep, &values![now, rows_max]).await?;
-
-    let disable = "UPDATE webhooks SET disabled_at = ends_at WHERE id IN (SELECT w.id FROM webhooks w
-        WHERE w.ends_at <= ?1 AND w.disabled_at IS NULL LIMIT ?2 FOR NO KEY UPDATE OF w SKIP LOCKED)";
-    let disabled = sql.execute(disable, &values![now, rows_max]).await?;
-    Ok(kept + disabled)
-}
-
 /// Deletes the deliveries of disabled webhooks. Then deletes the webhooks that have no deliveries
-/// left, if they are marked as removed or have expired before `ended_before`.
-async fn delete_ended(
-    sql: &Sql<'_>,
-    ended_before: Timestamp,
-    rows_max: usize,
-) -> Result<usize, SqlFailure> {
+/// left, if they are marked as removed.
+async fn delete_ended(sql: &Sql<'_>, rows_max: usize) -> Result<usize, SqlFailure> {
     let delete_deliveries = "DELETE FROM deliveries WHERE id = ANY(ARRAY(SELECT id FROM deliveries
         WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE disabled_at IS NOT NULL)) LIMIT ?1 FOR UPDATE SKIP LOCKED))";
     let deliveries = sql.execute(delete_deliveries, &values![rows_max]).await?;
 
-    let delete_webhooks = "DELETE FROM webhooks WHERE id IN (SELECT id FROM webhooks w WHERE ends_at < ?1
-        AND NOT EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id) LIMIT ?2 FOR UPDATE SKIP LOCKED)";
-    let webhooks = sql
-        .execute(delete_webhooks, &values![ended_before, rows_max])
-        .await?;
+    let delete_webhooks = "DELETE FROM webhooks WHERE id IN (SELECT id FROM webhooks w WHERE ends_at = 0
+        AND NOT EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id) LIMIT ?1 FOR UPDATE SKIP LOCKED)";
+    let webhooks = sql.execute(delete_webhooks, &values![rows_max]).await?;
     Ok(deliveries + webhooks)
 }
 

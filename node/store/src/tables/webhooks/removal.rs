@@ -3,7 +3,7 @@
 //!
 //! A webhook with a long backlog is therefore only marked as removed, which hides and disables it.
 //! The periodic purge then deletes its deliveries in batches, and finally the webhook. The mark is an
-//! `ends_at` of 0, so a node of an older release treats the webhook as expired.
+//! `ends_at` of 0.
 
 use crate::sql::{Sql, SqlFailure, Value};
 

@@ -43,7 +43,7 @@ impl Job {
         }
 
         if completed_count > previous_count.unwrap_or(0)
-            && !self.state.policy.explicit_options().tries
+            && !self.state.policy.explicit_options.tries
         {
             self.state.failed_attempts.clear();
         }

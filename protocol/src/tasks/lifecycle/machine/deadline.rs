@@ -22,7 +22,7 @@ pub(super) fn check_wait_fits(
     if let Some(needs_ms) = request.needs_ms
         && let Some(remaining_ms) = remaining_ms(state, now)
         && needs_ms > remaining_ms
-        && state.policy.explicit_options().deadline
+        && state.policy.explicit_options.deadline
     {
         let message = "the wait would end after the task's deadline. Shorten the wait, or submit the task with a later deadline";
         return Err(Refusal::field(
@@ -52,7 +52,7 @@ pub(super) fn extend_with_ancestors(
 /// set explicitly is never extended.
 pub(super) fn extend(state: &mut JobState, now: Timestamp, needs_ms: i64) {
     if let Some(remaining_ms) = remaining_ms(state, now)
-        && !state.policy.explicit_options().deadline
+        && !state.policy.explicit_options.deadline
     {
         state.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - remaining_ms).max(0);
     }

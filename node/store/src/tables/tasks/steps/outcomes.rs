@@ -4,7 +4,7 @@
 //! The outcome is not copied into the record when it arrives. A child's result is read from the
 //! child's row. An answer is read from `server_parts`, which stores the items (parts) that the
 //! server adds to a task's output stream, such as questions and answers. This avoids a second
-//! write, and also finds outcomes that a node of an older release stored.
+//! write.
 
 use std::collections::{HashMap, HashSet};
 
@@ -153,8 +153,8 @@ struct AnswerSearch<'a> {
     /// The ids of the answered questions whose answers have not been found yet.
     missing_questions: HashSet<&'a str>,
     /// The answers that the search has read so far, by question id. Each value holds the answer
-    /// part and its time. The time is `None` if a node of an older release stored the answer.
-    found: HashMap<String, (Json, Option<Timestamp>)>,
+    /// part and its time.
+    found: HashMap<String, (Json, Timestamp)>,
     /// All parts with this number or higher have been read.
     lowest_read_part: i64,
     /// The lowest number of a stored part. The provider's own answers have negative numbers.
@@ -204,7 +204,7 @@ impl<'a> AnswerSearch<'a> {
         &mut self,
         sql: &Sql<'_>,
         question_id: &str,
-    ) -> Result<Option<(Json, Option<Timestamp>)>, SqlFailure> {
+    ) -> Result<Option<(Json, Timestamp)>, SqlFailure> {
         #[derive(Deserialize)]
         struct Answer {
             question: String,
@@ -237,7 +237,7 @@ impl<'a> AnswerSearch<'a> {
                     && let Ok(Answer { question }) = part.parse()
                     && self.missing_questions.remove(&*question)
                 {
-                    self.found.insert(question, (part, at));
+                    self.found.insert(question, (part, at.unwrap_or_default()));
                 }
             }
         }
@@ -246,7 +246,10 @@ impl<'a> AnswerSearch<'a> {
             return Ok(Some(answer));
         }
         if self.missing_questions.contains(question_id) {
-            return Ok(self.damaged_part.clone().map(|part| (part, None)));
+            return Ok(self
+                .damaged_part
+                .clone()
+                .map(|part| (part, Timestamp::default())));
         }
         Ok(None)
     }
@@ -325,7 +328,7 @@ pub async fn page_with_outcomes(
         bytes += outcome
             .as_ref()
             .map_or(0, |outcome| outcome.as_bytes().len());
-        outcomes.push((outcome, answered_at.flatten()));
+        outcomes.push((outcome, answered_at));
     }
 
     let records = records
