@@ -464,7 +464,7 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
         // A readiness check reports the present state, so it does not wait for the node.
         CliCommand::Ready { server } => {
             request_and_print_with_client(
-                &server.client_without_waiting()?,
+                &server.client_without_waiting()?.without_version_check(),
                 Method::GET,
                 "/ready",
                 None,

@@ -1,31 +1,32 @@
-//! Sends HTTP/1.1 requests to any server with hyper-util's pooled client, and decides which failed
-//! requests are retried.
+//! Sends HTTP/1.1 requests to any server with `reqwest`.
+
+mod proxy;
+mod tunnel;
 
 use std::collections::HashMap;
-use std::error::Error as _;
-use std::fmt;
+use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, iter};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::{HOST, HeaderValue, UPGRADE};
-use http::{Extensions, Request, Response, Uri};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper_util::client::legacy::connect::capture_connection;
-use hyper_util::client::legacy::{Client, Error};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http::header::UPGRADE;
+use http::{Request, Response, Uri};
 use parking_lot::Mutex;
-use rustls::RootCertStore;
+use reqwest::{Body, Client, redirect, retry};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::{Handle, Id};
-use tokio::time::Instant;
 
-use crate::dialer::{Body, Dialer, OpenedAt};
-use crate::proxy::is_tls;
+use self::proxy::Proxy;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_WITHIN: Duration = Duration::from_secs(30);
+/// The interval between TCP keepalive probes. A healthy server may send nothing for a long time, so
+/// only these probes can detect that its machine is gone.
+const PROBE_EVERY: Duration = Duration::from_secs(10);
 /// How long an idle connection stays in the pool. Common servers (Node, uvicorn and llama.cpp)
 /// close an idle connection after 5 s, so the pool drops it sooner. Otherwise a POST could be sent
 /// just as the server closes the connection. That POST would fail, and could not safely be retried.
@@ -35,7 +36,7 @@ const IDLE_CONNECTIONS_MAX: usize = 64;
 /// program that starts a new runtime for each call.
 const RUNTIMES_MAX: usize = 64;
 
-pub type ResponseBody = Incoming;
+pub type ResponseBody = Body;
 
 #[must_use]
 pub fn is_http(uri: &Uri) -> bool {
@@ -45,28 +46,44 @@ pub fn is_http(uri: &Uri) -> bool {
 /// Formats an error together with its sources. hyper's own message is often only "connection
 /// error".
 #[must_use]
-pub fn with_causes(error: &dyn std::error::Error) -> String {
+pub fn with_causes(error: &dyn Error) -> String {
     error.source().map_or_else(
         || error.to_string(),
         |cause| format!("{error}: {}", with_causes(cause)),
     )
 }
 
+/// The system's certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+pub(crate) fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
 /// A pooled HTTP client. Clones share their connections.
 #[derive(Clone)]
 pub struct Connector {
-    dialer: Dialer,
+    roots: Arc<RootCertStore>,
+    /// The error describes a malformed proxy variable, and fails each request.
+    proxy: Result<Option<Arc<Proxy>>, String>,
+    /// The number of times to retry a refused connection.
+    retries: u32,
+    connect_within: Duration,
     /// Each Tokio runtime has its own pool, because a connection makes progress only on the runtime
     /// that opened it. With a shared pool, a handler that blocks one runtime would also stall
     /// requests from other runtimes.
-    clients: Arc<Mutex<HashMap<Id, Client<Dialer, Body>>>>,
+    clients: Arc<Mutex<HashMap<Id, Client>>>,
 }
 
 impl Connector {
+    /// Creates a connector that uses no proxy.
     #[must_use]
     pub fn new(roots: RootCertStore) -> Self {
         Self {
-            dialer: Dialer::new(roots),
+            roots: Arc::new(roots),
+            proxy: Ok(None),
+            retries: 0,
+            connect_within: CONNECT_WITHIN,
             clients: Arc::default(),
         }
     }
@@ -75,151 +92,155 @@ impl Connector {
     /// starting.
     #[must_use]
     pub fn waiting(self) -> Self {
-        self.reconfigured(|dialer| dialer.retries = RETRIES_WHILE_STARTING)
+        Self {
+            retries: RETRIES_WHILE_STARTING,
+            ..self
+        }
     }
 
-    /// Sets whether to use the proxy from the environment variables. The default is false.
+    /// Returns a connector that uses the proxy which the environment variables name for `server`.
     #[must_use]
-    pub fn using_proxy(self, uses_proxy: bool) -> Self {
-        self.reconfigured(|dialer| dialer.uses_proxy = uses_proxy)
+    pub fn with_proxy_for(self, server: &Uri) -> Self {
+        let proxy = Proxy::from_environment(server).map(|proxy| proxy.map(Arc::new));
+        // A caller supplies no certificates for an unencrypted server, but its proxy may need them.
+        let needs_roots =
+            self.roots.is_empty() && matches!(&proxy, Ok(Some(proxy)) if proxy.is_tls());
+        Self {
+            roots: if needs_roots {
+                Arc::new(system_roots())
+            } else {
+                self.roots
+            },
+            proxy,
+            clients: Arc::default(),
+            ..self
+        }
+    }
+
+    pub(crate) fn without_proxy(self) -> Self {
+        Self {
+            proxy: Ok(None),
+            clients: Arc::default(),
+            ..self
+        }
     }
 
     pub(crate) fn connecting_within(self, connect_within: Duration) -> Self {
-        self.reconfigured(|dialer| dialer.connect_within = connect_within)
+        Self {
+            connect_within,
+            clients: Arc::default(),
+            ..self
+        }
     }
 
-    /// Returns a connector with a changed dialer. It starts with empty pools, because the existing
-    /// pools keep a copy of the old dialer.
-    fn reconfigured(mut self, change: impl FnOnce(&mut Dialer)) -> Self {
-        change(&mut self.dialer);
-        Self {
-            dialer: self.dialer,
-            clients: Arc::default(),
+    /// Fails if a proxy variable is malformed.
+    pub(crate) fn proxy(&self) -> io::Result<Option<&Proxy>> {
+        match &self.proxy {
+            Ok(proxy) => Ok(proxy.as_deref()),
+            Err(message) => Err(connect_failure(ErrorKind::InvalidInput, message)),
         }
     }
 
     /// Returns " through the proxy HOST:PORT" for use in an error message, or an empty string if no
     /// proxy is used.
     #[must_use]
-    pub fn route(&self, target: &Uri) -> String {
-        let Ok(Some(proxy)) = self.dialer.proxy(target) else {
-            return String::new();
-        };
-        proxy
-            .uri
-            .authority()
-            .map(|address| format!(" through the proxy {address}"))
-            .unwrap_or_default()
+    pub fn route(&self) -> String {
+        match &self.proxy {
+            Ok(Some(proxy)) => format!(" through the proxy {}", proxy.address()),
+            _ => String::new(),
+        }
+    }
+
+    /// Makes later requests use new connections. Requests in progress are not affected.
+    pub fn discard_connections(&self) {
+        self.clients.lock().clear();
     }
 
     /// Sends a request with an absolute URI. Dropping the response before its end closes the
     /// connection.
-    pub fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Incoming>>> {
+    pub fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Body>>> {
         Box::pin(async move {
-            let (head, content) = request.into_parts();
-            let body = || {
-                Full::new(content.clone())
-                    .map_err(|never| match never {})
-                    .boxed_unsync()
-            };
-            self.exchange(Request::from_parts(head, ()), &body).await
+            for _ in 0..self.retries {
+                match self.send_once(request.clone().map(Body::from)).await {
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
+                    sent => return sent,
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            self.send_once(request.map(Body::from)).await
         })
     }
 
-    /// Like [`Self::send`], with a streamed body. `body` is called again if the request is
-    /// repeated.
-    pub(crate) fn send_body<'a>(
-        &'a self,
-        request: Request<()>,
-        body: &'a (dyn Fn() -> Body + Sync),
-    ) -> BoxFuture<'a, io::Result<Response<Incoming>>> {
-        Box::pin(self.exchange(request, body))
-    }
-
-    async fn exchange(
-        &self,
-        mut request: Request<()>,
-        body: &(dyn Fn() -> Body + Sync),
-    ) -> io::Result<Response<Incoming>> {
-        // Set the `Host` header here, so that it keeps an explicit default port such as `:80`.
-        // hyper-util would omit that port.
-        let authority = request.uri().authority().ok_or(ErrorKind::InvalidInput)?;
-        let host = HeaderValue::from_str(authority.as_str()).map_err(io::Error::other)?;
-        request.headers_mut().entry(HOST).or_insert(host);
-        if request.headers().contains_key(UPGRADE) {
-            let unshared = self
-                .clone()
-                .reconfigured(|dialer| dialer.always_tunnels = true);
-            return unshared
-                .send_once(request.map(|()| body()))
-                .await
-                .map_err(to_io_error);
-        }
-
-        // Add the proxy's credentials only to plain HTTP requests. A TLS request passes through the
-        // proxy unchanged, so the target server would see them.
-        if !is_tls(request.uri())
-            && let Some(proxy) = self.dialer.proxy(request.uri())?
-        {
-            proxy.authorize(request.headers_mut());
-        }
-
-        let started = Instant::now();
-        match self.send_once(request.clone().map(|()| body())).await {
-            // A read-only request has failed on a reused connection, so it is safe to retry.
-            // hyper-util itself retries only if no part of the request was written. Drop the pool
-            // before retrying, because the server may have closed the other idle connections as
-            // well.
-            Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
-                self.clients.lock().remove(&Handle::current().id());
-                self.send_once(request.map(|()| body()))
-                    .await
-                    .map_err(to_io_error)
+    /// Like [`Self::send`], but the body can be a stream, and a refused connection is not retried.
+    pub(crate) async fn send_once(&self, request: Request<Body>) -> io::Result<Response<Body>> {
+        let is_upgrade = request.headers().contains_key(UPGRADE);
+        let client = match self.proxy()? {
+            Some(proxy) if is_upgrade && request.uri().scheme_str() == Some("http") => {
+                let sending = tunnel::send(proxy, self.tls_config()?, request);
+                return Box::pin(sending).await.map_err(|error| describe(&*error));
             }
-            sent => sent.map_err(to_io_error),
-        }
+            // A WebSocket keeps its connection, so it does not take one from the pool.
+            _ if is_upgrade => self.new_client()?,
+            _ => self.pooled_client()?,
+        };
+
+        let request = request.try_into().map_err(to_io_error)?;
+        let response = client.execute(request).await.map_err(to_io_error)?;
+        Ok(response.into())
     }
 
-    async fn send_once(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Error> {
-        let connection = capture_connection(&mut request);
-        let response = self.client().request(request).await?;
-        // Do not reuse the connection after an error response, because many servers then close it
-        // without notice.
-        if !response.status().is_success()
-            && let Some(connected) = &*connection.connection_metadata()
-        {
-            connected.poison();
-        }
-        Ok(response)
-    }
-
-    fn client(&self) -> Client<Dialer, Body> {
+    fn pooled_client(&self) -> io::Result<Client> {
+        let runtime = Handle::current().id();
         let mut clients = self.clients.lock();
-        if clients.len() > RUNTIMES_MAX {
+        if let Some(client) = clients.get(&runtime) {
+            return Ok(client.clone());
+        }
+
+        if clients.len() >= RUNTIMES_MAX {
             clients.clear();
         }
-
-        let client = clients.entry(Handle::current().id()).or_insert_with(|| {
-            Client::builder(TokioExecutor::new())
-                .pool_timer(TokioTimer::new())
-                .pool_idle_timeout(IDLE_MAX)
-                .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
-                .build(self.dialer.clone())
-        });
-        client.clone()
+        let client = self.new_client()?;
+        clients.insert(runtime, client.clone());
+        Ok(client)
     }
-}
 
-/// Whether the connection on which a request failed is older than `instant`.
-fn was_opened_before(error: &Error, instant: Instant) -> bool {
-    let Some(connected) = error.connect_info() else {
-        return false;
-    };
-    let mut extras = Extensions::new();
-    connected.get_extras(&mut extras);
-    extras
-        .get::<OpenedAt>()
-        .is_some_and(|opened| opened.0 < instant)
+    fn new_client(&self) -> io::Result<Client> {
+        let mut builder = Client::builder()
+            .tls_backend_preconfigured(self.tls_config()?)
+            .http1_only()
+            // A redirect could take a credential, or the user's data, to another server.
+            .redirect(redirect::Policy::none())
+            .retry(retry::never())
+            .connect_timeout(self.connect_within)
+            .tcp_nodelay(true)
+            .tcp_keepalive(PROBE_EVERY)
+            .tcp_keepalive_interval(PROBE_EVERY)
+            .pool_idle_timeout(IDLE_MAX)
+            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .no_proxy();
+
+        // By default, `reqwest` cuts off a busy server that reads nothing for 30 s.
+        #[cfg(target_os = "linux")]
+        {
+            builder = builder.tcp_user_timeout(None);
+        }
+        if let Some(proxy) = self.proxy()? {
+            builder = builder.proxy(proxy.for_client.clone());
+        }
+        builder.build().map_err(to_io_error)
+    }
+
+    fn tls_config(&self) -> io::Result<ClientConfig> {
+        // Choose the crypto provider explicitly, because rustls panics if a program links two
+        // providers and sets no default.
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?;
+        Ok(builder
+            .with_root_certificates(self.roots.clone())
+            .with_no_client_auth())
+    }
 }
 
 /// The inner error of a request for which no connection could be opened.
@@ -232,27 +253,38 @@ impl fmt::Display for ConnectFailure {
     }
 }
 
-impl std::error::Error for ConnectFailure {}
+impl Error for ConnectFailure {}
+
+fn connect_failure(kind: ErrorKind, why: impl fmt::Display) -> io::Error {
+    io::Error::new(kind, ConnectFailure(why.to_string()))
+}
 
 /// Returns whether a request has failed before any part of it was sent.
 pub(crate) fn is_connect_failure(error: &io::Error) -> bool {
     matches!(error.get_ref(), Some(inner) if inner.is::<ConnectFailure>())
 }
 
-/// Converts the error to its cause, which omits hyper-util's unhelpful prefix, such as "client
-/// error (Connect)".
-fn to_io_error(error: Error) -> io::Error {
-    let cause = error.source().unwrap_or(&error);
+fn to_io_error(error: reqwest::Error) -> io::Error {
+    let error = error.without_url();
+    if !error.is_connect() {
+        return describe(&error);
+    }
+    if error.is_timeout() {
+        return connect_failure(ErrorKind::TimedOut, "connecting timed out");
+    }
+    let cause = describe(&error);
+    connect_failure(cause.kind(), cause)
+}
+
+/// Reduces an error to its first cause. The other errors in the chain only name the layers of the
+/// HTTP client, as in "client error (Connect)".
+fn describe(error: &(dyn Error + 'static)) -> io::Error {
+    let chain = iter::successors(Some(error), |error| (*error).source());
+    let cause = chain.last().unwrap_or(error);
     let kind = cause
         .downcast_ref()
         .map_or(ErrorKind::Other, io::Error::kind);
-    let message = with_causes(cause);
-
-    if error.is_connect() {
-        io::Error::new(kind, ConnectFailure(message))
-    } else {
-        io::Error::new(kind, message)
-    }
+    io::Error::new(kind, cause.to_string())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! clients use it through `client::transport::api`, which retries requests.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,23 +12,26 @@ use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use reqwest::Body;
 use rustls::RootCertStore;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::connector::{Connector, is_http, with_causes};
-use crate::dialer::system_roots;
+use crate::connector::{Connector, is_http, system_roots, with_causes};
 use crate::error::{Error, ErrorDetails};
 use crate::json::{into_record, objects_or_default, or_default, view};
 use crate::key::KeyFn;
 use crate::limits::MIB;
-use crate::proxy;
 use crate::settings::base_url;
 use crate::sse::Events;
+use crate::version_check::{
+    CheckFailure, LIBRARY_TOO_OLD, SERVER_TOO_OLD, VERSION, VERSION_HEADER, VERSION_PATH,
+    VersionCheck, no_route_message,
+};
 
 /// How long to wait for a response's headers. The body then gets the same amount of time again. A
 /// node responds within this limit even while its store is down.
@@ -39,12 +43,16 @@ pub const NOT_MUSTER: &str = "the response did not come from Muster's API";
 pub enum RequestError {
     /// The URL cannot be used.
     Address(String),
+    /// A name or an id in the path is `.` or `..`.
+    DotSegment,
     /// The token cannot be sent in a header.
     Token,
     /// The server cannot be reached, or it closed the connection.
     Unreachable { url: String, why: String },
     /// The server rejected the request with this `message`.
     Refused { status: u16, message: String },
+    /// The versions of the server and of this program do not match. `code` says which is too old.
+    Incompatible { code: &'static str, message: String },
 }
 
 impl RequestError {
@@ -66,9 +74,11 @@ impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(url) => write!(f, "{url} is not an http:// or https:// address"),
+            Self::DotSegment => f.write_str("\".\" and \"..\" cannot be used as a name or an id"),
             Self::Token => f.write_str("the token contains invalid characters; copy it again"),
             Self::Unreachable { url, why } => write!(f, "{url}: {why}"),
             Self::Refused { status, message } => write!(f, "{status}: {message}"),
+            Self::Incompatible { message, .. } => f.write_str(message),
         }
     }
 }
@@ -85,6 +95,8 @@ pub struct HttpClient {
     /// The function from which [`Self::with_current_key`] gets the token.
     pub(crate) key_fn: Option<KeyFn>,
     pub(crate) connector: Connector,
+    /// `None` if this client talks to a server of any version.
+    version_check: Option<Arc<VersionCheck>>,
 }
 
 impl HttpClient {
@@ -92,11 +104,18 @@ impl HttpClient {
     /// request fails.
     #[must_use]
     pub fn new(url: &str, token: Option<String>, roots: RootCertStore) -> Self {
+        let url = base_url(url);
+        let mut connector = Connector::new(roots);
+        if let Ok(server) = url.parse() {
+            connector = connector.with_proxy_for(&server);
+        }
+
         Self {
-            url: base_url(url),
+            url,
             token,
             key_fn: None,
-            connector: Connector::new(roots).using_proxy(true),
+            connector,
+            version_check: Some(Arc::default()),
         }
     }
 
@@ -139,14 +158,9 @@ impl HttpClient {
             .trim_end_matches('/')
             .trim_end_matches("/socket/host");
 
-        let url = format!("{scheme}://{authority}{path}");
-        proxy::from_environment(&url.parse::<Uri>()?)?;
-        Ok(Self {
-            url,
-            token: None,
-            key_fn: None,
-            connector: Connector::new(roots).using_proxy(true),
-        })
+        let client = Self::new(&format!("{scheme}://{authority}{path}"), None, roots);
+        client.connector.proxy()?;
+        Ok(client)
     }
 
     #[must_use]
@@ -157,15 +171,6 @@ impl HttpClient {
     /// The URL's host and port.
     pub(crate) fn authority(&self) -> &str {
         self.url.split('/').nth(2).unwrap_or_default()
-    }
-
-    /// Returns " through the proxy HOST:PORT" for use in an error message, or an empty string if no
-    /// proxy is used.
-    pub(crate) fn route(&self) -> String {
-        self.url
-            .parse::<Uri>()
-            .map(|url| self.connector.route(&url))
-            .unwrap_or_default()
     }
 
     /// Returns a client that retries refused connections, for a server that may still be starting.
@@ -182,7 +187,17 @@ impl HttpClient {
     #[must_use]
     pub fn without_proxy(self) -> Self {
         Self {
-            connector: self.connector.using_proxy(false),
+            connector: self.connector.without_proxy(),
+            ..self
+        }
+    }
+
+    /// Returns a client that neither checks the server's version nor states its own. Use it for
+    /// probes, which must work with any node.
+    #[must_use]
+    pub fn without_version_check(self) -> Self {
+        Self {
+            version_check: None,
             ..self
         }
     }
@@ -296,19 +311,49 @@ impl HttpClient {
         path: &str,
         headers: &[(&str, &str)],
         body: Bytes,
+    ) -> Result<Request<Bytes>, Error> {
+        let request = self.authorized_request(method, path, headers, body);
+        request.map_err(|error| match error {
+            RequestError::DotSegment => Error::coded("invalid_payload", error.to_string()),
+            error => error.into(),
+        })
+    }
+
+    fn authorized_request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Request<Bytes>> {
+        let mut request = self.anonymous_request(method, path, headers, body)?;
+        if let Some(token) = &self.token {
+            request.headers_mut().insert(AUTHORIZATION, bearer(token)?);
+        }
+        Ok(request)
+    }
+
+    fn anonymous_request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
     ) -> Result<Request<Bytes>> {
         let url = format!("{}{path}", self.url);
+        if has_dot_segment(path) {
+            return Err(RequestError::DotSegment);
+        }
+
         let mut request = Request::builder()
             .method(method)
             .uri(&url)
-            .header(CONTENT_TYPE, "application/json");
-
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        if self.version_check.is_some() {
+            request = request.header(VERSION_HEADER, HeaderValue::from_static(VERSION));
+        }
         for (name, value) in headers {
             request = request.header(*name, *value);
-        }
-
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, bearer(token)?);
         }
 
         request
@@ -318,55 +363,86 @@ impl HttpClient {
             .ok_or(RequestError::Address(url))
     }
 
+    /// Call this before sending a request. It asks the server only until a check has passed.
+    pub(crate) async fn check_version(&self) -> Result<(), CheckFailure> {
+        let check = match &self.version_check {
+            Some(check) if !check.has_passed() => check,
+            _ => return Ok(()),
+        };
+        let request = self
+            .anonymous_request(Method::GET, VERSION_PATH, &[], Bytes::new())
+            .map_err(|error| CheckFailure::Unreachable(error.to_string()))?;
+        check.run(&self.connector, request).await
+    }
+
     async fn open(
         &self,
         method: Method,
         path: &str,
         headers: &[(&str, &str)],
         body: Bytes,
-    ) -> Result<Response<Incoming>> {
-        let sending = self
-            .connector
-            .send(self.request(method, path, headers, body)?);
-        let response = timeout(TIMEOUT, sending)
+    ) -> Result<Response<Body>> {
+        let request = self.authorized_request(method, path, headers, body)?;
+        let checked = self.check_version().await;
+        checked.map_err(|failure| self.check_error(failure))?;
+
+        let response = timeout(TIMEOUT, self.connector.send(request))
             .await
             .map_err(|_| self.unreachable(&"timed out"))?;
-        let response = response.map_err(|error| self.unreachable(&error))?;
-        let content_type = response
-            .headers()
-            .get(CONTENT_TYPE)
-            .map(HeaderValue::as_bytes)
-            .unwrap_or_default();
-
-        // Muster's error responses are always JSON. If a proxy is in use, an error in another
-        // format probably comes from the proxy, so report Muster as unreachable.
-        let is_foreign_error =
-            response.status().as_u16() >= 400 && !content_type.starts_with(b"application/json");
-        if is_foreign_error && !self.route().is_empty() {
-            return Err(self.unreachable(&format!("HTTP {}", response.status())));
-        }
-        Ok(response)
+        response.map_err(|error| self.unreachable(&error))
     }
 
-    async fn collect(&self, response: Response<Incoming>) -> Result<(u16, Bytes)> {
+    fn check_error(&self, failure: CheckFailure) -> RequestError {
+        match failure {
+            CheckFailure::Unreachable(why) => self.unreachable(&why),
+            CheckFailure::NoRoute => RequestError::Incompatible {
+                code: SERVER_TOO_OLD,
+                message: no_route_message(&self.url),
+            },
+            CheckFailure::Rejected { status, body } => self
+                .proxy_error(status, &body)
+                .unwrap_or_else(|| refusal(status, &body)),
+        }
+    }
+
+    /// Muster's error responses are always JSON. If a proxy is in use, an error in another format
+    /// probably comes from the proxy, so Muster is reported as unreachable.
+    fn proxy_error(&self, status: u16, body: &[u8]) -> Option<RequestError> {
+        let is_from_proxy = status >= 400
+            && !self.connector.route().is_empty()
+            && serde_json::from_slice::<IgnoredAny>(body).is_err();
+        is_from_proxy.then(|| self.unreachable(&format!("HTTP {status}")))
+    }
+
+    async fn collect(&self, response: Response<Body>) -> Result<(u16, Bytes)> {
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
         let body = timeout(TIMEOUT, body)
             .await
             .map_err(|_| self.unreachable(&"timed out"))?;
-        Ok((
-            status,
-            body.map_err(|error| self.unreachable(&with_causes(&*error)))?
-                .to_bytes(),
-        ))
+        let body = body.map_err(|error| self.unreachable(&with_causes(&*error)))?;
+        let body = body.to_bytes();
+        match self.proxy_error(status, &body) {
+            Some(error) => Err(error),
+            None => Ok((status, body)),
+        }
     }
 
     fn unreachable(&self, why: &dyn fmt::Display) -> RequestError {
         RequestError::Unreachable {
             url: self.url.clone(),
-            why: format!("{why}{}", self.route()),
+            why: format!("{why}{}", self.connector.route()),
         }
     }
+}
+
+/// `reqwest` resolves the segments `.` and `..` even if they are percent-encoded, so a request for
+/// such a name would reach another resource.
+fn has_dot_segment(path: &str) -> bool {
+    let route = path.split('?').next().unwrap_or_default();
+    route
+        .split('/')
+        .any(|segment| matches!(segment, "." | ".." | "%2E" | "%2E%2E"))
 }
 
 fn bearer(token: &str) -> Result<HeaderValue> {
@@ -426,6 +502,12 @@ fn refusal(status: u16, bytes: &[u8]) -> RequestError {
             message: NOT_MUSTER.into(),
         };
     };
+
+    let mut codes = [SERVER_TOO_OLD, LIBRARY_TOO_OLD].into_iter();
+    if let Some(code) = codes.find(|code| code.eq_ignore_ascii_case(&problem.code)) {
+        let message = problem.message.clone();
+        return RequestError::Incompatible { code, message };
+    }
 
     let mut message = problem.code.clone();
     if let Some(field) = problem.field.as_ref().filter(|field| !field.is_empty()) {

@@ -70,7 +70,6 @@ extern crate serde_json_plain as serde_json;
 mod amount;
 mod charset;
 pub mod client;
-mod dialer;
 mod error;
 mod hosted;
 mod json;
@@ -79,7 +78,6 @@ mod legacy_lists;
 mod limits;
 mod logging;
 mod parts;
-mod proxy;
 mod shortened_lists;
 mod signals;
 mod socket;
@@ -88,6 +86,7 @@ mod time;
 #[cfg(feature = "opentelemetry")]
 mod trace;
 mod typed_values;
+mod version_check;
 pub mod worker;
 
 // These modules are public only so that the `muster` program can use them.

@@ -15,6 +15,8 @@ type Io = TokioIo<Upgraded>;
 pub enum SocketEnd {
     /// The server rejected the credential, so connecting again would not help.
     Refused(Error),
+    /// The server or this library is too old for the other, so connecting again would not help.
+    Incompatible(Error),
     /// The session cannot be resumed.
     Lost(Error),
     /// Muster sent a close frame.
@@ -60,6 +62,9 @@ async fn open_once(
         ))),
         RequestError::Refused { status, .. } => {
             SocketEnd::Cut(WebSocketError::InvalidStatusCode(status).into())
+        }
+        RequestError::Incompatible { code, message } => {
+            SocketEnd::Incompatible(Error::coded(code, message))
         }
         RequestError::Unreachable { why, .. } => SocketEnd::Cut(Error::new(why)),
         error => SocketEnd::Cut(error.into()),

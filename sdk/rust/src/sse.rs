@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use reqwest::Body;
 use serde_json::Value;
 
 /// A node sends a comment every 15 s, so a connection that is silent for this long is dead.
@@ -21,7 +21,7 @@ pub struct Event {
 }
 
 pub struct Events {
-    body: Incoming,
+    body: Body,
     buffer: BytesMut,
 }
 
@@ -32,7 +32,7 @@ impl Events {
     }
 
     #[must_use]
-    pub fn are_in(response: &http::Response<Incoming>) -> bool {
+    pub fn are_in(response: &http::Response<Body>) -> bool {
         response
             .headers()
             .get("content-type")
@@ -40,7 +40,7 @@ impl Events {
     }
 
     #[must_use]
-    pub fn new(body: Incoming) -> Self {
+    pub fn new(body: Body) -> Self {
         Self {
             body,
             buffer: BytesMut::new(),

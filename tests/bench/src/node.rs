@@ -96,11 +96,13 @@ impl Node {
             .build()
             .unwrap();
 
+        // The node can be any build that this one is compared with.
         let operator = HttpClient::new(
             &format!("http://{address}"),
             Some(OPERATOR.into()),
             RootCertStore::empty(),
-        );
+        )
+        .without_version_check();
         Self {
             process,
             runtime,

@@ -4,7 +4,9 @@ use muster_agents::http_client::{NOT_MUSTER, RequestError};
 
 pub fn advice_for_error(error: &RequestError) -> Option<&'static str> {
     Some(match error {
-        RequestError::Token => return None,
+        RequestError::Token | RequestError::DotSegment | RequestError::Incompatible { .. } => {
+            return None;
+        }
         RequestError::Address(_) => {
             "Set --url or MUSTER_URL to a URL such as http://127.0.0.1:4000. If the command \
              includes an id, check the id for invalid characters."
@@ -34,7 +36,7 @@ pub fn advice_for_error(error: &RequestError) -> Option<&'static str> {
                 "Check the id: `muster agents`, `muster tasks`, `muster keys` and `muster user list` show what this token can see."
             }
             ..=399 | 401 | 404 | 405 => {
-                "Check that --url or MUSTER_URL is the address of a Muster node of this version, without a path."
+                "Check that --url or MUSTER_URL is the address of a Muster node, without a path."
             }
             409 => {
                 "Check the current state with `muster tasks` or `muster agents`. Add --help to see what \

@@ -1,10 +1,11 @@
-//! Checks which connections are reused and which requests are repeated.
+//! Checks which connections are reused, and how requests fail.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::Method;
+use http_body_util::BodyExt;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
 
@@ -66,15 +67,19 @@ async fn ask(connector: &Connector, method: Method, uri: &Uri) -> io::Result<Byt
 }
 
 #[tokio::test]
-async fn when_a_reused_connection_closes_a_get_is_repeated_and_a_post_is_not() {
+async fn a_request_is_not_repeated_when_its_connection_closes() {
     let (uri, requests) = hanging_up().await;
-    let connector = Connector::new(RootCertStore::empty());
-    assert_eq!(ask(&connector, Method::GET, &uri).await.unwrap(), "1");
-    assert_eq!(ask(&connector, Method::GET, &uri).await.unwrap(), "2");
-    assert_eq!(requests.load(Ordering::Relaxed), 3);
-    assert!(ask(&connector, Method::POST, &uri).await.is_err());
-    assert_eq!(requests.load(Ordering::Relaxed), 4);
-    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "3");
+    let connector = Connector::new(RootCertStore::empty()).waiting();
+    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
+
+    let error = ask(&connector, Method::POST, &uri).await.unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "connection closed before message completed"
+    );
+    assert!(!is_connect_failure(&error));
+    assert_eq!(requests.load(Ordering::Relaxed), 2);
+    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "2");
 }
 
 /// Starts a server that keeps every connection open, and responds with this status and the
@@ -87,7 +92,9 @@ async fn answering(status: u16) -> Uri {
     tokio::spawn(async move {
         for number in 1..=9 {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
-            let response = format!("HTTP/1.1 {status} Any\r\ncontent-length: 1\r\n\r\n{number}");
+            let response = format!(
+                "HTTP/1.1 {status} Any\r\nlocation: /moved\r\ncontent-length: 1\r\n\r\n{number}"
+            );
             tokio::spawn(async move {
                 while let Ok(Some(line)) = lines.next_line().await {
                     if line.is_empty() {
@@ -105,16 +112,21 @@ async fn answering(status: u16) -> Uri {
 }
 
 #[tokio::test]
-async fn a_connection_is_reused_only_after_a_success() {
-    for (status, second_connection) in [(200, "1"), (500, "2")] {
-        let uri = answering(status).await;
-        let connector = Connector::new(RootCertStore::empty());
-        assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
-        assert_eq!(
-            ask(&connector, Method::POST, &uri).await.unwrap(),
-            second_connection
-        );
-    }
+async fn a_connection_is_reused_until_it_is_discarded() {
+    let uri = answering(200).await;
+    let connector = Connector::new(RootCertStore::empty());
+    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
+    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
+    connector.discard_connections();
+    assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "2");
+}
+
+#[tokio::test]
+async fn a_redirect_is_not_followed() {
+    let request = Request::get(answering(307).await).body(Bytes::new());
+    let connector = Connector::new(RootCertStore::empty());
+    let response = connector.send(request.unwrap()).await.unwrap();
+    assert_eq!(response.status(), 307);
 }
 
 #[tokio::test]
@@ -135,28 +147,17 @@ async fn runtimes_do_not_share_connections() {
 }
 
 #[tokio::test]
-async fn a_get_that_fails_on_a_new_connection_is_not_repeated() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let uri = format!("http://{}/", listener.local_addr().unwrap())
-        .parse()
-        .unwrap();
-    tokio::spawn(async move {
-        let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
-        // A repeated request would fail with "Connection refused".
-        drop(listener);
-        while lines
-            .next_line()
-            .await
-            .unwrap()
-            .is_some_and(|line| !line.is_empty())
-        {}
-    });
+async fn a_refused_connection_is_reported_without_the_url() {
+    // The socket reserves a port, but does not listen on it.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let uri = format!("http://{}/?key=secret", socket.local_addr().unwrap());
 
-    let error = ask(&Connector::new(RootCertStore::empty()), Method::GET, &uri)
+    let connector = Connector::new(RootCertStore::empty());
+    let error = ask(&connector, Method::GET, &uri.parse().unwrap())
         .await
         .unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "connection closed before message completed"
-    );
+    assert!(is_connect_failure(&error));
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    assert!(!error.to_string().contains("secret"), "{error}");
 }

@@ -86,9 +86,9 @@ pub struct IncomingFrame {
     pub resumed: bool,
     /// The number of frames that Muster has received in this session.
     pub got: u64,
-    pub frame_bytes_max: Option<usize>,
-    pub message_bytes_max: Option<usize>,
-    pub database_bytes_max: Option<usize>,
+    pub frame_bytes_max: usize,
+    pub message_bytes_max: usize,
+    pub database_bytes_max: usize,
     pub warnings: Vec<String>,
 
     // The fields of `start`, `connections`, `pages` and `stop`.

@@ -32,22 +32,16 @@ pub struct ServerLimits {
 }
 
 impl ServerLimits {
-    /// Reads the limits from a `welcome` frame. An older server does not report every limit. A
-    /// missing limit gets the default value, which is the value that older servers enforce.
     pub fn from_welcome(welcome: &IncomingFrame) -> Self {
-        let defaults = Self::default();
         Self {
-            frame_bytes_max: welcome.frame_bytes_max.unwrap_or(defaults.frame_bytes_max),
-            message_bytes_max: welcome
-                .message_bytes_max
-                .unwrap_or(defaults.message_bytes_max),
-            database_bytes_max: welcome
-                .database_bytes_max
-                .unwrap_or(defaults.database_bytes_max),
+            frame_bytes_max: welcome.frame_bytes_max,
+            message_bytes_max: welcome.message_bytes_max,
+            database_bytes_max: welcome.database_bytes_max,
         }
     }
 }
 
+/// These limits apply until the server has reported its own.
 impl Default for ServerLimits {
     fn default() -> Self {
         Self {

@@ -84,7 +84,9 @@ impl SessionRunner {
             // after a failed connection attempt, so that requests do not pile up during an outage.
             self.agents.renew_link();
             let error = match ended {
-                Err(SocketEnd::Refused(error)) => return Err(error),
+                Err(SocketEnd::Refused(error) | SocketEnd::Incompatible(error)) => {
+                    return Err(error);
+                }
                 _ if self.drain.is_cancelled() => return Ok(()),
                 Ok(socket) => {
                     opened = Some(socket);
@@ -262,7 +264,10 @@ impl Session<'_> {
                 SocketEnd::Closed(1000, _) if self.runner.drain.is_cancelled() => {
                     return Err(ended);
                 }
-                SocketEnd::Closed(1002, _) | SocketEnd::Lost(_) | SocketEnd::Refused(_) => {
+                SocketEnd::Closed(1002, _)
+                | SocketEnd::Lost(_)
+                | SocketEnd::Refused(_)
+                | SocketEnd::Incompatible(_) => {
                     return Err(ended);
                 }
                 SocketEnd::Closed(..) | SocketEnd::Cut(_) => socket = self.resume().await?,

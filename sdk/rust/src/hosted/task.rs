@@ -40,7 +40,6 @@ impl Task {
     pub fn work_id(&self) -> &str {
         self.details["earlier_task_ids"][0]
             .as_str()
-            .or(self.details["retry_of"].as_str())
             .unwrap_or(&self.id)
     }
 }

@@ -46,8 +46,6 @@ pub use self::runtime::options::HandlerOptions;
 pub use self::task::background::{Post, ScheduledBy, Start};
 pub use self::task::cleanup::{Cleanup, Defer, Outcome, Undoing};
 pub use self::task::handle::Task;
-#[expect(deprecated, reason = "released programs use this type")]
-pub use self::task::logging::TaskLogger;
 pub use self::task::logging::log_to_task;
 #[doc(hidden)]
 pub use self::task::raw::RawClaim;

@@ -15,7 +15,6 @@ mod errors;
 mod files;
 mod fleet;
 mod long_running;
-mod redacting;
 mod saga;
 mod scenarios;
 mod schedules;
@@ -464,9 +463,6 @@ async fn main() -> Result {
     }
     if std::env::args().nth(1).unwrap() == "saga" {
         return saga::main().await;
-    }
-    if std::env::args().nth(1).unwrap() == "redacting" {
-        return redacting::main().await;
     }
 
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;

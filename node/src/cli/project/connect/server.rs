@@ -38,9 +38,9 @@ pub(super) struct UpstreamServer {
 impl UpstreamServer {
     pub fn new(url: Uri, headers: HeaderMap, connector: Connector) -> Self {
         Self {
+            connector: connector.with_proxy_for(&url),
             url,
             headers,
-            connector: connector.using_proxy(true),
             a2a: OnceCell::new(),
         }
     }
@@ -165,6 +165,8 @@ impl UpstreamServer {
             return Ok(body);
         }
 
+        // After an error response, many servers close the connection without notice.
+        self.connector.discard_connections();
         let body = read_short_body(body).await.unwrap_or_default();
         let error = serde_json::from_slice::<Object>(&body)
             .unwrap_or_default()
@@ -202,7 +204,7 @@ impl UpstreamServer {
         }
 
         let start: String = text.chars().take(ERROR_TEXT_CHARS_MAX).collect();
-        format!("{start}{}", self.connector.route(&self.url))
+        format!("{start}{}", self.connector.route())
             .trim()
             .to_owned()
     }
@@ -230,7 +232,7 @@ impl UpstreamServer {
         request.headers_mut().extend(self.headers.clone());
 
         self.connector.send(request).await.map_err(|error| {
-            let route = self.connector.route(&self.url);
+            let route = self.connector.route();
             RelayFailure::transient(format!("the server cannot be reached{route}: {error}"))
         })
     }

@@ -40,6 +40,7 @@ pub(super) fn check_settings(config: &Config, report: &mut DoctorReport) {
 }
 
 pub(super) async fn probe(client: &HttpClient, report: &mut DoctorReport) {
+    let client = client.clone().without_version_check();
     let sent_at = system_clock::uncorrected_time();
     let ready = match client.envelope("/ready").await {
         Ok(ready) => ready,

@@ -125,9 +125,6 @@ impl Client {
     /// the seller.
     pub async fn disputed_tasks(&self, limit: usize) -> Result<Vec<Value>> {
         let path = "/api/v1/tasks?disputed=true";
-        let mut tasks = self.api.list_up_to(path, limit).await?;
-        // An older server ignores the filter.
-        tasks.retain(|task| task["dispute"]["status"] == "open");
-        Ok(tasks)
+        self.api.list_up_to(path, limit).await
     }
 }

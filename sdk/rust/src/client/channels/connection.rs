@@ -226,6 +226,7 @@ async fn next_text(
 async fn socket_error(api: &Api, end: SocketEnd, is_key_accepted: bool) -> Error {
     match end {
         SocketEnd::Refused(_) => rejection(api).await,
+        SocketEnd::Incompatible(error) => error,
         // A key that worked at first may only have expired or been replaced. The next connection
         // will tell.
         SocketEnd::Closed(code, _)

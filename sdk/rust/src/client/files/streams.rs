@@ -1,12 +1,13 @@
 //! Sends and receives the content of files over HTTP, with retries.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use reqwest::Body;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -42,9 +43,10 @@ impl Api {
     }
 
     async fn upload_once(&self, request: Request<()>, content: &UploadContent) -> Result<Value> {
+        self.check_version().await?;
         let _permit = self.concurrency.acquire().await;
-        let body = || content.body();
-        let mut sending = self.http.connector.send_body(request, &body);
+        let request = request.map(|()| content.body());
+        let mut sending = pin!(self.http.connector.send_once(request));
         let response = loop {
             let pieces = content.pieces_sent();
             match timeout(RESPONSE_TIMEOUT, &mut sending).await {
@@ -107,7 +109,7 @@ struct Download {
     size: u64,
     delivered_bytes: u64,
     /// The current response body, and the offset in the file of its next byte.
-    open: Option<(Incoming, u64)>,
+    open: Option<(Body, u64)>,
     tries: RetryState,
 }
 
@@ -154,7 +156,7 @@ impl Download {
         Ok(piece.slice(repeated_bytes..))
     }
 
-    async fn connect(&mut self) -> Result<(Incoming, u64)> {
+    async fn connect(&mut self) -> Result<(Body, u64)> {
         let api = &self.api;
         let range = format!("bytes={}-", self.delivered_bytes);
         let headers = [("range", range.as_str())];

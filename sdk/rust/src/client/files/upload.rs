@@ -8,14 +8,12 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
 use parking_lot::Mutex;
+use reqwest::Body;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::disk::{OpenFile, TemporaryFile};
 use super::media_types::media_type_of;
-use crate::dialer::Body;
 use crate::error::{Error, Result};
 
 const PIECE_BYTES: usize = 256 * 1024;
@@ -187,7 +185,7 @@ impl UploadContent {
             start: 0,
             end: self.size,
         };
-        StreamBody::new(stream::try_unfold(first, BodyReader::next)).boxed_unsync()
+        Body::wrap_stream(stream::try_unfold(first, BodyReader::next))
     }
 
     /// Returns a counter that increases while a body is being sent.
@@ -215,7 +213,7 @@ struct BodyReader {
 }
 
 impl BodyReader {
-    async fn next(self) -> io::Result<Option<(Frame<Bytes>, Self)>> {
+    async fn next(self) -> io::Result<Option<(Bytes, Self)>> {
         let length = (self.end - self.start).min(PIECE_BYTES as u64) as usize;
         if length == 0 {
             return Ok(None);
@@ -234,7 +232,7 @@ impl BodyReader {
                     start: self.start + length as u64,
                     ..self
                 };
-                Ok(Some((Frame::data(piece), rest)))
+                Ok(Some((piece, rest)))
             }
             Err(error) => {
                 let kind = error.kind();

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::Body;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -27,6 +27,7 @@ use crate::key::KeyFn;
 use crate::parts::Turn;
 use crate::settings;
 use crate::sse::{Event, Events};
+use crate::version_check::{CheckFailure, SERVER_TOO_OLD, no_route_message};
 
 /// How long to keep retrying a server that has never responded. The time is short, because the URL
 /// is probably wrong.
@@ -286,6 +287,7 @@ impl Api {
             Error::coded(DELIVERY_UNKNOWN, message)
         };
 
+        self.check_version().await?;
         let _permit = self.concurrency.acquire().await;
         let response = match timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await {
             Ok(Ok(response)) => response,
@@ -364,7 +366,7 @@ impl Api {
 
     pub fn unreachable(&self, why: impl Display) -> Error {
         let url = &self.url;
-        let route = self.http.route();
+        let route = self.http.connector.route();
         let advice = if route.is_empty() {
             "start it with `muster dev`"
         } else {
@@ -418,19 +420,32 @@ impl Api {
             .await
     }
 
+    /// Reports a failed version check as the failure of the request that waits for the check.
+    pub async fn check_version(&self) -> Result {
+        let checked = self.http.check_version().await;
+        checked.map_err(|failure| match failure {
+            CheckFailure::Unreachable(why) => self.unreachable(why),
+            CheckFailure::NoRoute => Error::coded(SERVER_TOO_OLD, no_route_message(&self.url)),
+            CheckFailure::Rejected { status, body } => {
+                self.response_error(status, serde_json::from_slice(&body).unwrap_or_default())
+            }
+        })
+    }
+
     async fn exchange_once(&self, request: Request<Bytes>) -> Result<(Value, Bytes)> {
         let _permit = self.concurrency.acquire().await;
         let response = self.send(request).await?;
         self.read(response).await
     }
 
-    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Incoming>> {
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+        self.check_version().await?;
         let sent = timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await;
         sent.map_err(|_| self.unreachable("timed out"))?
             .map_err(|error| self.unreachable(error))
     }
 
-    pub async fn read(&self, response: Response<Incoming>) -> Result<(Value, Bytes)> {
+    pub async fn read(&self, response: Response<Body>) -> Result<(Value, Bytes)> {
         let status = response.status().as_u16();
         let body = timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
         let body = body
@@ -471,9 +486,7 @@ impl Api {
                 format!("{url} rejected this key ({}){key_advice}.", problem.message)
             }
             "route_not_found" | "method_not_allowed" => {
-                format!(
-                    "{url} does not have this API route: correct MUSTER_URL, or upgrade the server."
-                )
+                format!("{url} does not have this API route: correct MUSTER_URL.")
             }
             _ => problem.message,
         };

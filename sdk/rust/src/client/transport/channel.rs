@@ -16,7 +16,7 @@ use crate::json::{or_default, view};
 use crate::phoenix::{OnEvent, Topic, socket_path};
 use crate::socket::{self, SocketEnd};
 
-const RETRYABLE: [&str; 11] = [
+const RETRYABLE: [&str; 10] = [
     "channel_crash",
     "draining",
     "internal_error",
@@ -27,7 +27,6 @@ const RETRYABLE: [&str; 11] = [
     "starting",
     "store_unavailable",
     "unmatched topic",
-    "upgrade_pending",
 ];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The channel reconnects after this much silence. A worker must notice a dead node within 20
@@ -103,6 +102,7 @@ impl Channel {
                 let advice = "set MUSTER_KEY to a valid agent key that has all scopes";
                 return Error::coded("unauthorized", format!("{error}: {advice}."));
             }
+            Ok(Err(SocketEnd::Incompatible(error))) => return error,
             Ok(Err(SocketEnd::Cut(why) | SocketEnd::Lost(why))) => {
                 return self
                     .api

@@ -1,5 +1,4 @@
-//! Logs the fields of a request that the server has ignored, for example because it is older than
-//! this library.
+//! Logs the fields of a request that the server has ignored, such as a misspelt option.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +7,6 @@ use serde_json::Value;
 
 use crate::logging::log_warning;
 
-/// The library gives the right result even if an older server ignores these query parameters.
-const WITH_FALLBACK: [&str; 2] = ["disputed", "files"];
 /// The application can choose some of the names, so the set must not grow without limit.
 const LOGGED_MAX: usize = 1_000;
 
@@ -23,10 +20,10 @@ pub fn log_ignored_fields(path: &str, envelope: &Value) {
 
     let names = envelope["meta"]["ignored"].as_array().into_iter().flatten();
     for name in names.filter_map(Value::as_str) {
-        if !WITH_FALLBACK.contains(&name) && is_new(name) {
+        if is_new(name) {
             log_warning(&format!(
                 "The server ignored `{name}` in a request, so that option had no effect. Correct \
-                 the option, or upgrade the server."
+                 the option."
             ));
         }
     }

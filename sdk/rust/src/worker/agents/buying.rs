@@ -18,8 +18,6 @@ use crate::amount::{Amount, invalid_amount};
 use crate::client::tasks::targets::{Deal, Target, agent_id};
 use crate::error::{Error, Result};
 use crate::json::{or_default, view};
-use crate::time::parse_timestamp_ms;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
@@ -69,7 +67,6 @@ struct DealTerms {
 #[serde(default)]
 struct SellerProfile {
     base_price: Option<Amount>,
-    /// An older server does not list the prices.
     prices: Vec<ListedPrice>,
 }
 
@@ -196,7 +193,6 @@ impl Negotiate {
             }
             opened => serde_json::from_value(opened.map_err(|error| self.blame_seller(error))?)?,
         };
-        self.warn_if_timeout_ignored(&negotiation)?;
         Ok(Self::to_progress(negotiation, limit, task.id()))
     }
 
@@ -247,18 +243,6 @@ impl Negotiate {
             "timeout_ms": self.timeout_ms,
         });
         api.post("/api/v1/negotiations", &request).await
-    }
-
-    fn warn_if_timeout_ignored(&self, negotiation: &Negotiation) -> Result {
-        if let Some(timeout_ms) = self.timeout_ms
-            && let Some(created_ms) = parse_timestamp_ms(&negotiation.created_at)
-            && let Some(expires_ms) = parse_timestamp_ms(&negotiation.expires_at)
-            && expires_ms.saturating_sub(created_ms) > timeout_ms
-        {
-            let warning = Warning::option_ignored("timeout", "the server is too old for it");
-            return self.task.0.warn(&warning);
-        }
-        Ok(())
     }
 
     async fn advance(&self, id: &str, limit: Amount, opener: &str) -> Result<NegotiationProgress> {

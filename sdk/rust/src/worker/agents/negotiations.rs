@@ -29,8 +29,6 @@ pub struct Negotiation {
     pub ended_by: Option<String>,
     pub reason: Option<String>,
     pub agreement_id: Option<String>,
-    pub created_at: String,
-    pub expires_at: String,
     max_amount: Option<Amount>,
     offers: Vec<Offer>,
 }

@@ -209,8 +209,6 @@ pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
                 }
                 Ok(())
             }
-            // An older server knows no abstentions, and waits until the vote's timeout.
-            Err(error) if abstains && error.code() == Some("invalid_payload") => Ok(()),
             cast => cast.map(drop),
         }
     };

@@ -101,13 +101,9 @@ pub struct AssignedTask {
     pub created_at: String,
     #[serde(default, deserialize_with = "or_default")]
     pub updated_at: String,
-    /// The id of the task that this task retries.
+    /// The ids of all tasks that this task retries or continues, oldest first.
     #[serde(default, deserialize_with = "or_default")]
-    pub retry_of: Option<String>,
-    /// The ids of all tasks that this task retries or continues, oldest first. An older server only
-    /// sends `retry_of`.
-    #[serde(default, deserialize_with = "or_default")]
-    earlier_task_ids: Vec<String>,
+    pub earlier_task_ids: Vec<String>,
     /// The number of attempts that failed or were lost.
     #[serde(default, deserialize_with = "or_default")]
     pub tries: Option<u64>,
@@ -147,18 +143,9 @@ pub struct AssignedTask {
 }
 
 impl AssignedTask {
-    /// Returns the ids of the tasks whose work this task continues, oldest first.
-    pub fn earlier_ids(&self) -> &[String] {
-        if self.earlier_task_ids.is_empty() {
-            self.retry_of.as_slice()
-        } else {
-            &self.earlier_task_ids
-        }
-    }
-
     /// Returns the id of the first task in this task's chain of retries.
     pub fn work_id(&self) -> &str {
-        self.earlier_ids().first().unwrap_or(&self.id)
+        self.earlier_task_ids.first().unwrap_or(&self.id)
     }
 }
 
@@ -262,15 +249,6 @@ mod tests {
 
     fn parse(task: Value) -> AssignedTask {
         Assignment::parse(json!({ "task": task })).unwrap().task
-    }
-
-    #[test]
-    fn an_older_server_names_only_the_retried_task() {
-        assert!(parse(json!({ "id": "c" })).earlier_ids().is_empty());
-        let task = parse(json!({ "id": "c", "retry_of": "b" }));
-        assert_eq!(task.earlier_ids(), ["b"]);
-        let task = parse(json!({ "id": "c", "retry_of": "b", "earlier_task_ids": ["a", "b"] }));
-        assert_eq!(task.earlier_ids(), ["a", "b"]);
     }
 
     #[test]

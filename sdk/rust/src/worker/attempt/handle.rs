@@ -155,7 +155,7 @@ impl Attempt {
         let behind_ms = if skew_ms >= SKEW_MS_MIN { skew_ms } else { 0 };
         let mut state = AttemptState::new(number, behind_ms);
         state.is_strict = worker.is_strict;
-        state.replay.task_ids = task.earlier_ids().to_vec();
+        state.replay.task_ids = task.earlier_task_ids.clone();
         state.replay.task_ids.push(task.id.clone());
 
         Self {

@@ -69,8 +69,7 @@ pub struct Outcomes {
     /// The pending reads of steering messages. Each is stored under the key that the message's
     /// record will have.
     pub message_listeners: HashMap<String, MessageListener>,
-    /// The time at which the server stored each outcome, by name. An older server does not report
-    /// these times.
+    /// The time at which the server stored each outcome, by name.
     pub times: HashMap<String, u64>,
     /// Whether to fetch outcomes from the server, because notifications may have been missed.
     pub needs_refresh: bool,

@@ -76,8 +76,6 @@ pub struct AttemptState {
     /// Whether a warning about an effect fails the task. This is true on a strict worker, and once
     /// the handler has reached a step that has an undo.
     pub is_strict: bool,
-    /// True if an older library began this task, and accepted the `key` option for its children.
-    pub tolerates_child_keys: bool,
     /// The results of steps that have an undo, by record key, until the server has stored them.
     pub unstored_results: HashMap<String, Value>,
     pub interruptions: Interruptions,
@@ -135,7 +133,6 @@ impl AttemptState {
             fault: None,
             warnings: ReportedWarnings::default(),
             is_strict: false,
-            tolerates_child_keys: false,
             unstored_results: HashMap::new(),
             interruptions: Interruptions::default(),
             is_spent: false,

@@ -30,7 +30,7 @@ pub const UNPOLLED_MS_MAX: u64 = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RaceAction {
     /// The operation continues with the answer, event or child result that it waited for. `stored`
-    /// is the time at which the server stored that result, if the server reported it.
+    /// is the time at which the server stored that result.
     Outcome { stored: Option<u64>, number: u64 },
     /// The operation's sleep, timeout or backoff ends at this time.
     Timer(u64),

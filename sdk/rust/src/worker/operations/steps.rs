@@ -188,7 +188,7 @@ impl Step {
     /// Like [`Self::with_arguments`], for a step that sends something.
     pub(crate) fn with_effect(self, attempt: &Attempt, arguments: Value) -> Self {
         let mut earlier_digests = Vec::new();
-        for earlier_id in attempt.task.earlier_ids() {
+        for earlier_id in &attempt.task.earlier_task_ids {
             earlier_digests.push(digest(replace_text(&arguments, attempt.id(), earlier_id)));
         }
 
@@ -322,7 +322,7 @@ impl Step {
 
                 if let Some(capability) = unregistered_undo.take() {
                     let key = idempotency_key_of(attempt, &operation.key).await?;
-                    Box::pin(register_undo(&operation, &self.name, capability, &key)).await?;
+                    Box::pin(register_undo(&operation, capability, &key)).await?;
                 }
 
                 // The step counts as running before the check. An attempt that ends without running

@@ -40,7 +40,6 @@ use crate::worker::replay::records::ROOT;
 use crate::worker::task::cleanup::log_if_cleanup_has_moved;
 use crate::worker::task::handle::{Handler, Task};
 
-const UPGRADE_POLL: Duration = Duration::from_secs(2);
 /// During shutdown, a worker with no tasks left waits at most this long for the server's reply.
 const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
 /// A worker that exits without a connection waits at most this long to release its unread tasks.
@@ -84,9 +83,6 @@ struct RecordVersions<'a> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ReadyReply {
-    /// True if every node supports step records.
-    #[serde(deserialize_with = "or_default")]
-    records: bool,
     /// The ids of the tasks that this worker reported as running, but that the server has taken
     /// away from it.
     #[serde(deserialize_with = "or_default")]
@@ -94,9 +90,9 @@ struct ReadyReply {
     /// The reason why each of those tasks was lost, by task id.
     #[serde(deserialize_with = "or_default")]
     reasons: HashMap<String, String>,
-    /// The server's id for this connection. An older server does not send one.
+    /// The server's id for this connection.
     #[serde(deserialize_with = "or_default")]
-    connection: Option<String>,
+    connection: String,
 }
 
 /// The payload of `task.revoked`, `task.answered` or `task.event`.
@@ -157,11 +153,7 @@ impl Consumer {
         let mut logged = None;
         loop {
             let mut has_rejoined = false;
-            let on_join = async {
-                self.offer_slots(has_joined)
-                    .await
-                    .map(|()| has_rejoined = true)
-            };
+            let on_join = async { self.offer_slots().await.map(|()| has_rejoined = true) };
             let error = self
                 .channel
                 .connect(on_join, &|event, payload| self.on_event(event, payload))
@@ -312,26 +304,6 @@ impl Consumer {
         }
     }
 
-    /// Waits until every node supports step records. An older node would silently drop them, so the
-    /// worker checks before it takes any task.
-    async fn await_upgrade(&self) -> Result {
-        let request = json!({ "slots": 0, "records": {}, "name": self.process.name }).to_string();
-        for tries in 0_u64.. {
-            match self.channel.push_once("work.ready", &request).await {
-                Ok(reply) if view::<ReadyReply>(&reply).records => break,
-                Err(error) if error.code() != Some("upgrade_pending") => return Err(error),
-                _ if tries == 0 => (self.process.log)(
-                    "Waiting until all nodes of Muster are upgraded. This library needs step records, \
-                     which older nodes do not support.",
-                ),
-                _ => {}
-            }
-            sleep(UPGRADE_POLL).await;
-        }
-
-        Ok(())
-    }
-
     /// Returns the request fields that hold an attempt's *testimony*, which names the latest data
     /// that the attempt knows the server has stored. After a database failover, the server checks
     /// that this data still exists.
@@ -358,11 +330,7 @@ impl Consumer {
         }
     }
 
-    async fn offer_slots(&self, has_joined: bool) -> Result {
-        if !has_joined && !self.options.is_raw {
-            self.await_upgrade().await?;
-        }
-
+    async fn offer_slots(&self) -> Result {
         let attempts = self.attempts.borrow().clone();
         let holding = attempts
             .iter()
@@ -375,7 +343,7 @@ impl Consumer {
         let reply: ReadyReply = into_record(reply);
 
         // The server may have assigned tasks to the previous connection that never arrived.
-        let previous_id = std::mem::replace(&mut *self.connection_id.lock(), reply.connection);
+        let previous_id = self.connection_id.lock().replace(reply.connection);
         if let Some(previous_id) = previous_id {
             let request = release_request(&previous_id, &self.attempts.borrow());
             let api = self.channel.api.clone();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::environment::invalid_option;
@@ -17,7 +17,7 @@ use super::options::HandlerOptions;
 use crate::Log;
 use crate::amount::{Amount, invalid_amount};
 use crate::client::transport::api::Api;
-use crate::client::transport::responses::{parse_id, parse_response};
+use crate::client::transport::responses::parse_id;
 use crate::error::{Error, Result};
 use crate::worker::agents::methods::{ON_DIRECT, ON_DIRECT_FROM_PEERS};
 use crate::worker::agents::{selling, votes};
@@ -66,13 +66,6 @@ struct HandlerSettings {
     /// Whether the handler also takes direct messages from peers that are not agents.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     peers: bool,
-}
-
-#[derive(Deserialize)]
-struct RegisteredAgent {
-    id: String,
-    /// An older server does not have this field.
-    handlers: Option<BTreeMap<String, Value>>,
 }
 
 fn answers_offers(entry: &HandlerEntry) -> bool {
@@ -255,26 +248,6 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     changes
 }
 
-/// Returns the name of a handler's option that the server has dropped, as an older server does.
-fn ignored_option(agent: &RegisteredAgent, entry: &HandlerEntry) -> Option<&'static str> {
-    let name = entry.name.trim().to_lowercase();
-    let stored = agent
-        .handlers
-        .as_ref()
-        .and_then(|handlers| handlers.get(&name));
-    let lacks = |field: &str| stored.is_none_or(|settings| settings.get(field).is_none());
-
-    if entry.options.deal_lifetime.is_some() && lacks("agreement_ms") {
-        Some("deal_lifetime")
-    } else if entry.options.disputes && lacks("disputes") {
-        Some("disputes")
-    } else if entry.options.peers && lacks("peers") {
-        Some("peers")
-    } else {
-        None
-    }
-}
-
 /// Warns that a `floor` takes a capability's offers away from the user's offer handler.
 pub fn warn_of_bypassed_offer_handler(entries: &[HandlerEntry], log: &Log) {
     if !entries.iter().any(|entry| entry.name == ON_OFFER) {
@@ -318,30 +291,6 @@ pub async fn register(
     let response = api
         .request(Method::PUT, "/api/v1/agents/me", &json!(changes))
         .await?;
-    let agent: RegisteredAgent = parse_response("the worker's agent", response)?;
-    if agent.handlers.is_none()
-        && let Some((name, _)) = changes
-            .handlers
-            .iter()
-            .find(|(_, settings)| settings.is_some())
-    {
-        let message = format!(
-            "the server at {} is too old for the handler '{name}': upgrade the server to use `price`, \
-             `floor`, `handoffs` or `worker.on`.",
-            api.url
-        );
-        return Err(Error::coded("server_too_old", message));
-    }
-
-    for entry in entries {
-        if let Some(option) = ignored_option(&agent, entry) {
-            let message = format!(
-                "the server at {} is too old for the handler '{}': upgrade the server to use `{option}`.",
-                api.url, entry.name
-            );
-            return Err(Error::coded("server_too_old", message));
-        }
-    }
-
-    Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent.id, seed)))
+    let agent_id = parse_id("the worker's agent", response)?;
+    Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent_id, seed)))
 }

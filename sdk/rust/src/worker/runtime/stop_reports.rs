@@ -43,7 +43,7 @@ pub async fn report_stopping(attempt: &Attempt) -> bool {
         return false;
     }
 
-    // An older server rejects both reports, and does not wait for them.
+    // If this report fails, the server does not delay the cleanups. The attempt must still end.
     let _ = post(attempt, "/stopping", json!({ "attempt": attempt.number })).await;
     true
 }

@@ -4,21 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use http::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::environment::invalid_option;
 use super::registration::HandlerEntry;
 use crate::client::transport::api::Api;
-use crate::client::transport::responses::parse_response;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 const TRIGGER_PREFIX: &str = "on:";
-
-#[derive(Deserialize)]
-struct UpdatedAgent {
-    capabilities: Vec<String>,
-}
 
 /// Normalizes a name for comparison. Capabilities ignore case, but message types do not.
 fn canonical_name(name: &str) -> String {
@@ -55,14 +48,6 @@ pub async fn unregister(api: &Api, names: &[String], served: &[HandlerEntry]) ->
     }
 
     let body = json!({ "remove_capabilities": capabilities, "handlers": triggers });
-    let response = api.request(Method::PUT, "/api/v1/agents/me", &body).await?;
-    let agent: UpdatedAgent = parse_response("the worker's agent", response)?;
-    if agent.capabilities.iter().any(is_unregistered) {
-        let message = format!(
-            "the server at {} is too old to unregister a capability: upgrade the server.",
-            api.url
-        );
-        return Err(Error::coded("server_too_old", message));
-    }
+    api.request(Method::PUT, "/api/v1/agents/me", &body).await?;
     Ok(())
 }

@@ -224,12 +224,7 @@ impl Start {
         let input = submission.input.clone()?;
         let has_record = |child: &ChildIdentity| start_step(&target, child).has_record(&task.0);
         let child = ChildIdentity { id, input }.into_recorded(&task.0, has_record);
-        check_child_options(
-            &task.0,
-            "start",
-            |field| submission.field_value(field),
-            || has_record(&child),
-        )?;
+        check_child_options(&task.0, "start", |field| submission.field_value(field))?;
 
         let step = start_step(&target, &child);
         submission.input = Ok(child.input);

@@ -134,12 +134,7 @@ impl Call {
             recorded_digests(&name).contains(&Some(input_digest))
         });
         let (name, input_digest) = name_and_digest(&target, &child);
-        check_child_options(
-            &attempt,
-            "call",
-            |field| submission.field_value(field),
-            || !recorded_digests(&name).is_empty(),
-        )?;
+        check_child_options(&attempt, "call", |field| submission.field_value(field))?;
         submission.input = Ok(child.input);
 
         let identity = OperationIdentity {

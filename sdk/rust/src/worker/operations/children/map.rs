@@ -145,7 +145,7 @@ impl Map {
             let found = self.fields.iter().rfind(|(field, _)| field == name);
             found.map_or(&Value::Null, |(_, value)| value)
         };
-        check_child_options(attempt, "map", field, || !first_digests(&name).is_empty())?;
+        check_child_options(attempt, "map", field)?;
         let key = attempt
             .state
             .lock()

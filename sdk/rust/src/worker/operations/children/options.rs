@@ -10,14 +10,10 @@ use crate::worker::attempt::warnings::Warning;
 
 /// Rejects the `key` option, because a replay finds a child by a key that the library generates.
 /// `field` returns a field of the child's request, or null.
-///
-/// Older releases ignored the option. A task in which they have already recorded such a child only
-/// gets a warning, so that the task can finish.
 pub fn check_child_options<'a>(
     attempt: &Attempt,
     method: &str,
     field: impl Fn(&str) -> &'a Value,
-    has_record: impl FnOnce() -> bool,
 ) -> Result {
     let parent_id = field("parent_task_id");
     if !parent_id.is_null() && parent_id.as_str() != Some(attempt.id()) {
@@ -26,13 +22,6 @@ pub fn check_child_options<'a>(
     }
     if field("key").is_null() {
         return Ok(());
-    }
-
-    let is_tolerated = attempt.state.lock().tolerates_child_keys;
-    if is_tolerated || has_record() {
-        attempt.state.lock().tolerates_child_keys = true;
-        let reason = "a child belongs to one parent";
-        return attempt.warn(&Warning::option_ignored("key", reason));
     }
 
     let message = format!(
@@ -58,7 +47,7 @@ impl ChildIdentity {
     /// A retry has a new task id. If the handler has put that id into the input, the record has an
     /// earlier id in its place. Without such a record, the values are returned unchanged.
     pub fn into_recorded(self, attempt: &Attempt, has_record: impl Fn(&Self) -> bool) -> Self {
-        self.with_earlier_id(attempt.id(), attempt.task.earlier_ids(), &has_record)
+        self.with_earlier_id(attempt.id(), &attempt.task.earlier_task_ids, &has_record)
     }
 
     fn with_earlier_id(
