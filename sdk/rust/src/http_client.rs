@@ -520,3 +520,6 @@ fn refusal(status: u16, bytes: &[u8]) -> RequestError {
 
     RequestError::Refused { status, message }
 }
+
+#[cfg(test)]
+mod tests;

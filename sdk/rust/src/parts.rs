@@ -37,6 +37,9 @@ pub struct PartView<'a> {
     pub url: Option<&'a str>,
     #[serde(deserialize_with = "or_default")]
     pub media_type: Option<&'a str>,
+    /// The encoding of a text file in a history, unless it is UTF-8.
+    #[serde(deserialize_with = "or_default")]
+    pub charset: Option<&'a str>,
     #[serde(deserialize_with = "or_default")]
     pub file_id: Option<&'a str>,
     #[serde(deserialize_with = "or_default")]

@@ -2,39 +2,25 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 
-use crate::charset;
+use crate::charset::without_byte_order_mark;
 use crate::error::{Error, Result};
 
 pub const ENV_FILE: &str = ".env";
 
-/// Returns the content of `./.env` without a byte order mark. UTF-16 is converted to UTF-8, and a
-/// missing file counts as empty.
-pub fn read_env_file() -> io::Result<Vec<u8>> {
-    read_env_file_at(Path::new(ENV_FILE))
-}
-
-/// Works like [`read_env_file`], for the file at `path`.
-pub fn read_env_file_at(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        read => read?,
-    };
-    Ok(match &bytes[..] {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            charset::decode(&bytes, None).into_owned().into_bytes()
-        }
-        [0xef, 0xbb, 0xbf, rest @ ..] => rest.to_vec(),
-        _ => bytes,
-    })
+/// Returns the text of an env file without its byte order mark. Fails unless the file is UTF-8.
+pub fn env_file_text(stored: &[u8]) -> io::Result<&str> {
+    // Without a byte order mark, UTF-16 can be valid UTF-8, but it has null bytes.
+    let text = str::from_utf8(without_byte_order_mark(stored)).ok();
+    text.filter(|text| !text.contains('\0'))
+        .ok_or_else(|| io::Error::other("has another encoding than UTF-8; save it as UTF-8"))
 }
 
 /// Returns the last value that an env file assigns to a variable, without quotes or a trailing
 /// comment.
 #[must_use]
 pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
-    let text = charset::decode(lines, None);
+    let text = String::from_utf8_lossy(lines);
     let mut assignments = text
         .rsplit(['\r', '\n'])
         .filter_map(|line| line.split_once('='));
@@ -63,25 +49,30 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
     clippy::disallowed_methods,
     reason = "workers and clients have no other configuration"
 )]
-pub(crate) fn setting(name: &str) -> Option<String> {
+pub(crate) fn setting(name: &str) -> Result<Option<String>> {
     let is_set = |value: &String| !value.is_empty();
-    std::env::var(name)
-        .ok()
-        .filter(is_set)
-        .or_else(|| value_in(&read_env_file().ok()?, name))
-        .filter(is_set)
+    if let Some(exported) = std::env::var(name).ok().filter(is_set) {
+        return Ok(Some(exported));
+    }
+
+    // The file may be missing, or `.env` may be the folder of a Python environment.
+    let stored = std::fs::read(ENV_FILE).unwrap_or_default();
+    let text = env_file_text(&stored)
+        .map_err(|error| Error::coded("invalid_option", format!("The file {ENV_FILE} {error}.")))?;
+    Ok(value_in(text.as_bytes(), name).filter(is_set))
 }
 
-#[must_use]
-pub fn url() -> String {
-    setting("MUSTER_URL").unwrap_or_else(|| "http://127.0.0.1:4000".into())
+/// Returns the URL in `MUSTER_URL`, or else that of a local server.
+pub fn url() -> Result<String> {
+    Ok(setting("MUSTER_URL")?.unwrap_or_else(|| "http://127.0.0.1:4000".into()))
 }
 
 /// Returns the key in the variable `name`, or else in `MUSTER_KEY`.
 pub fn key(name: &str) -> Result<String> {
-    setting(name)
-        .or_else(|| setting("MUSTER_KEY"))
-        .ok_or_else(|| missing_key_error(name))
+    match setting(name)? {
+        Some(key) => Ok(key),
+        None => setting("MUSTER_KEY")?.ok_or_else(|| missing_key_error(name)),
+    }
 }
 
 pub(crate) fn missing_key_error(name: &str) -> Error {
@@ -128,6 +119,15 @@ pub fn base_url(base: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_env_file_must_be_utf8() {
+        assert_eq!(env_file_text("\u{feff}A=ü".as_bytes()).unwrap(), "A=ü");
+        for stored in [&b"A=\xfc"[..], b"\xff\xfeA\0=\0", b"A\0=\0"] {
+            let error = env_file_text(stored).unwrap_err();
+            assert!(error.to_string().contains("save it as UTF-8"));
+        }
+    }
 
     #[test]
     fn addresses_are_taken_as_they_are_typed() {

@@ -9,8 +9,8 @@ pub trait ShorteningListener: Send + Sync {
 }
 
 tokio::task_local! {
-    /// The attempt that runs the current handler. As with `LEGACY_LISTS`, a field in `History` would
-    /// break existing programs.
+    /// The attempt that runs the current handler. `History` has no field for this, because programs
+    /// construct and hash its values themselves.
     pub static SHORTENING_LISTENER: Arc<dyn ShorteningListener>;
 }
 

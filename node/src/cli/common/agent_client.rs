@@ -26,7 +26,7 @@ impl AgentServerArguments {
 }
 
 pub(crate) fn agent_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
-    let url = url.unwrap_or_else(settings::url);
+    let url = url.map_or_else(settings::url, Ok)?;
     let key = settings::key("MUSTER_CLIENT_KEY")?;
     // `waiting` makes the client retry refused connections, since the node may still be starting.
     Ok(HttpClient::new(&url, clean_pasted_token(key), trusted_roots(&url, ca)?).waiting())

@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use muster_agents::settings::{ENV_FILE, read_env_file_at, value_in};
+use muster_agents::settings::{ENV_FILE, env_file_text, value_in};
 
 use self::assignments::with_variable;
 use crate::cli::RunError;
@@ -31,7 +31,7 @@ pub(crate) struct EnvFile {
     path: PathBuf,
     /// The bytes on disk.
     stored_bytes: Vec<u8>,
-    /// The file's text without a byte order mark. UTF-16 is converted to UTF-8.
+    /// The file's text without a byte order mark.
     content: Vec<u8>,
 }
 
@@ -66,15 +66,7 @@ impl EnvFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(with_file_name)?,
         };
-        let content = read_env_file_at(&path).map_err(with_file_name)?;
-
-        // Check that encoding the text again reproduces the original bytes. If it does not, saving
-        // an edit would corrupt the file.
-        if content.contains(&0) || encode_like(&stored, &content) != stored {
-            return Err(with_file_name(io::Error::other(
-                "has an unknown encoding; save it as UTF-8",
-            )));
-        }
+        let content = env_file_text(&stored).map_err(with_file_name)?.into();
         Ok(Self {
             path,
             stored_bytes: stored,
@@ -91,7 +83,7 @@ impl EnvFile {
             self.content = with_variable(&self.content, name, value);
         }
 
-        let new_bytes = encode_like(&self.stored_bytes, &self.content);
+        let new_bytes = with_mark_of(&self.stored_bytes, &self.content);
         if new_bytes != self.stored_bytes {
             open_for_writing(&self.path)
                 .and_then(|file| overwrite(&file, &new_bytes))
@@ -147,15 +139,9 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Encodes `content` with the same encoding and byte order mark as `stored`.
-fn encode_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
-    let to_utf16 = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
-        let text = format!("\u{feff}{}", String::from_utf8_lossy(content));
-        text.encode_utf16().flat_map(to_bytes).collect()
-    };
+/// Adds a byte order mark to `content` if `stored` has one.
+fn with_mark_of(stored: &[u8], content: &[u8]) -> Vec<u8> {
     match stored {
-        [0xff, 0xfe, ..] => to_utf16(u16::to_le_bytes),
-        [0xfe, 0xff, ..] => to_utf16(u16::to_be_bytes),
         [0xef, 0xbb, 0xbf, ..] => [&stored[..3], content].concat(),
         _ => content.to_vec(),
     }

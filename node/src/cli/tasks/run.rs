@@ -71,7 +71,7 @@ pub(crate) async fn run(
     }: RunArguments,
 ) -> Result<(), RunError> {
     let client = Client::new(
-        &url.unwrap_or_else(settings::url),
+        &url.map_or_else(settings::url, Ok)?,
         &settings::key("MUSTER_CLIENT_KEY")?,
     )?;
     let text = input::text_or_stdin(&text.join(" "))?;

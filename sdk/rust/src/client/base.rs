@@ -56,6 +56,6 @@ impl Client {
     ///
     /// If `MUSTER_CLIENT_KEY` is not set, the client uses `MUSTER_KEY`.
     pub fn from_env() -> Result<Self> {
-        Self::new(&settings::url(), &settings::key(KEY_NAME)?)
+        Self::new(&settings::url()?, &settings::key(KEY_NAME)?)
     }
 }

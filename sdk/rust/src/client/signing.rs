@@ -52,7 +52,10 @@ impl LazySigner {
 
     async fn register_key(&self, api: &Api) -> Result<Box<Signer>> {
         let unusable = |message| Error::coded(INVALID_KEY, message).into_fatal();
-        let seed = self.seed.clone().or_else(|| settings::setting(KEY_NAME));
+        let seed = match &self.seed {
+            Some(seed) => Some(seed.clone()),
+            None => settings::setting(KEY_NAME)?,
+        };
         let Some(seed) = seed.and_then(|seed| decode_key(settings::unquoted(&seed))) else {
             return Err(unusable(format!(
                 "Offers and signed messages need a signing key. Set {KEY_NAME} to 32 random bytes as base64 or hex, or \

@@ -130,7 +130,7 @@ fn a_record_restores_the_code_and_the_causes() {
 }
 
 #[test]
-fn the_record_of_a_released_library_is_readable() {
+fn a_record_with_only_the_required_fields_is_readable() {
     let thrown = r#"{"message":"no","kind":"Fatal","code":null,"details":null}"#;
     let restored: Error = serde_json::from_str(thrown).unwrap();
     assert_eq!(restored, Error::fatal("no"));

@@ -13,7 +13,7 @@ use super::call::ReplyStream;
 use super::frame::OutgoingFrame;
 use super::headers::{Headers, find_header, find_query};
 use super::limits::PART_BYTES;
-use crate::charset;
+use crate::charset::without_byte_order_mark;
 use crate::error::{Error, Result};
 
 /// A request to an instance.
@@ -63,16 +63,13 @@ impl Request {
         find_query(&self.url, name)
     }
 
-    /// Deserializes the body from JSON.
+    /// Deserializes the body from JSON in UTF-8.
     ///
     /// # Errors
     ///
     /// Fails if the body does not match the requested type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        Ok(serde_json::from_str(&charset::decode(
-            &self.body,
-            self.header("content-type"),
-        ))?)
+        Ok(serde_json::from_slice(without_byte_order_mark(&self.body))?)
     }
 }
 

@@ -466,7 +466,7 @@ async fn main() -> Result {
     }
 
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
-    let url = muster_agents::settings::url();
+    let url = muster_agents::settings::url()?;
     let has_key_fn = std::env::var_os("KEY_FILE").is_some();
     if settings.is_array() {
         log::set_logger(&WarningLogger).unwrap();

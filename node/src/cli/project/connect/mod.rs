@@ -183,7 +183,7 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     });
 
     let mut worker = Worker::new(
-        &url.unwrap_or_else(settings::url),
+        &url.map_or_else(settings::url, Ok)?,
         &settings::key("MUSTER_KEY")?,
     )?;
     let agent_capabilities: Vec<String> =

@@ -47,6 +47,19 @@ impl<'a> Transfers<'a> {
         Ok(File::from(self.api.get(&self.path(id, "/metadata")).await?))
     }
 
+    /// Returns the encoding of a stored text file, unless it is UTF-8. `media_type` is the type
+    /// under which the file was attached, which may declare a charset.
+    pub async fn charset(self, file: &File, media_type: &str) -> Result<Option<String>> {
+        let path = format!(
+            "/api/v1/files/{}/charset?media_type={}{}",
+            percent_encoded(stored_id(file)?),
+            percent_encoded(media_type),
+            self.task_query('&')
+        );
+        let response = self.api.get(&path).await?;
+        Ok(response["charset"].as_str().map(str::to_owned))
+    }
+
     /// Streams the content of a stored file. `file` must come from [`Self::metadata`], which
     /// includes the size.
     pub fn content(self, file: &File) -> Result<FileStream> {

@@ -7,7 +7,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::{BoxFuture, try_join, try_join_all};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -17,6 +17,7 @@ use crate::client::files::file::{File, referenced_id};
 use crate::client::files::transfers::{Transfers, URL_LIFETIME};
 use crate::error::Result;
 use crate::json::take_field;
+use crate::old_records::task_format;
 use crate::parts::{PartView, Turn};
 
 /// The maximum total size of the files to load. Even after base64 encoding, the total stays within
@@ -49,6 +50,20 @@ pub enum HistoryFiles {
     /// Like `Content`, but includes images, PDFs and audio files as signed URLs. The model provider
     /// must be able to reach Muster.
     Url,
+}
+
+/// Returns the query for the turns from which a `History` is built.
+pub fn history_query() -> &'static str {
+    if wants_charsets() {
+        "files=reference&charsets=true"
+    } else {
+        "files=reference"
+    }
+}
+
+/// The parts of a task with old records must stay as they were, because they may be in its digests.
+fn wants_charsets() -> bool {
+    task_format().is_none()
 }
 
 /// Returns the id of the stored file that a part refers to.
@@ -84,7 +99,7 @@ pub async fn load_turns(
         parts.extend(&mut turn.message.parts);
     }
 
-    load(transfers, parts, mode).await
+    load(transfers, parts, mode, wants_charsets()).await
 }
 
 /// Replaces file references in `parts` with content or signed URLs. `parts` is ordered oldest
@@ -93,6 +108,7 @@ fn load<'a>(
     transfers: Transfers<'a>,
     mut parts: Vec<&'a mut Value>,
     mode: HistoryFiles,
+    with_charsets: bool,
 ) -> BoxFuture<'a, Result> {
     parts.retain(|part| stored_id(part).is_some());
     parts.reverse();
@@ -118,7 +134,11 @@ fn load<'a>(
             let size = if is_signed { 0 } else { file.size.unwrap_or(0) };
             if size <= bytes_left {
                 bytes_left -= size;
-                loads.push(load_one(transfers, part, file, is_signed));
+                loads.push(if is_signed {
+                    load_url(transfers, part, file)
+                } else {
+                    load_content(transfers, part, file, with_charsets)
+                });
             }
         }
 
@@ -138,26 +158,52 @@ fn look_up<'a>(transfers: Transfers<'a>, part: &Value) -> BoxFuture<'a, Result<O
     Box::pin(async move { none_if_deleted(transfers.metadata(&id).await) })
 }
 
-fn load_one<'a>(
+fn load_url<'a>(
     transfers: Transfers<'a>,
     part: &'a mut Value,
     file: File,
-    is_signed: bool,
 ) -> BoxFuture<'a, Result> {
     Box::pin(async move {
-        let url = if is_signed {
-            transfers.url(&file, URL_LIFETIME).await
-        } else {
-            let content = transfers.content(&file)?.read_to_end().await;
-            let media_type = file.media_type.replace([',', ' '], "");
-            content.map(|content| format!("data:{media_type};base64,{}", STANDARD.encode(content)))
-        };
-        if let Some(url) = none_if_deleted(url)? {
+        if let Some(url) = none_if_deleted(transfers.url(&file, URL_LIFETIME).await)? {
             part["url"] = url.into();
             part["file_id"] = file.id.into();
         }
         Ok(())
     })
+}
+
+fn load_content<'a>(
+    transfers: Transfers<'a>,
+    part: &'a mut Value,
+    file: File,
+    with_charset: bool,
+) -> BoxFuture<'a, Result> {
+    Box::pin(async move {
+        let declared = PartView::new(part).media_type.unwrap_or_default();
+        let charset = async {
+            if !with_charset || !may_be_text(declared) {
+                return Ok(None);
+            }
+            transfers.charset(&file, declared).await
+        };
+        let loaded = try_join(transfers.content(&file)?.read_to_end(), charset).await;
+        let Some((content, charset)) = none_if_deleted(loaded)? else {
+            return Ok(());
+        };
+
+        let media_type = file.media_type.replace([',', ' '], "");
+        part["url"] = format!("data:{media_type};base64,{}", STANDARD.encode(content)).into();
+        part["file_id"] = file.id.into();
+        if let Some(charset) = charset {
+            part["charset"] = charset.into();
+        }
+        Ok(())
+    })
+}
+
+fn may_be_text(media_type: &str) -> bool {
+    let media_type = media_type.to_lowercase();
+    !media_type.starts_with("image/") && media_type != "application/pdf"
 }
 
 #[derive(Deserialize)]
@@ -235,7 +281,7 @@ pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> R
         .filter(|reference| reference.is_in_message)
         .map(|reference| &mut reference.part)
         .collect();
-    load(transfers, message_parts, HistoryFiles::Content).await?;
+    load(transfers, message_parts, HistoryFiles::Content, false).await?;
 
     let mut has_left_out = false;
     // Replace from the end, so that the remaining byte ranges stay valid.

@@ -17,7 +17,7 @@ use super::files::{HistoryFile, without_files};
 use super::message::HistoryMessage;
 use super::reasoning::{Reasoning, is_reasoning};
 use crate::json::{as_text, object_or_default, objects_or_default, or_default, view};
-use crate::legacy_lists::uses_legacy_lists;
+use crate::old_records::lists_omit_details;
 use crate::parts::{DataPart, PartView};
 use crate::shortened_lists::report_shortened_list;
 
@@ -376,7 +376,7 @@ impl ExchangeBuilder {
             "tool_result" => {
                 let mut result: ToolResult = view(part);
                 let reason = self.reasons.remove(fields.call).unwrap_or_default();
-                if result.denied && !reason.is_empty() && !uses_legacy_lists() {
+                if result.denied && !reason.is_empty() && !lists_omit_details() {
                     result = ToolResult {
                         error: json!(format!("denied: {reason}")),
                         ..ToolResult::default()

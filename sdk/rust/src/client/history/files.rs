@@ -1,14 +1,9 @@
 //! Prepares the files in a conversation history for a model provider. This module detects each
 //! file's type and decides whether the provider's API accepts it. A file that is not accepted is
 //! replaced with text.
-//!
-//! Older versions of the library formatted some files differently. If such a version began the
-//! current task, `uses_legacy_lists()` is true. This module then keeps the old format, so that a
-//! replay sees the same history.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use encoding_rs::Encoding;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
@@ -17,7 +12,7 @@ use crate::client::files::data_urls::{after_scheme, from_base64};
 use crate::client::files::file::reference_to;
 use crate::client::files::media_types::UNKNOWN_TYPE;
 use crate::json::text;
-use crate::legacy_lists::uses_legacy_lists;
+use crate::old_records::task_format;
 use crate::parts::PartView;
 use crate::shortened_lists::{report_shortened_list, report_unloaded_file};
 
@@ -71,9 +66,9 @@ pub(super) struct HistoryFile {
     /// The `muster:file:` reference of a stored file that was loaded as content or as a signed URL.
     reference: Option<String>,
     content: Vec<u8>,
-    declared_encoding: Option<&'static Encoding>,
-    /// Whether the declared charset is ISO-8859-1, the only one that older libraries recognised.
-    is_latin_1: bool,
+    charset: Option<String>,
+    /// The media types of the part and of its `data:` URL, which only `old_records` reads.
+    declared_types: [String; 2],
     is_in_last_message: bool,
 }
 
@@ -129,13 +124,11 @@ impl HistoryFile {
         )
         .to_owned();
 
-        let declared_encoding = charset::declared(&declared).or_else(|| charset::declared(&header));
-        let is_latin_1 = declared.contains("iso-8859-1") || header.contains("iso-8859-1");
         Self {
             media_type,
             content,
-            declared_encoding,
-            is_latin_1,
+            charset: part.charset.map(str::to_owned),
+            declared_types: [declared, header],
             ..file
         }
     }
@@ -275,26 +268,13 @@ impl HistoryFile {
         format!("[{label}]\n{decoded}\n[End of file]")
     }
 
-    /// Decodes `included`. The encoding is detected from the complete content, because `included`
-    /// may end in the middle of a character.
+    /// Decodes the start of the content. The result is empty if the charset is unknown.
     fn decode(&self, included: &[u8]) -> String {
-        if uses_legacy_lists() {
-            return self.decode_legacy(included);
+        if let Some(format) = task_format() {
+            return format.decode_file(&self.content, included, &self.declared_types);
         }
-        charset::detect(&self.content, self.declared_encoding)
-            .decode_with_bom_removal(included)
-            .0
-            .into_owned()
-    }
-
-    fn decode_legacy(&self, included: &[u8]) -> String {
-        match included {
-            [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-            [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-            _ if self.is_latin_1 => included.iter().copied().map(char::from).collect(),
-            [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
-            _ => String::from_utf8_lossy(included).into_owned(),
-        }
+        let text = charset::decode(included, self.charset.as_deref());
+        text.unwrap_or_default().into_owned()
     }
 }
 
@@ -387,9 +367,4 @@ fn detect_media_type<'a>(content: &[u8], declared: &'a str) -> &'a str {
     } else {
         declared
     }
-}
-
-fn from_utf16(content: &[u8], unit_of: fn([u8; 2]) -> u16) -> String {
-    let (pairs, _) = content.as_chunks::<2>();
-    String::from_utf16_lossy(&pairs.iter().copied().map(unit_of).collect::<Vec<u16>>())
 }

@@ -16,7 +16,7 @@ use self::files::HistoryFile;
 use self::message::HistoryMessage;
 use self::reasoning::{add_openai_signature, is_reasoning, provider_options};
 use crate::json::{or_default, view};
-use crate::legacy_lists::uses_legacy_lists;
+use crate::old_records::lists_omit_details;
 use crate::parts::{PartView, Turn, TurnMessage, answer_text};
 
 /// A conversation's messages, oldest first.
@@ -258,7 +258,7 @@ fn anthropic_file(file: &HistoryFile) -> Value {
 fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
     let file = |file: &HistoryFile| {
         let mut block = json!({ "type": "file", "data": file.url(), "mediaType": file.media_type });
-        if !file.name.is_empty() && !uses_legacy_lists() {
+        if !file.name.is_empty() && !lists_omit_details() {
             block["filename"] = json!(file.name);
         }
         block

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::submission::Submission;
 use crate::client::files::transfers::Transfers;
 use crate::client::history::History;
-use crate::client::history::attachments::{HistoryFiles, load_turns};
+use crate::client::history::attachments::{HistoryFiles, history_query, load_turns};
 use crate::client::transport::api::{Api, percent_encoded};
 use crate::error::Result;
 use crate::json::into_record;
@@ -72,7 +72,7 @@ impl Conversation {
     /// Like [`Self::history`], but lets you choose how stored files are included.
     pub async fn history_with(&self, files: HistoryFiles) -> Result<History> {
         let separator = if self.user.is_some() { '&' } else { '?' };
-        let path = format!("{}{separator}files=reference", self.path("/turns"));
+        let path = format!("{}{separator}{}", self.path("/turns"), history_query());
         let mut turns: Vec<Turn> = self
             .turns_at(&path)
             .await?

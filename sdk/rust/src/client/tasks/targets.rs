@@ -45,7 +45,7 @@ pub struct Deal {
     pub amount: String,
     /// The agreed price in millionths, with which you can compare quotes exactly. It is not part of
     /// the deal's JSON.
-    // A replay finds a step by the JSON of its arguments, so the released JSON must not change.
+    // A replay finds a step by the JSON of its arguments, so this JSON must not change.
     #[serde(skip_serializing)]
     pub amount_micros: i128,
 }
@@ -96,8 +96,8 @@ impl Target {
     }
 
     /// Returns the text that identifies this target in a step record. A replay uses this text to
-    /// find an earlier call. Do not change the format, because tasks that began on an earlier
-    /// release must still find their records.
+    /// find an earlier call. Do not change the format, because a parked task must still find its
+    /// records after an upgrade.
     pub(crate) fn key(&self) -> String {
         let mut key = self.name.clone();
         for qualifier in self.capability.iter().chain(&self.agreement) {

@@ -74,8 +74,7 @@ pub struct AttemptOptions {
 pub struct SavedProgress {
     /// The first [`RecordPage`], or null if the task has no step records.
     pub first_page: Value,
-    /// Older libraries saved a task's progress as one snapshot instead of step records. This is
-    /// that snapshot, or null if there is none.
+    /// The task's checkpoint, or null. `replay::old_records` converts it to step records.
     pub checkpoint: Value,
 }
 
@@ -222,7 +221,7 @@ impl From<Value> for UndoneStep {
 /// One page of a task's step records.
 #[derive(Deserialize)]
 pub struct RecordPage {
-    /// The records are not parsed yet, because `check_language` must first confirm that the Rust
+    /// The records are not parsed yet, because `check_readable` must first confirm that the Rust
     /// library can read them.
     pub records: Vec<Value>,
     /// The number at which the next page starts.

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::assignment::{AssignedTask, AttemptOptions, RecordPage, SavedProgress};
-use super::language::check_language;
+use super::readable_records::check_readable;
 use super::signing::WorkerAgent;
 use super::state::AttemptState;
 use super::stop_reason::StopReason;
@@ -36,7 +36,7 @@ use crate::client::transport::api::{Api, task_path};
 use crate::client::transport::channel::Channel;
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
-use crate::legacy_lists::LEGACY_LISTS;
+use crate::old_records::{OldFormat, TASK_FORMAT};
 use crate::shortened_lists::{SHORTENING_LISTENER, ShorteningListener};
 use crate::time::{now_ms, parse_timestamp_ms};
 use crate::typed_values::FieldMismatch;
@@ -233,7 +233,7 @@ impl Attempt {
     async fn read_records(&self, mut page: RecordPage, query: &str) -> Result<Vec<Record>> {
         let mut records = Vec::new();
         loop {
-            check_language(&page.records).map_err(|error| self.fail_with(error))?;
+            check_readable(&page.records).map_err(|error| self.fail_with(error))?;
             records.extend(self.change(|state| state.read_page(page.records))?);
             let Some(next) = page.next else {
                 return Ok(records);
@@ -443,11 +443,8 @@ impl Attempt {
         // anchored, which tells a replay that it can safely match them to their saved results by
         // position.
         self.state.lock().anchor();
-        // Older libraries returned lists of messages in a different format. If an older library
-        // began this task, keep using the old format, so that the replayed handler sees the same
-        // values as before.
-        LEGACY_LISTS.scope(
-            self.has_legacy_records(),
+        TASK_FORMAT.scope(
+            self.oldest_format(),
             SHORTENING_LISTENER.scope(
                 self.clone(),
                 CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
@@ -455,9 +452,8 @@ impl Attempt {
         )
     }
 
-    /// Whether an older library has written any of the task's records.
-    pub fn has_legacy_records(&self) -> bool {
-        !self.state.lock().replay.records.legacy_keys.is_empty()
+    pub fn oldest_format(&self) -> Option<OldFormat> {
+        self.state.lock().replay.records.oldest_format
     }
 
     pub async fn write(&self, part: Value) -> Result {

@@ -21,6 +21,7 @@ use crate::client::transport::api::{percent_encoded, task_path};
 use crate::client::transport::responses::parse_url;
 use crate::error::{Error, Result};
 use crate::json::{or_default, view};
+use crate::old_records::OldFormat;
 use crate::time::milliseconds;
 use crate::worker::attempt::event_queues::StoredEvent;
 use crate::worker::attempt::handle::Attempt;
@@ -59,6 +60,8 @@ struct EventContent<'a> {
     #[serde(deserialize_with = "or_default")]
     base64: &'a str,
     #[serde(deserialize_with = "or_default")]
+    charset: Option<&'a str>,
+    #[serde(deserialize_with = "or_default")]
     headers: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     query: &'a str,
@@ -66,33 +69,32 @@ struct EventContent<'a> {
 
 impl Event {
     /// Converts a stored event to the value that the handler receives.
-    ///
-    /// If an older library recorded the event (`is_legacy`), the result has exactly that library's
-    /// format. This matters because the handler may have used the event as the input of a child
-    /// task, and a replay must pass the same input.
-    fn from_stored(stored: &Value, is_legacy: bool) -> Result<Self> {
+    fn from_stored(stored: &Value, old_format: Option<OldFormat>) -> Result<Self> {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
             Some(body) => body.as_bytes().to_vec(),
             None => STANDARD.decode(stored.base64).map_err(Error::fatal)?,
         };
 
-        let media_type = stored.headers.get("content-type").map(String::as_str);
-        let body: Value = if is_legacy {
-            serde_json::from_slice(&raw).unwrap_or_default()
+        let (body, query) = if let Some(format) = old_format {
+            let media_type = stored.headers.get("content-type").map(String::as_str);
+            (
+                format.event_body(&raw, media_type),
+                format.event_query(stored.query),
+            )
         } else {
-            serde_json::from_str(&charset::decode(&raw, media_type)).unwrap_or_default()
+            let text = charset::decode(&raw, stored.charset).unwrap_or_default();
+            (
+                serde_json::from_str(&text).unwrap_or_default(),
+                stored.query,
+            )
         };
 
         Ok(Self {
             name: stored.name.to_owned(),
             body,
             headers: stored.headers,
-            query: if is_legacy {
-                String::new()
-            } else {
-                stored.query.to_owned()
-            },
+            query: query.to_owned(),
             raw,
         })
     }
@@ -146,18 +148,17 @@ impl Receive {
         };
         operation.end(outcome).await?;
 
-        let is_legacy = receiver
+        let old_format = receiver
             .attempt
             .state
             .lock()
             .replay
             .records
-            .legacy_keys
-            .contains(&receiver.key);
+            .old_format(&receiver.key);
         receiver
             .event
             .take()
-            .map(|stored| Event::from_stored(&stored.json, is_legacy))
+            .map(|stored| Event::from_stored(&stored.json, old_format))
             .transpose()
     }
 }

@@ -323,8 +323,7 @@ impl<T: DeserializeOwned> Question<T> {
                 // question has already been answered, so fetch the answer.
                 Err(error) if error.known_details().field == Some("questions[0].id") => {
                     // The server returns an answer only together with the question's record, so
-                    // save the record first. The server may not have the record yet if an older
-                    // library asked the question.
+                    // save the record first.
                     operation.save().await?;
                     attempt.refresh().await?;
                 }

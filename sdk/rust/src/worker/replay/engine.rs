@@ -38,10 +38,10 @@ use serde_json::Value;
 
 pub use self::going_on::GoingOn;
 use self::going_on::PartialOutput;
-use super::checkpoint::{Checkpoint, import_entries};
 use super::failures::{Blame, Failures};
 use super::logs::Logs;
 use super::matching::RecordMatcher;
+use super::old_records::checkpoint::{Checkpoint, import_entries};
 use super::outbox::{Outbox, Part, append_parts};
 use super::race_clocks::RaceOperations;
 use super::records::{ROOT, Record, RecordKind, RecordStatus, Records};
@@ -75,7 +75,7 @@ pub struct Replay {
     /// `order` and key. The operation with the lowest `order` must return first.
     end_queue: BTreeSet<(u32, String)>,
     reached: HashSet<String>,
-    /// The records that were converted from a legacy checkpoint. They are sent before the first new
+    /// The records that were converted from a checkpoint. They are sent before the first new
     /// record.
     imported: Vec<Value>,
     /// The key of the handler or operation that is currently writing to the stream. Any output that

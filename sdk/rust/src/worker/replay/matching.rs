@@ -27,7 +27,7 @@ pub struct RecordMatcher {
     pub is_ambiguous: bool,
     /// Whether a recorded operation began before the previous one had ended.
     has_overlapped: bool,
-    /// The digest of each record, by its number. Records from a legacy checkpoint have no digest.
+    /// The digest of each record, by its number. Records from a checkpoint have no digest.
     recorded: HashMap<u32, Option<String>>,
     by_digest: HashMap<String, VecDeque<u32>>,
     /// The numbers that have been assigned to operations.

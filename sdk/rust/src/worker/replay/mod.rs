@@ -4,12 +4,12 @@
 //! Each operation, such as a step or a question, then gets its result from the record that an
 //! earlier attempt stored. Start with `engine`. `docs/protocol/replay-contract.md` specifies the records.
 
-pub mod checkpoint;
 pub mod digests;
 pub mod engine;
 pub mod failures;
 pub mod logs;
 pub mod matching;
+pub mod old_records;
 pub mod outbox;
 pub mod race_clocks;
 pub mod recorded_path;

@@ -7,13 +7,14 @@
 //! Records also track how much of the task's output is *final*, which means that a later attempt
 //! cannot discard it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::outbox::Part;
 use crate::error::{Error, Result};
+use crate::old_records::OldFormat;
 
 /// The key of the handler's own scope.
 pub const ROOT: &str = "";
@@ -25,6 +26,8 @@ pub const START_ID_SUFFIX: &str = ":$start";
 /// The library writes this language name into every record that it creates. Writing it into just
 /// one record would not be enough, because retrying the task might delete that record.
 pub const LANGUAGE: &str = "Rust";
+/// The format of the records that this library creates.
+pub const FORMAT: u32 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -74,10 +77,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecordState {
-    /// The programming language of the library that created the record. It is not serialized from
-    /// this field: `Records::take_pending` adds it when the record is sent.
+    /// The programming language of the library that created the record. This field and `format` are
+    /// only read. `Records::add_origin` adds them when the record is sent.
     #[serde(skip_serializing)]
     pub language: Option<String>,
+    #[serde(skip_serializing)]
+    pub format: Option<u32>,
     /// Whether `result` is JSON text.
     #[serde(skip_serializing_if = "is_default")]
     pub as_text: bool,
@@ -141,7 +146,7 @@ pub struct RecordState {
     /// far as this task knows.
     #[serde(skip_serializing_if = "is_default")]
     pub restart: u64,
-    /// The text of a finished child. Only records from a legacy checkpoint have it.
+    /// The text of a finished child. Only records from a checkpoint have it.
     #[serde(skip_serializing_if = "is_default")]
     pub text: Option<String>,
 }
@@ -297,12 +302,13 @@ pub struct Records {
     pub marks: HashMap<String, String>,
     /// The number of operations that have ended, which is also the `order` of the latest.
     pub last_order: u32,
-    /// The keys of the records that an older library wrote. Such a record can be recognised only by
-    /// its missing `language`, so this library must not add a language when it updates one.
-    pub legacy_keys: HashSet<String>,
+    /// The oldest format among the records, unless they all have today's format.
+    pub oldest_format: Option<OldFormat>,
     /// The lowest number without a stored record, if a record with a higher number exists. A retry
     /// leaves such a gap where it has dropped a record.
     pub first_gap: Option<u32>,
+    /// The formats of the records that do not have today's format, by key.
+    old_formats: HashMap<String, OldFormat>,
     all: Vec<Record>,
     /// This map and the following collections contain indexes into `all`.
     by_key: HashMap<String, usize>,
@@ -340,8 +346,9 @@ impl Records {
             .collect();
 
         for record in stored {
-            if record.state.language.is_none() {
-                records.legacy_keys.insert(record.key.clone());
+            let state = &record.state;
+            if let Some(format) = OldFormat::of_record(state.language.as_deref(), state.format) {
+                records.set_old_format(&record.key, format);
             }
             records.revision = records.revision.max(record.revision);
             records.last_order = records.last_order.max(record.order.unwrap_or(0));
@@ -356,6 +363,18 @@ impl Records {
 
     pub fn all(&self) -> &[Record] {
         &self.all
+    }
+
+    pub fn old_format(&self, key: &str) -> Option<OldFormat> {
+        self.old_formats.get(key).copied()
+    }
+
+    pub fn set_old_format(&mut self, key: &str, format: OldFormat) {
+        self.old_formats.insert(key.to_owned(), format);
+        self.oldest_format = Some(
+            self.oldest_format
+                .map_or(format, |oldest| oldest.min(format)),
+        );
     }
 
     pub fn has_pending(&self) -> bool {
@@ -427,17 +446,25 @@ impl Records {
     }
 
     pub fn take_pending(&mut self) -> Vec<Value> {
-        let with_language = |index: usize| {
+        let pending = std::mem::take(&mut self.pending);
+        let with_origin = |index: usize| {
             let mut record = json!(self.all[index]);
-            if !self.legacy_keys.contains(&self.all[index].key) {
-                record["state"]["language"] = LANGUAGE.into();
-            }
+            self.add_origin(&self.all[index].key, &mut record);
             record
         };
-        std::mem::take(&mut self.pending)
-            .into_iter()
-            .map(with_language)
-            .collect()
+        pending.into_iter().map(with_origin).collect()
+    }
+
+    /// Adds the language and the format to the `state` of an encoded record. A record keeps the
+    /// format in which it was created.
+    pub fn add_origin(&self, key: &str, record: &mut Value) {
+        let old_format = self.old_format(key);
+        if old_format != Some(OldFormat::Zero) {
+            record["state"]["language"] = LANGUAGE.into();
+        }
+        if old_format.is_none() {
+            record["state"]["format"] = FORMAT.into();
+        }
     }
 
     fn add(&mut self, record: Record, parent: &str) -> usize {
@@ -457,5 +484,32 @@ impl Records {
         self.last_number = self.last_number.max(record.number);
         self.all.push(record);
         index
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_keeps_the_format_in_which_it_was_created() {
+        let current = json!({ "language": "Rust", "format": 2 });
+        let stored = json!([
+            { "number": 1, "key": "/step:a#1", "state": { "language": "Rust" } },
+            { "number": 2, "key": "/step:b#1" },
+            { "number": 3, "key": "/step:c#1", "state": current },
+        ]);
+        let mut records = Records::new(serde_json::from_value(stored).unwrap(), HashMap::new());
+        assert_eq!(records.oldest_format, Some(OldFormat::Zero));
+
+        for key in ["/step:a#1", "/step:b#1", "/step:c#1", "/step:new#1"] {
+            records.change(key).state = RecordState::default();
+        }
+        let sent = records.take_pending();
+        let states: Vec<&Value> = sent.iter().map(|record| &record["state"]).collect();
+        assert_eq!(
+            json!(states),
+            json!([{ "language": "Rust" }, null, current, current])
+        );
     }
 }

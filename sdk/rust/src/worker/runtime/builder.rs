@@ -73,7 +73,7 @@ impl Worker {
     /// Creates a worker from `MUSTER_URL` and `MUSTER_KEY`, which are read from the environment or
     /// from `./.env`.
     pub fn from_env() -> Result<Self> {
-        Self::new(&settings::url(), &settings::key(KEY_NAME)?)
+        Self::new(&settings::url()?, &settings::key(KEY_NAME)?)
     }
 
     /// Registers the handler of a capability. The worker runs up to `slots` tasks of this

@@ -18,7 +18,7 @@ fn parse_setting<T>(name: &str, expected: &str, parse: fn(&str) -> Option<T>) ->
             invalid_option(format!("{name} must be {expected}, but it is {value:?}."))
         })
     };
-    setting(name).map(read).transpose()
+    setting(name)?.map(read).transpose()
 }
 
 pub fn drain_timeout() -> Result<Option<Duration>> {
@@ -38,7 +38,10 @@ pub fn probe_port(configured: Option<u16>) -> Result<Option<u16>> {
 }
 
 pub fn worker_name(configured: Option<String>) -> Result<String> {
-    let name = configured.or_else(|| setting("MUSTER_WORKER_NAME"));
+    let name = match configured {
+        Some(name) => Some(name),
+        None => setting("MUSTER_WORKER_NAME")?,
+    };
     let name = name.unwrap_or_else(|| format!("{}:{}", hostname(), std::process::id()));
     let name = name.trim();
     if name.is_empty() || name.chars().count() > NAME_CHARS_MAX || name.contains(char::is_control) {
@@ -59,5 +62,6 @@ fn hostname() -> String {
 
 #[cfg(not(unix))]
 fn hostname() -> String {
-    setting("COMPUTERNAME").unwrap_or_else(|| "localhost".into())
+    let name = setting("COMPUTERNAME").unwrap_or_default();
+    name.unwrap_or_else(|| "localhost".into())
 }

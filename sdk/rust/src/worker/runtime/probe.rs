@@ -38,7 +38,7 @@ pub async fn listen(port: u16) -> Result<TcpListener> {
         (Ipv6Addr::UNSPECIFIED, port).into(),
         (Ipv4Addr::UNSPECIFIED, port).into(),
     ];
-    let bound = match setting("MUSTER_PROBE_HOST") {
+    let bound = match setting("MUSTER_PROBE_HOST")? {
         Some(host) => TcpListener::bind((unquoted(&host), port)).await,
         // On Windows, an IPv6 socket does not accept IPv4 connections.
         None if cfg!(windows) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,

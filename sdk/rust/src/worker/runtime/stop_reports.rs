@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::client::transport::api::task_path;
 use crate::error::Result;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::replay::records::{LANGUAGE, Record};
+use crate::worker::replay::records::Record;
 
 /// The handler's future is dropped on another thread, which gets this long to do so before the
 /// future's steps count as still running.
@@ -63,7 +63,7 @@ pub async fn report_stopped(attempt: &Attempt) {
     let results: Vec<_> = unstored_results
         .into_iter()
         .take(RESULTS_MAX)
-        .map(|(key, result)| late_result(&key, result))
+        .map(|(key, result)| late_result(attempt, &key, result))
         .collect();
 
     let mut without_results = json!({ "attempt": attempt.number });
@@ -81,12 +81,13 @@ pub async fn report_stopped(attempt: &Attempt) {
 }
 
 /// Encodes a step's result as its record would.
-fn late_result(key: &str, result: Value) -> Value {
+fn late_result(attempt: &Attempt, key: &str, result: Value) -> Value {
     let mut record = Record::default();
     record.complete(result);
-    let mut state = json!(record.state);
-    state["language"] = LANGUAGE.into();
-    json!({ "step": key, "result": record.result, "state": state })
+    let mut encoded = json!({ "step": key, "result": record.result, "state": record.state });
+    let records = &attempt.state.lock().replay.records;
+    records.add_origin(key, &mut encoded);
+    encoded
 }
 
 async fn post(attempt: &Attempt, action: &str, report: Value) -> Result {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::handle::Task;
 use crate::error::Result;
-use crate::legacy_lists::LEGACY_LISTS;
+use crate::old_records::TASK_FORMAT;
 use crate::shortened_lists::SHORTENING_LISTENER;
 use crate::worker::attempt::handle::{ABANDONED, CURRENT_SCOPE};
 use crate::worker::attempt::interruptions::AwaitedThread;
@@ -97,7 +97,6 @@ impl Task {
         let task = self.clone();
         // The new thread does not inherit task-local values, so pass them on. `CURRENT_SCOPE` is
         // the current step. `ABANDONED` is a token that is cancelled when this future is dropped.
-        // `LEGACY_LISTS` says whether message lists must use an older library's format.
         let scope = (self.0.clone(), self.0.scope()?);
         let _awaited = AwaitedThread::new(&self.0, &scope.1);
         let abandoned = self.0.ended.child_token();
@@ -108,8 +107,8 @@ impl Task {
             let _running = (running, thread);
             task.0.check_running().and_then(|()| function(task))
         };
-        let is_legacy = self.0.has_legacy_records();
-        let call = move || LEGACY_LISTS.sync_scope(is_legacy, call);
+        let format = self.0.oldest_format();
+        let call = move || TASK_FORMAT.sync_scope(format, call);
         let listener = self.0.clone();
         let call = move || SHORTENING_LISTENER.sync_scope(listener, call);
         let in_step =

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::client::files::transfers::Transfers;
 use crate::client::history::History;
-use crate::client::history::attachments::{HistoryFiles, load_turns};
+use crate::client::history::attachments::{HistoryFiles, history_query, load_turns};
 use crate::client::tasks::submission::Submission;
 use crate::client::tasks::targets::Target;
 use crate::client::transport::api::{percent_encoded, task_path};
@@ -199,7 +199,8 @@ impl Task {
         let last = last
             .map(|turns| format!("&last={turns}"))
             .unwrap_or_default();
-        let path = task_path(self.id(), &format!("/history?files=reference{after}{last}"));
+        let query = history_query();
+        let path = task_path(self.id(), &format!("/history?{query}{after}{last}"));
         let turns = self.0.api.turns::<Value>(&path).await?;
         let mut turns: Vec<Turn> = turns.into_iter().map(into_record).collect();
         let wants_file_references = matches!(files, HistoryFiles::Reference);

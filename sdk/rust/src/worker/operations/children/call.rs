@@ -24,6 +24,7 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::old_records::{converted_child_text, must_fetch_child};
 use crate::worker::replay::records::{
     Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
 };
@@ -258,11 +259,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         }
     };
 
-    // Older libraries saved all progress in one snapshot, which this library converts to records.
-    // For a finished child, the snapshot has the child's text but not its result. A record that has
-    // `state.text` is such a converted record.
     if let Some((known_text, order)) = operation
-        .read(|record| record.state.text.clone().zip(Some(record.order)))
+        .read(|record| converted_child_text(record).zip(Some(record.order)))
         .flatten()
     {
         let end = ChildEnd::read(
@@ -281,10 +279,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         return Ok(());
     }
 
-    // A record without a digest (a hash of the arguments) was converted from the progress that an
-    // older library saved. The server does not attach the child's result to such a record, so fetch
-    // the child.
-    if operation.read(|record| record.digest.is_none()) == Some(true) {
+    if operation.read(must_fetch_child) == Some(true) {
         let child = fetch_child(attempt, &id).await?;
         if child.has_ended() {
             attempt.change(|state| state.child_ended(&child));

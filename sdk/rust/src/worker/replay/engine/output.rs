@@ -215,7 +215,7 @@ impl Replay {
     }
 
     /// Queues the pending records, with a `step` part if `is_step` is true. Records that were
-    /// converted from an older library's format (`imported`) go first.
+    /// converted from a checkpoint (`imported`) go first.
     fn send(&mut self, is_step: bool) -> u64 {
         for record in take(&mut self.imported) {
             self.outbox.add_commit(false, vec![record], Vec::new());

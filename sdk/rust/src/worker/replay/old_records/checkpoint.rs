@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, HashMap};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::records::{ROOT, Record, RecordKind, RecordStatus, Records, key_stem};
 use crate::error::TaskError;
 use crate::json::{or_default, text, view};
+use crate::old_records::OldFormat;
+use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, Records, key_stem};
 
 const KINDS: [(&str, RecordKind); 5] = [
     ("/step:", RecordKind::Step),
@@ -128,7 +129,7 @@ fn add(
         .order
         .and_then(|order| u32::try_from(order).ok());
     records.last_order = records.last_order.max(order.unwrap_or(0));
-    records.legacy_keys.insert(key.to_owned());
+    records.set_old_format(key, OldFormat::Zero);
 
     let record = records.put(key, parent);
     record.kind = kind;
