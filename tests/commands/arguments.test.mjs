@@ -214,6 +214,9 @@ async function answering(answers) {
   const port = await freePort();
   const http = createServer((request, response) => {
     const name = `${request.method} ${request.url.split("?")[0]}`;
+    if (name === "GET /api/v1/version") {
+      return response.writeHead(200, { connection: "close" }).end('{"data": {"version": "0.3.0"}}');
+    }
     asked.push(name);
     const [status, body] = answers[name] ?? [404, {}];
     response.writeHead(status, { "content-type": "application/json", connection: "close" }).end(JSON.stringify(body));

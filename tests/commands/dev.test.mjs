@@ -28,18 +28,18 @@ describe("muster dev", () => {
     const project = await Project.empty(t);
     const file = project.home.file(".env");
     const own = '# f\xfcr uns\r\nOPENAI_API_KEY="sk x"\r\nexport MUSTER_KEY=ap_of_production\r\nLAST=1';
-    await writeFile(file, own, "latin1");
+    await writeFile(file, own);
     let node = await dev(project, "--set", "stream.retention_ms=30");
     await node.says(/stream\.retention_ms is 30/);
     assert.match(node.out, /MUSTER_KEY: a new key was created, because this node rejected the old key/);
-    const written = await readFile(file, "latin1");
+    const written = await readFile(file, "utf8");
     const replaced = `# export MUSTER_KEY=ap_of_production\r\nexport MUSTER_KEY=${project.env["export MUSTER_KEY"]}`;
     assert.ok(written.startsWith(`${own.replace(/export.*production/, replaced)}\r\nMUSTER_URL=`), written);
     const { id } = await project.submit([]);
     assert.equal(await node.kill("SIGINT"), 0);
 
     node = await dev(project);
-    assert.equal(await readFile(file, "latin1"), written);
+    assert.equal(await readFile(file, "utf8"), written);
     assert.equal(await command(project, "dev", "--listen", "127.0.0.1:0").ended, 1);
     assert.match((await command(project, "tasks").succeeds()).out, new RegExp(id));
     await node.kill();
@@ -166,7 +166,7 @@ describe("on a node that runs", () => {
     assert.deepEqual([(await init()).err, (await appOfWorkers()).name], ["", "own"]);
   });
 
-  test("init keeps the links, owner, mode and encoding of .env", async (t) => {
+  test("init keeps the links, owner, mode and byte order mark of .env", async (t) => {
     const project = await open(t);
     const { server, owner, env } = project;
     const [file, shared, otherName] = [".env", "shared", "other name"].map((name) => project.home.file(name));
@@ -180,14 +180,20 @@ describe("on a node that runs", () => {
     await symlink(shared, file);
     const access = async () => stat(file).then(({ uid, gid, mode }) => ({ uid, gid, mode }));
     const before = await access();
-    for (const encoding of ["utf8", "utf16le"]) {
-      await writeFile(shared, `\ufeff${assignment("old")}CHAT=$MUSTER_URL/chat\n${keys}`, encoding);
-      await command(project, "init", "--url", server.url, "--token", owner.token).succeeds();
-      assert.equal(
-        await readFile(otherName, encoding),
-        `\ufeff# ${assignment("old")}${assignment(server.url)}CHAT=$MUSTER_URL/chat\n${keys}`,
-      );
-    }
+    const content = `\ufeff${assignment("old")}CHAT=$MUSTER_URL/chat\n${keys}`;
+    const init = () => command(project, "init", "--url", server.url, "--token", owner.token);
+    await writeFile(shared, content, "utf16le");
+    const rejected = init();
+    assert.equal(await rejected.ended, 1);
+    assert.match(rejected.err, /save it as UTF-8/);
+    assert.equal(await readFile(otherName, "utf16le"), content);
+
+    await writeFile(shared, content);
+    await init().succeeds();
+    assert.equal(
+      await readFile(otherName, "utf8"),
+      `\ufeff# ${assignment("old")}${assignment(server.url)}CHAT=$MUSTER_URL/chat\n${keys}`,
+    );
     assert.deepEqual(await access(), before);
     assert.ok((await lstat(file)).isSymbolicLink());
   });

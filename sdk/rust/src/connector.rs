@@ -19,7 +19,7 @@ use reqwest::{Body, Client, redirect, retry};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::{Handle, Id};
 
-use self::proxy::Proxy;
+use self::proxy::{Proxy, is_tls};
 
 const RETRIES_WHILE_STARTING: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -101,10 +101,10 @@ impl Connector {
     /// Returns a connector that uses the proxy which the environment variables name for `server`.
     #[must_use]
     pub fn with_proxy_for(self, server: &Uri) -> Self {
-        let proxy = Proxy::from_environment(server).map(|proxy| proxy.map(Arc::new));
+        let proxy = proxy::from_environment(server).map(|proxy| proxy.map(Arc::new));
         // A caller supplies no certificates for an unencrypted server, but its proxy may need them.
         let needs_roots =
-            self.roots.is_empty() && matches!(&proxy, Ok(Some(proxy)) if proxy.is_tls());
+            self.roots.is_empty() && matches!(&proxy, Ok(Some(proxy)) if is_tls(&proxy.uri));
         Self {
             roots: if needs_roots {
                 Arc::new(system_roots())
@@ -175,7 +175,7 @@ impl Connector {
     pub(crate) async fn send_once(&self, request: Request<Body>) -> io::Result<Response<Body>> {
         let is_upgrade = request.headers().contains_key(UPGRADE);
         let client = match self.proxy()? {
-            Some(proxy) if is_upgrade && request.uri().scheme_str() == Some("http") => {
+            Some(proxy) if is_upgrade && !is_tls(request.uri()) => {
                 let sending = tunnel::send(proxy, self.tls_config()?, request);
                 return Box::pin(sending).await.map_err(|error| describe(&*error));
             }
@@ -225,7 +225,7 @@ impl Connector {
             builder = builder.tcp_user_timeout(None);
         }
         if let Some(proxy) = self.proxy()? {
-            builder = builder.proxy(proxy.for_client.clone());
+            builder = builder.proxy(proxy.for_client().map_err(to_io_error)?);
         }
         builder.build().map_err(to_io_error)
     }

@@ -1,13 +1,19 @@
-//! Chooses the proxy for a server from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+//! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. The
+//! Rust, Python and TypeScript libraries are all tested against `sdk/tests/proxies.json`.
 //!
-//! The matcher that `reqwest` uses parses the values. This module only selects them, because
-//! `reqwest` would send local traffic through the proxy, prefer the upper-case variables, ignore a
-//! port in `NO_PROXY`, and silently bypass a malformed proxy.
+//! `reqwest` does not read the variables itself. It would send local traffic through the proxy,
+//! prefer the upper-case names, ignore a port in `NO_PROXY`, and silently bypass a malformed proxy.
+
+#[cfg(test)]
+mod tests;
 
 use std::sync::Once;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
+use percent_encoding::percent_decode_str;
 
 use crate::logging::log_warning;
 
@@ -19,66 +25,66 @@ pub struct Proxy {
     /// The proxy's URI without credentials, which is safe to include in errors.
     pub uri: Uri,
     pub authorization: Option<HeaderValue>,
-    pub for_client: reqwest::Proxy,
 }
 
 impl Proxy {
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "every program takes its proxy from the environment"
-    )]
-    pub fn from_environment(server: &Uri) -> Result<Option<Self>, String> {
-        find(server, &|name| std::env::var(name).ok())
-    }
-
-    fn parse(value: &str, server: &Uri) -> Option<Self> {
-        let matcher = Matcher::builder().all(value).build();
-        let found = matcher.intercept(server)?;
-        let authorization = found.basic_auth().cloned();
-        let mut for_client = reqwest::Proxy::all(found.uri().to_string()).ok()?;
-        if let Some(authorization) = &authorization {
-            for_client = for_client.custom_http_auth(authorization.clone());
-        }
-
-        // If a password has an unescaped `@`, the rest of the password remains in the URI.
-        let proxy = Self {
-            uri: found.uri().clone(),
-            authorization,
-            for_client,
-        };
-        (!proxy.address().contains('@')).then_some(proxy)
-    }
-
     pub fn address(&self) -> &str {
         self.uri.authority().map_or("", |address| address.as_str())
     }
 
-    pub fn is_tls(&self) -> bool {
-        self.uri.scheme_str() == Some("https")
+    pub fn for_client(&self) -> reqwest::Result<reqwest::Proxy> {
+        let proxy = reqwest::Proxy::all(self.uri.to_string())?;
+        Ok(match &self.authorization {
+            Some(authorization) => proxy.custom_http_auth(authorization.clone()),
+            None => proxy,
+        })
     }
 }
 
-fn find(server: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Proxy>, String> {
+pub fn is_tls(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("https")
+}
+
+pub fn port_of(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(if is_tls(uri) { 443 } else { 80 })
+}
+
+#[allow(
+    clippy::disallowed_methods,
+    reason = "every program takes its proxy from the environment"
+)]
+pub fn from_environment(target: &Uri) -> Result<Option<Proxy>, String> {
+    find(target, &|name| std::env::var(name).ok())
+}
+
+fn find(target: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Proxy>, String> {
     let setting = |name: &str| {
-        let value = variable(&name.to_lowercase()).or_else(|| variable(name))?;
-        Some(value.trim().to_owned()).filter(|value| !value.is_empty())
+        variable(&name.to_lowercase())
+            .or_else(|| variable(name))
+            .filter(|value| !value.trim().is_empty())
     };
-    let (own_name, default_port) = match server.scheme_str() {
-        Some("https") => ("HTTPS_PROXY", 443),
-        _ => ("HTTP_PROXY", 80),
-    };
-    let mut names = [own_name, "ALL_PROXY"].into_iter();
-    let Some((name, value)) = names.find_map(|name| Some((name, setting(name)?))) else {
+    let names = [
+        if is_tls(target) {
+            "HTTPS_PROXY"
+        } else {
+            "HTTP_PROXY"
+        },
+        "ALL_PROXY",
+    ];
+
+    let Some((name, value)) = names
+        .into_iter()
+        .find_map(|name| Some((name, setting(name)?)))
+    else {
         return Ok(None);
     };
 
-    let port = server.port_u16().unwrap_or(default_port);
-    if is_exempt(server, port, &setting("NO_PROXY").unwrap_or_default()) {
+    if is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
         return Ok(None);
     }
 
     // Failing here would break a program that inherits the variable but needs no proxy.
-    if value.contains("://") && value.to_lowercase().starts_with("socks") {
+    if value.contains("://") && value.trim().to_lowercase().starts_with("socks") {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {
             log_warning(&format!(
@@ -89,96 +95,75 @@ fn find(server: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> Result<Optio
         return Ok(None);
     }
 
-    let proxy = Proxy::parse(&value, server);
     let invalid = || format!("the proxy in {name} must look like http://HOST:PORT");
-    proxy.map(Some).ok_or_else(invalid)
+    read(value.trim()).map(Some).ok_or_else(invalid)
 }
 
-fn is_exempt(server: &Uri, port: u16, no_proxy: &str) -> bool {
-    let own_port = format!(":{port}");
-    let mut exempt = vec![LOCAL];
-    for entry in no_proxy.split(',').map(str::trim) {
-        // The matcher's `*` does not match IP addresses.
-        if entry == "*" {
-            return true;
-        }
-        exempt.push(entry);
-        exempt.extend(entry.strip_suffix(&own_port));
-    }
-
-    let matcher = Matcher::builder().all("any-proxy").no(exempt.join(","));
-    matcher.build().intercept(server).is_none()
+fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
+    let port = port_of(target);
+    let entries = no_proxy
+        .split([',', ' ', '\t', '\r', '\n'])
+        .filter_map(|entry| normalized(entry, port));
+    let exempt = entries.chain([LOCAL]).collect::<Vec<_>>().join(",");
+    let matcher = Matcher::builder().all("any-proxy").no(exempt).build();
+    let host = format!(
+        "http://{}",
+        target.host().unwrap_or_default().trim_end_matches('.')
+    );
+    host.parse()
+        .is_ok_and(|host| matcher.intercept(&host).is_none())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Rewrites an entry of `NO_PROXY` for hyper-util's matcher. That matcher does not support schemes,
+/// ports or a `*.` prefix, and its `*` does not match IP addresses. Returns `None` if the entry is
+/// for another port.
+fn normalized(entry: &str, port: u16) -> Option<&str> {
+    let entry = entry
+        .rsplit("://")
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches('/');
+    let name = match entry.rsplit_once(':') {
+        // A bare IPv6 address has colons, and no port.
+        Some((name, _)) if name.contains(':') && !name.ends_with(']') => entry,
+        Some((name, only_port)) if only_port == port.to_string() => name,
+        Some(_) => return None,
+        None => entry,
+    };
 
-    const PROXY: (&str, &str) = ("HTTP_PROXY", "http://proxy.test:3128");
+    Some(if name == "*" {
+        "*,0.0.0.0/0,::/0"
+    } else {
+        name.trim_matches(['[', ']', '*', '.'])
+    })
+}
 
-    fn find_with(url: &str, variables: &[(&str, &str)]) -> Result<Option<Proxy>, String> {
-        find(&url.parse().unwrap(), &|name| {
-            let found = variables.iter().find(|(variable, _)| *variable == name);
-            found.map(|(_, value)| (*value).to_owned())
-        })
+/// Parses a proxy URL. The credentials are split off first, because people leave `@` and `#` in
+/// passwords unescaped.
+fn read(value: &str) -> Option<Proxy> {
+    let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
+    let (credentials, address) = rest.rsplit_once('@').unwrap_or(("", rest));
+    let uri: Uri = format!("{}://{address}", scheme.to_lowercase())
+        .parse()
+        .ok()?;
+    let has_bad_port = uri.port_u16().is_none() && uri.authority()?.as_str() != uri.host()?;
+    if has_bad_port || !matches!(uri.scheme_str(), Some("http" | "https")) {
+        return None;
     }
 
-    fn address(url: &str, variables: &[(&str, &str)]) -> Option<String> {
-        let proxy = find_with(url, variables).unwrap();
-        proxy.map(|proxy| proxy.address().to_owned())
+    if credentials.is_empty() {
+        return Some(Proxy {
+            uri,
+            authorization: None,
+        });
     }
 
-    #[test]
-    fn the_most_specific_variable_names_the_proxy() {
-        let all = ("ALL_PROXY", "all.test:1");
-        let lower_case = ("http_proxy", "http://ada:secret@lower.test:2/");
-        for (url, variables, expected) in [
-            ("http://muster.test", [PROXY, all], "proxy.test:3128"),
-            ("https://muster.test", [PROXY, all], "all.test:1"),
-            ("http://muster.test", [PROXY, lower_case], "lower.test:2"),
-        ] {
-            assert_eq!(address(url, &variables).unwrap(), expected);
-        }
-    }
-
-    #[test]
-    fn local_and_listed_hosts_bypass_the_proxy() {
-        for (url, no_proxy, is_direct) in [
-            ("http://localhost:4000", "", true),
-            ("http://127.0.0.2:4000", "", true),
-            ("http://[::1]:4000", "", true),
-            ("http://0.0.0.0:4000", "", true),
-            ("http://muster.test:4000", "", false),
-            ("http://muster.test:4000", "other.example, test", true),
-            ("http://muster.test:4000", "ster.test", false),
-            ("http://muster.test:4000", "muster.test:4000", true),
-            ("http://muster.test:4000", "muster.test:4001", false),
-            ("http://muster.test", "muster.test:80", true),
-            ("http://10.1.2.3", "10.0.0.0/8", true),
-            ("http://10.1.2.3", "*", true),
-        ] {
-            let found = address(url, &[PROXY, ("NO_PROXY", no_proxy)]);
-            assert_eq!(found.is_none(), is_direct, "{url} with {no_proxy}");
-        }
-    }
-
-    #[test]
-    fn a_socks_proxy_is_not_used() {
-        let socks = ("ALL_PROXY", "socks5://proxy.test:1080");
-        assert_eq!(address("http://muster.test", &[socks]), None);
-    }
-
-    #[test]
-    fn the_error_for_a_malformed_proxy_names_the_variable_but_no_password() {
-        for value in [
-            "ftp://ada:secret@proxy.test",
-            "http://ada:secret@proxy.test:port",
-            "http://ada:my@secret@proxy.test",
-            "not a proxy",
-        ] {
-            let found = find_with("http://muster.test", &[("all_proxy", value)]);
-            let message = found.err().unwrap();
-            assert!(message.contains("ALL_PROXY") && !message.contains("secret"));
-        }
-    }
+    let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+    let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
+    let authorization =
+        HeaderValue::from_str(&format!("Basic {}", STANDARD.encode(decoded))).ok()?;
+    Some(Proxy {
+        uri,
+        authorization: Some(authorization),
+    })
 }

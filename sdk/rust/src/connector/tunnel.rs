@@ -15,7 +15,7 @@ use reqwest::Body;
 use rustls::ClientConfig;
 use tower_service::Service;
 
-use super::proxy::Proxy;
+use super::proxy::{Proxy, port_of};
 
 /// `tls` is used if the proxy itself has an `https` address.
 pub async fn send(
@@ -34,7 +34,7 @@ pub async fn send(
     // The port must be explicit, because the tunnel's default is 443.
     let uri = request.uri().clone();
     let host = uri.host().unwrap_or_default();
-    let address = format!("{host}:{}", uri.port_u16().unwrap_or(80));
+    let address = format!("{host}:{}", port_of(&uri));
     let stream = tunnel.call(address.parse()?).await?;
     let (mut sender, connection) = http1::handshake(stream).await?;
     tokio::spawn(connection.with_upgrades());

@@ -353,32 +353,24 @@ pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + 
     loop {
         stall.check_children(attempt, Instant::now());
 
-        if !attempt.state.lock().awaited_children().is_empty() {
-            match attempt
+        // If the request fails, the next round asks again.
+        if !attempt.state.lock().awaited_children().is_empty()
+            && let Ok(response) = attempt
                 .api
                 .get(&task_path(attempt.id(), "/children/queued"))
                 .await
-            {
-                Ok(response) => {
-                    let queued: QueuedChildren = into_record(response);
-                    let mut blocked: HashSet<String> = queued.for_rule.into_iter().collect();
-                    if needs_slot() {
-                        blocked.extend(queued.for_worker);
-                    }
-
-                    attempt.change(|state| {
-                        state.children.blocked = blocked;
-                        // Changing `progress` makes the supervisor reconsider whether to park the
-                        // task.
-                        state.progress += u64::from(state.blocks_child());
-                    });
-                }
-                // An older server does not have this route.
-                Err(error) if error.code() == Some("route_not_found") => {
-                    std::future::pending().await
-                }
-                Err(_) => {}
+        {
+            let queued: QueuedChildren = into_record(response);
+            let mut blocked: HashSet<String> = queued.for_rule.into_iter().collect();
+            if needs_slot() {
+                blocked.extend(queued.for_worker);
             }
+
+            attempt.change(|state| {
+                state.children.blocked = blocked;
+                // Changing `progress` makes the supervisor reconsider whether to park the task.
+                state.progress += u64::from(state.blocks_child());
+            });
         }
 
         sleep(Duration::from_millis(WATCH_MS)).await;
