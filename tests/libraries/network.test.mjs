@@ -208,7 +208,7 @@ describe("the relay", () => {
         /reset/,
       ],
       [`http://127.0.0.1:${await listen(t, cutting)}`, /broke off/],
-      ["https://muster.test", /through the proxy .*407/],
+      ["https://muster.test", /through the proxy .*authorization required/],
       ["http://muster.test", /407.*through the proxy/],
     ];
     await Promise.all(
