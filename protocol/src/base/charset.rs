@@ -14,6 +14,9 @@ const SAMPLE_BYTES: usize = 16 * 1024;
 /// Makes chardetng prefer Windows-1252 to the other encodings of the Latin alphabet. Without this
 /// hint, it reads a list of prices such as "£12" as the Polish "Ł12".
 const WESTERN_DOMAIN: &[u8] = b"uk";
+/// How many non-ASCII bytes chardetng sees. With more, the pound signs of a long price list would
+/// add up to evidence for Shift JIS, and outweigh the hint.
+const GUESSED_BYTES_MAX: usize = 60;
 
 fn charset_label(media_type: Option<&str>) -> Option<&str> {
     media_type?.split(';').skip(1).find_map(|parameter| {
@@ -76,9 +79,18 @@ pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'st
         return encoding;
     }
 
+    guess(sample, is_complete)
+}
+
+fn guess(sample: &[u8], is_complete: bool) -> &'static Encoding {
+    let mut non_ascii_places = (0..sample.len()).filter(|&place| !sample[place].is_ascii());
+    let end = non_ascii_places
+        .nth(GUESSED_BYTES_MAX)
+        .unwrap_or(sample.len());
+
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    detector.feed(sample, is_complete);
-    detector.guess(Some(WESTERN_DOMAIN), Utf8Detection::Deny)
+    detector.feed(&sample[..end], is_complete && end == sample.len());
+    detector.guess(Some(WESTERN_DOMAIN), Utf8Detection::Allow)
 }
 
 /// Returns what the API states as the `charset` of these bytes: the lower-case name of their
@@ -131,6 +143,7 @@ mod tests {
     fn a_spreadsheet_is_read_whatever_its_length_and_however_late_its_first_special_character() {
         let rows = [
             (WINDOWS_1252, "Tea,£12\r\nMilk,£3.50\r\n"),
+            (WINDOWS_1252, "Berlin,20°\r\n"),
             (WINDOWS_1252, "Hélène;Genève\r\n"),
             (WINDOWS_1252, "naïve;5 µm;¥300\r\n"),
             (WINDOWS_1251, "Иванов;12\r\n"),
