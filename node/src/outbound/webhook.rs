@@ -8,8 +8,9 @@
 //! A webhook's outcome depends only on the response's status and headers. The response's body is
 //! read briefly and discarded.
 
+use std::future::{pending, ready};
+use std::iter;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,32 +20,26 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::{
-    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER, USER_AGENT,
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER,
 };
-use http::uri::Scheme;
-use http::{Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http::{StatusCode, Uri};
 use muster_actors::webhooks::{ShouldSend, WebhookCaller, WebhookResponse};
-use muster_platform::net::Duplex;
 use muster_platform::tls;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::address::{is_port_allowed, is_public};
 use muster_protocol::webhooks::{Webhook, WebhookDelivery, WebhookSettings};
-use rustls::RootCertStore;
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{Client, ClientBuilder, Response, Url, redirect, retry};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::sync::Notify;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tower::BoxError;
+use tower::util::AndThenLayer;
 
 use crate::addresses::Networks;
 
 /// How many bytes of a response body are read before the connection is closed.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
-/// The maximum size of a response's status line and headers.
-const RESPONSE_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How many of a host's addresses are tried.
 const ADDRESSES_MAX: usize = 4;
 /// How long the client reads and discards a response body. If the connection closed at once, a
@@ -57,7 +52,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct WebhookClient {
     allowed_private: Networks,
     timeout: Duration,
-    tls: TlsConnector,
+    tls: ClientConfig,
 }
 
 /// A request whose response is expected to be JSON.
@@ -70,12 +65,14 @@ pub struct JsonRequest<'a> {
     pub response_bytes_max: usize,
 }
 
-/// A parsed and validated URL.
-struct WebhookUrl {
-    uri: Uri,
-    host: String,
-    port: u16,
-    is_tls: bool,
+/// A resolver that answers with the addresses that have passed the check.
+struct CheckedAddresses(Vec<SocketAddr>);
+
+impl Resolve for CheckedAddresses {
+    fn resolve(&self, _: Name) -> Resolving {
+        let addresses: Addrs = Box::new(self.0.clone().into_iter());
+        Box::pin(ready(Ok(addresses)))
+    }
 }
 
 impl WebhookClient {
@@ -100,7 +97,7 @@ impl WebhookClient {
         Ok(Self {
             allowed_private: allowed,
             timeout,
-            tls: TlsConnector::from(Arc::new(config)),
+            tls: config,
         })
     }
 
@@ -110,14 +107,17 @@ impl WebhookClient {
 
     /// Resolves the URL's host. Fails if even one of its addresses is forbidden, because that
     /// suggests an attack.
-    async fn resolve(&self, target: &WebhookUrl) -> Result<Vec<SocketAddr>, String> {
-        let found: Vec<SocketAddr> = match target.host.parse::<IpAddr>() {
-            Ok(address) => vec![SocketAddr::new(address, target.port)],
-            Err(_) => tokio::net::lookup_host((target.host.as_str(), target.port))
-                .await
-                .map_err(|_| "the host's name cannot be resolved".to_owned())?
-                .collect(),
-        };
+    ///
+    /// The check is here and not in the client's resolver, because the client does not pass a literal
+    /// IP address to its resolver. `Url` has already rewritten unusual spellings such as 0x7f000001.
+    async fn resolve(&self, url: &Url) -> Result<Vec<SocketAddr>, String> {
+        let host = url.host_str().unwrap_or_default();
+        let host = host.trim_matches(['[', ']']).trim_end_matches('.');
+        let port = url.port_or_known_default().unwrap_or_default();
+        let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port))
+            .await
+            .map(Iterator::collect)
+            .unwrap_or_default();
         if found.is_empty() {
             return Err("the host's name cannot be resolved".to_owned());
         }
@@ -129,47 +129,25 @@ impl WebhookClient {
         }
     }
 
-    /// Connects to the first address that responds. The timeout is divided among the addresses, so
-    /// that an unresponsive address does not use up all of it.
-    async fn connect_any(
-        &self,
-        target: &WebhookUrl,
-        addresses: &[SocketAddr],
-        total_timeout: Duration,
-    ) -> Result<Box<dyn Duplex>, String> {
-        let mut problem = TIMEOUT_MESSAGE.to_owned();
-        let timeout_per_address =
-            total_timeout / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
-        for address in addresses {
-            match timeout(timeout_per_address, self.connect(target, *address)).await {
-                Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => problem = error,
-                Err(_) => problem = "cannot connect: timed out".to_owned(),
-            }
-        }
-        Err(problem)
-    }
-
-    async fn connect(
-        &self,
-        target: &WebhookUrl,
-        address: SocketAddr,
-    ) -> Result<Box<dyn Duplex>, String> {
-        let stream = TcpStream::connect(address)
-            .await
-            .map_err(|error| format!("cannot connect: {}", error.kind()))?;
-        if !target.is_tls {
-            return Ok(Box::new(stream));
-        }
-
-        let name = ServerName::try_from(target.host.clone())
-            .map_err(|_| "the host name is not valid for TLS")?;
-        let stream = self
-            .tls
-            .connect(name, stream)
-            .await
-            .map_err(|error| format!("TLS: {error}"))?;
-        Ok(Box::new(stream))
+    /// Prepares a client for one request, which connects to the first of `addresses` that responds.
+    fn client_builder(&self, mut addresses: Vec<SocketAddr>) -> ClientBuilder {
+        addresses.truncate(ADDRESSES_MAX);
+        // The connection is never reused, so ask the receiver to close it. If a response has no
+        // `Content-Length`, the closed connection shows that the response is complete.
+        let headers = HeaderMap::from_iter([(CONNECTION, HeaderValue::from_static("close"))]);
+        Client::builder()
+            .dns_resolver(CheckedAddresses(addresses))
+            .no_proxy()
+            .redirect(redirect::Policy::none())
+            .retry(retry::never())
+            .tls_backend_preconfigured(self.tls.clone())
+            .http1_only()
+            .pool_max_idle_per_host(0)
+            // This time is divided among the addresses, so that an unresponsive address does not
+            // use up all of it.
+            .connect_timeout(self.timeout)
+            .default_headers(headers)
+            .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
     }
 
     /// Sends a GET and returns the response body. Fails unless the status is 200 and the body has
@@ -189,33 +167,28 @@ impl WebhookClient {
 
     /// Sends a request, and returns the response's status and body.
     pub async fn fetch(&self, request: JsonRequest<'_>) -> Result<(StatusCode, Bytes), String> {
-        let bytes_max = request.response_bytes_max;
         let fetch = async {
-            let target = WebhookUrl::parse(request.url)?;
+            let url = parse_url(request.url)?;
+            let addresses = self.resolve(&url).await?;
+            let client = self.client_builder(addresses).build().map_err(describe)?;
             let mut builder = match request.form {
-                Some(_) => target
-                    .request_builder(Method::POST)
-                    .header(CONTENT_TYPE, "application/x-www-form-urlencoded"),
-                None => target.request_builder(Method::GET),
+                Some(form) => client
+                    .post(url)
+                    .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+                    .body(form),
+                None => client.get(url),
             };
             if let Some(authorization) = request.authorization {
                 builder = builder.header(AUTHORIZATION, authorization);
             }
-            let http_request = builder
-                .header(ACCEPT, "application/json, */*")
-                .body(Full::new(Bytes::from(request.form.unwrap_or_default())))
-                .map_err(|_| "the URL or a header is malformed")?;
 
-            let mut addresses = self.resolve(&target).await?;
-            addresses.truncate(ADDRESSES_MAX);
-            let stream = self.connect_any(&target, &addresses, self.timeout).await?;
-            let mut response = exchange(stream, http_request).await?;
-
-            let read = axum::body::to_bytes(axum::body::Body::new(response.body), bytes_max);
-            match with_connection(read, &mut response.connection).await {
-                Ok(body) => Ok((response.status, body)),
-                Err(error) => Err(format!("HTTP: {error}")),
-            }
+            let sending = builder.header(ACCEPT, "application/json, */*").send();
+            let response = sending.await.map_err(describe)?;
+            let status = response.status();
+            Ok((
+                status,
+                read_body(response, request.response_bytes_max).await?,
+            ))
         };
         timeout(self.timeout, fetch)
             .await
@@ -228,195 +201,126 @@ impl WebhookClient {
         delivery: &WebhookDelivery,
         at: Timestamp,
         is_still_needed: ShouldSend<'_>,
-    ) -> Result<OpenResponse, String> {
-        let target = WebhookUrl::parse(&webhook.url)?;
-        let request = request(&target, webhook, delivery, at)?;
-        let mut addresses = self.resolve(&target).await?;
+    ) -> Result<Response, String> {
+        let url = parse_url(&webhook.url)?;
+        let mut addresses = self.resolve(&url).await?;
 
         // One of the host's IP addresses may accept connections but never respond. If that address
         // were always tried first, every attempt to deliver the webhook would fail. So each attempt
         // starts with a different address.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
-        addresses.truncate(ADDRESSES_MAX);
-        let stream = self.connect_any(&target, &addresses, self.timeout).await?;
-        if !is_still_needed.await {
-            return Err(
-                "the webhook request was not sent, because the delivery is no longer needed"
-                    .to_owned(),
-            );
-        }
 
-        exchange(stream, request).await
+        let gate = Arc::new(SendGate::default());
+        let connector_gate = gate.clone();
+        let client = self
+            .client_builder(addresses)
+            .connector_layer(AndThenLayer::new(move |connection| {
+                connector_gate.hold(connection)
+            }))
+            .build()
+            .map_err(describe)?;
+
+        let body = delivery.body(webhook.lost_events).bytes();
+        let request = client
+            .post(url)
+            .header(CONTENT_TYPE, "application/json")
+            .header("x-webhook-id", delivery.id.to_string())
+            .header("x-webhook-event", &delivery.event)
+            .header("x-webhook-timestamp", (at.unix_ms() / 1_000).to_string())
+            .header("x-webhook-signature", signature(&webhook.secret, &body))
+            .body(body);
+        tokio::select! {
+            response = request.send() => response.map_err(describe),
+            () = gate.until_refused(is_still_needed) => Err(NOT_NEEDED_MESSAGE.to_owned()),
+        }
     }
 }
 
+/// Holds a request back between connecting and sending. Connecting can take seconds, in which the
+/// webhook may be deleted or the event erased.
+#[derive(Default)]
+struct SendGate {
+    connected: Notify,
+    opened: Notify,
+}
+
+impl SendGate {
+    async fn hold<Connection>(
+        self: Arc<Self>,
+        connection: Connection,
+    ) -> Result<Connection, BoxError> {
+        self.connected.notify_one();
+        self.opened.notified().await;
+        Ok(connection)
+    }
+
+    /// Opens the gate if the connected request is still needed, and in that case never returns.
+    async fn until_refused(&self, is_still_needed: ShouldSend<'_>) {
+        self.connected.notified().await;
+        if is_still_needed.await {
+            self.opened.notify_one();
+            pending::<()>().await;
+        }
+    }
+}
+
+const NOT_NEEDED_MESSAGE: &str =
+    "the webhook request was not sent, because the delivery is no longer needed";
 const TIMEOUT_MESSAGE: &str = "no answer in time";
 const PRIVATE_ADDRESS_MESSAGE: &str = "is an address that is not public. Use a public address, or ask the operator to add \
     the private network to the setting `webhooks.allow_private`";
 
-impl WebhookUrl {
-    fn request_builder(&self, method: Method) -> http::request::Builder {
-        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
-        let host = self
-            .uri
-            .authority()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, host)
-            // The connection is never reused, so ask the receiver to close it. If a response has no
-            // `Content-Length`, the closed connection shows that the response is complete.
-            .header(CONNECTION, "close")
-            .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
+fn parse_url(text: &str) -> Result<Url, String> {
+    // `Url` alone would repair much that is malformed, such as blanks and missing slashes.
+    let uri: Uri = text.parse().map_err(|_| "not a URL".to_owned())?;
+    if !matches!(uri.scheme_str(), Some("http" | "https")) {
+        return Err("must begin with https:// or http://".to_owned());
     }
 
-    fn parse(url: &str) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|_| "not a URL".to_owned())?;
-        let is_tls = match uri.scheme() {
-            Some(scheme) if *scheme == Scheme::HTTPS => true,
-            Some(scheme) if *scheme == Scheme::HTTP => false,
-            _ => return Err("must begin with https:// or http://".to_owned()),
-        };
-
-        let authority = uri.authority().ok_or("must include a host")?;
-        if authority.as_str().contains('@') {
-            return Err("must not contain a user name or password".to_owned());
-        }
-
-        let name = authority.host();
-        let host = name
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .trim_end_matches('.');
-        if host.is_empty() {
-            return Err("must include a host".to_owned());
-        }
-
-        let port = match authority.as_str().strip_prefix(name).unwrap_or_default() {
-            "" if is_tls => 443,
-            "" => 80,
-            rest => rest
-                .strip_prefix(':')
-                .and_then(|port| port.parse().ok())
-                .ok_or("must have a port number of at most 65535")?,
-        };
-        if !is_port_allowed(port) {
-            return Err(
-                "must not use a port that is reserved for another protocol, such as 25 (SMTP)"
-                    .to_owned(),
-            );
-        }
-
-        // The system's resolver accepts unusual spellings of addresses, such as 127.1 and
-        // 0x7f000001. They are treated as host names here, and their addresses are checked after
-        // resolution.
-        let host = host.to_owned();
-        Ok(Self {
-            uri,
-            host,
-            port,
-            is_tls,
-        })
+    let authority = uri.authority().ok_or("must include a host")?.as_str();
+    if authority.contains('@') {
+        return Err("must not contain a user name or password".to_owned());
     }
+    if authority.ends_with(':') {
+        return Err("must have a port number after the colon".to_owned());
+    }
+
+    let url = Url::parse(text).map_err(|error| format!("not a URL: {error}"))?;
+    if !url.port_or_known_default().is_some_and(is_port_allowed) {
+        return Err(
+            "must not use a port that is reserved for another protocol, such as 25 (SMTP)"
+                .to_owned(),
+        );
+    }
+    Ok(url)
+}
+
+/// Describes a failed request by its first cause, and without its URL, which may hold a secret.
+fn describe(error: reqwest::Error) -> String {
+    let stage = if error.is_connect() {
+        "cannot connect"
+    } else {
+        "HTTP"
+    };
+    let error = error.without_url();
+    let outermost: &dyn std::error::Error = &error;
+    let causes = iter::successors(Some(outermost), |error| (*error).source());
+    format!("{stage}: {}", causes.last().unwrap_or(outermost))
+}
+
+/// Reads a response's body. Stops and fails once the body exceeds `bytes_max`.
+async fn read_body(response: Response, bytes_max: usize) -> Result<Bytes, String> {
+    let body = axum::body::Body::new(reqwest::Body::from(response));
+    axum::body::to_bytes(body, bytes_max)
+        .await
+        .map_err(|error| format!("HTTP: {error}"))
 }
 
 /// The signature of a body: base64 of its HMAC-SHA256.
 fn signature(secret: &str, body: &[u8]) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     STANDARD.encode(hmac::sign(&key, body).as_ref())
-}
-
-fn request(
-    target: &WebhookUrl,
-    webhook: &Webhook,
-    delivery: &WebhookDelivery,
-    at: Timestamp,
-) -> Result<Request<Full<Bytes>>, String> {
-    let body = delivery.body(webhook.lost_events).bytes();
-    target
-        .request_builder(Method::POST)
-        .header(CONTENT_TYPE, "application/json")
-        .header("x-webhook-id", delivery.id.to_string())
-        .header("x-webhook-event", &delivery.event)
-        .header("x-webhook-timestamp", (at.unix_ms() / 1_000).to_string())
-        .header("x-webhook-signature", signature(&webhook.secret, &body))
-        .body(Full::new(body))
-        .map_err(|_| "not a URL".to_owned())
-}
-
-/// A response whose headers have arrived, with the connection that must be polled to read its body.
-struct OpenResponse {
-    status: StatusCode,
-    headers: HeaderMap,
-    body: Incoming,
-    connection: Pin<Box<dyn Future<Output = ()> + Send>>,
-}
-
-impl OpenResponse {
-    /// Reads and discards the response body, for at most `DRAIN_TIMEOUT`.
-    async fn drain_body(self) {
-        let Self {
-            mut body,
-            mut connection,
-            ..
-        } = self;
-        let drain = async {
-            let mut bytes_read = 0;
-            while let Some(Ok(frame)) = body.frame().await {
-                bytes_read += frame.data_ref().map_or(0, Bytes::len);
-                if bytes_read >= RESPONSE_BYTES_MAX {
-                    break;
-                }
-            }
-        };
-        let _ = timeout(DRAIN_TIMEOUT, with_connection(drain, &mut connection)).await;
-    }
-}
-
-/// Runs `work` while polling the connection, which hyper requires for the work to make progress.
-async fn with_connection<T>(
-    work: impl Future<Output = T>,
-    connection: &mut Pin<Box<dyn Future<Output = ()> + Send>>,
-) -> T {
-    tokio::pin!(work);
-    let mut is_open = true;
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut work => return done,
-            () = &mut *connection, if is_open => is_open = false,
-        }
-    }
-}
-
-/// Sends a request and waits for the response headers.
-async fn exchange(
-    stream: Box<dyn Duplex>,
-    request: Request<Full<Bytes>>,
-) -> Result<OpenResponse, String> {
-    let failed = |error: hyper::Error| format!("HTTP: {error}");
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(RESPONSE_HEAD_BYTES_MAX);
-    let (mut sender, connection) = builder
-        .handshake(TokioIo::new(stream))
-        .await
-        .map_err(failed)?;
-    let mut connection: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
-        let _ = connection.await;
-    });
-    let response = with_connection(sender.send_request(request), &mut connection)
-        .await
-        .map_err(failed)?;
-    let (head, body) = response.into_parts();
-    Ok(OpenResponse {
-        status: head.status,
-        headers: head.headers,
-        body,
-        connection,
-    })
 }
 
 /// Returns the `Retry-After` delay of a receiver that is overloaded or unavailable. The header may
@@ -452,8 +356,8 @@ fn retry_after_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Op
 #[async_trait]
 impl WebhookCaller for WebhookClient {
     async fn check(&self, url: &str) -> Result<(), String> {
-        let target = WebhookUrl::parse(url)?;
-        match timeout(CHECK_TIMEOUT, self.resolve(&target)).await {
+        let url = parse_url(url)?;
+        match timeout(CHECK_TIMEOUT, self.resolve(&url)).await {
             Ok(Err(problem)) if problem == PRIVATE_ADDRESS_MESSAGE => Err(problem),
             // A host name that does not resolve yet is accepted, because it may resolve later.
             _ => Ok(()),
@@ -474,12 +378,12 @@ impl WebhookCaller for WebhookClient {
         .await;
         match sent.unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.to_owned())) {
             Ok(response) => {
-                let wait_ms = retry_after_ms(response.status, &response.headers, at);
+                let wait_ms = retry_after_ms(response.status(), response.headers(), at);
                 let answered = WebhookResponse {
-                    status: response.status.as_u16(),
+                    status: response.status().as_u16(),
                     wait_ms,
                 };
-                response.drain_body().await;
+                let _ = timeout(DRAIN_TIMEOUT, read_body(response, RESPONSE_BYTES_MAX)).await;
                 Ok(answered)
             }
             Err(problem) => Err(problem

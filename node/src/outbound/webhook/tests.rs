@@ -5,7 +5,7 @@ use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
 use muster_protocol::webhooks::WebhookEventSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 
@@ -339,17 +339,19 @@ async fn an_address_at_which_nobody_is_does_not_hide_the_next() {
         assert!(waiting.len() < 100);
     }
 
-    let there = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let target = WebhookUrl::parse("http://example.com/").unwrap();
-    let addresses = [dead, dead, there.local_addr().unwrap()];
-    let within = Duration::from_secs(3);
-    let reached = timeout(within, client(&[]).connect_any(&target, &addresses, within)).await;
-    assert!(reached.is_ok_and(|reached| reached.is_ok()));
+    let (port, _heard) = receiver("HTTP/1.1 204 No Content\r\n\r\n").await;
+    let there = SocketAddr::new(dead.ip(), port);
+    // The URL names no port, so each address keeps its own.
+    let post = |addresses| {
+        let client = client(&[]).client_builder(addresses).build().unwrap();
+        let body = delivery().body(None).bytes();
+        client.post("http://localhost/").body(body).send()
+    };
+    assert_eq!(post(vec![dead, dead, there]).await.unwrap().status(), 204);
 
-    let nobody = client(&[])
-        .connect_any(&target, &addresses[..2], Duration::from_secs(1))
-        .await;
-    assert_eq!(nobody.err(), Some("cannot connect: timed out".to_owned()));
+    let nobody = describe(post(vec![dead, dead]).await.unwrap_err());
+    assert!(nobody.starts_with("cannot connect: "), "{nobody}");
+    assert!(!nobody.contains("localhost"), "{nobody}");
 }
 
 #[tokio::test]
