@@ -44,6 +44,7 @@ describe("answers and their schemas", () => {
     for (const [schema, unclear, typed, expected] of [
       [BOOLEAN, "maybe", "No, thanks", false],
       [{ type: "integer", maximum: 10 }, 11, " 7 ", 7],
+      [{ type: "number", multipleOf: 0.5 }, 0.3, ".5", 0.5],
       [{ enum: ["red", "blue"] }, "green", "Blue", "blue"],
     ]) {
       const { answer, received, warnings } = await asking({ schema });
@@ -53,6 +54,26 @@ describe("answers and their schemas", () => {
       assert.equal((await answer(typed)).status, 200, "a repeat is no conflict");
       assert.deepEqual([await received(), await warnings()], [expected, []]);
     }
+  });
+
+  test("a question with an invalid schema is rejected, but a worker may repeat an open one", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ records: {} });
+    const task = await fleet.give();
+    const claim = await worker.next();
+    const ask = (schema) => worker.say("renew", claim, { questions: [{ id: "q", kind: "input", schema }] });
+
+    for (const [schema, problem] of [
+      [{ properties: { ok: { type: "bool" } } }, /keyword `type` has an invalid value/],
+      ["boolean", /must be an object/],
+    ]) {
+      assert.match(JSON.stringify(await ask(schema)), problem);
+      assert.deepEqual((await fleet.show(task)).questions ?? [], []);
+    }
+
+    assert.equal((await ask(BOOLEAN)).reason, undefined);
+    assert.equal((await ask({ type: "bool" })).reason, undefined);
+    assert.deepEqual((await fleet.show(task)).questions[0].schema, BOOLEAN);
   });
 
   test("a message that answers a question follows the same rule", async () => {

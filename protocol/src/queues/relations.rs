@@ -208,7 +208,10 @@ impl TaskRelations {
                     job.state
                         .waits
                         .check_question_limits(&new_questions, limits)
-                })
+                })?;
+                new_questions
+                    .iter()
+                    .try_for_each(TaskQuestion::check_schema)
             }
             JobEvent::AddChild { .. } | JobEvent::AddRetriedChild(_) => check_below_limit(
                 job.state.open_children.len(),

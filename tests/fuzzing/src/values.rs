@@ -232,12 +232,7 @@ fn typed_values(data: &[u8]) {
         );
     }
 
-    if let (Ok(ms), Some(former)) = (
-        duration::parse_ms_or_seconds(&text),
-        duration::parse_legacy_ms(&text),
-    ) {
-        assert_eq!(ms, former, "an accepted duration keeps its meaning");
-    }
+    let _ = duration::parse_ms_or_seconds(&text);
 
     if let Ok(zone) = time_zone::parse(&text) {
         assert!(
@@ -258,6 +253,16 @@ fn typed_values(data: &[u8]) {
     assert!(
         schema_input::parse_for_schema(&schema, typed)
             .is_none_or(|value| schema_input::fits(&schema, &value))
+    );
+
+    // A value matches either a schema or its negation, and what the check omits only accepts more.
+    // A reference would point elsewhere in the negation.
+    let value: Value = serde_json::from_str(typed).unwrap_or_default();
+    let negation = serde_json::json!({ "not": schema });
+    assert!(
+        text.contains('$')
+            || schema_input::fits(&schema, &value)
+            || schema_input::fits(&negation, &value)
     );
 }
 

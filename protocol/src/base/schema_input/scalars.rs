@@ -6,10 +6,11 @@
 
 use serde_json::{Number, Value};
 
-use super::{STEPS_MAX, array_items, fits, parse_for_schema};
+use super::{fits, parse_for_schema};
 use crate::base::text::truncate_middle;
 
 const EXPECTED_CHARS_MAX: usize = 300;
+const ALTERNATIVES_MAX: usize = 10_000;
 
 /// A JSON Schema that allows only booleans, numbers, listed choices and null.
 pub struct ScalarSchema<'a> {
@@ -34,7 +35,7 @@ impl<'a> ScalarSchema<'a> {
         let mut index = 0;
         while let Some(&schema) = alternatives.get(index) {
             // A schema that refers to itself has endless alternatives.
-            if alternatives.len() + scalar.choices.len() > STEPS_MAX {
+            if alternatives.len() + scalar.choices.len() > ALTERNATIVES_MAX {
                 return None;
             }
             if !scalar.add_values_of(schema) {
@@ -125,6 +126,10 @@ impl<'a> ScalarSchema<'a> {
         }
         truncate_middle(&kinds.join(", or "), EXPECTED_CHARS_MAX).into_owned()
     }
+}
+
+fn array_items(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the schemas to which `schema` leaves the decision. Returns `None` if there are none.

@@ -2,11 +2,12 @@
 //!
 //! A handler uses a boolean, a number or a choice without validating it, so the text "no" would
 //! count as true. An answer to such a *scalar schema* is therefore converted or rejected. An answer
-//! to any other schema is delivered as it is, because the server supports only part of JSON Schema.
+//! to any other schema is delivered as it is, and a mismatch only adds a warning to the task.
 
 use serde_json::Value;
 
 use super::questions::{QuestionKind, TaskQuestion, fingerprint};
+use crate::base::error_code::Refusal;
 use crate::base::json::Json;
 use crate::base::schema_input::{self, ScalarSchema};
 
@@ -60,7 +61,23 @@ impl TaskQuestion {
         if schema.is_null() || (*value == Json::null() && self.is_default(value)) {
             return false;
         }
-        parse_if_small(value).is_some_and(|parsed| !schema_input::fits_strictly(&schema, &parsed))
+        parse_if_small(value).is_some_and(|parsed| !schema_input::fits(&schema, &parsed))
+    }
+
+    /// Fails if the question's schema is not a valid JSON Schema. Only a new question is checked,
+    /// because an open one must stay answerable.
+    pub(crate) fn check_schema(&self) -> Result<(), Refusal> {
+        let problem = match self.answer_schema() {
+            Value::Null | Value::Bool(_) => return Ok(()),
+            schema @ Value::Object(_) => match schema_input::invalid_keyword(&schema) {
+                Some(keyword) => format!("its keyword `{keyword}` has an invalid value"),
+                None => return Ok(()),
+            },
+            _ => "it must be an object".to_owned(),
+        };
+
+        let message = format!("the question's schema is not a valid JSON Schema: {problem}");
+        Err(Refusal::invalid(message).with_detail("question", &self.id))
     }
 
     /// Returns the parsed schema, or null if there is none. An approval is always a boolean,

@@ -1,0 +1,127 @@
+//! Tests of the check against a JSON Schema, and of its bounds.
+
+use serde_json::{Value, json};
+
+use super::{fits, invalid_keyword, parse_for_schema};
+
+fn nested(levels: usize, innermost: Value, wrap: impl Fn(Value) -> Value) -> Value {
+    (0..levels).fold(innermost, |inner, _| wrap(inner))
+}
+
+#[test]
+fn each_kind_of_keyword_is_checked() {
+    let size = json!({ "$ref": "#/$defs/size", "$defs": { "size": { "maximum": 5 } } });
+    let zip = json!({ "properties": { "zip": { "pattern": r"^\(?\d{5}\)?$" } } });
+    let condition = json!({ "if": { "type": "string" }, "then": { "minLength": 2 } });
+    let pair = json!({ "prefixItems": [{ "type": "string" }], "items": { "type": "number" } });
+    let nullable = json!({ "type": "boolean", "nullable": true });
+    let cases = [
+        (size, json!(5), json!(6)),
+        (zip, json!({ "zip": "10115" }), json!({ "zip": "1011" })),
+        (condition, json!(1), json!("a")),
+        (pair, json!(["a", 1]), json!(["a", "b"])),
+        (nullable, json!(null), json!(1)),
+        (json!({ "multipleOf": 0.01 }), json!(19.99), json!(0.001)),
+        (
+            json!({ "uniqueItems": true }),
+            json!([1, 2]),
+            json!([1, 1.0]),
+        ),
+        (json!({ "not": { "const": "a" } }), json!("b"), json!("a")),
+        (
+            json!({ "contains": { "const": 1 } }),
+            json!([2, 1]),
+            json!([2]),
+        ),
+        (json!({ "oneOf": [{ "const": 1 }] }), json!(1), json!(2)),
+    ];
+
+    for (schema, valid, invalid) in cases {
+        assert!(fits(&schema, &valid), "{schema}");
+        assert!(!fits(&schema, &invalid), "{schema}");
+        assert_eq!(invalid_keyword(&schema), None, "{schema}");
+    }
+}
+
+#[test]
+fn an_omitted_keyword_rejects_no_valid_value() {
+    let lookahead = json!({ "pattern": "^(?!a)" });
+    let open = json!({ "patternProperties": { "^x": {} }, "additionalProperties": false });
+    let formats = json!({ "oneOf": [{ "format": "date" }, { "format": "email" }] });
+    let tuple = json!({ "items": [{ "type": "number" }], "additionalItems": false });
+    let cases = [
+        (json!({ "not": lookahead }), json!("a")),
+        (json!({ "if": lookahead, "then": false }), json!("a")),
+        (json!({ "not": { "format": "date" } }), json!("a")),
+        (json!({ "contains": false, "minContains": 0 }), json!([])),
+        (json!({ "minimum": 1, "exclusiveMinimum": true }), json!(2)),
+        (json!({ "$ref": "http://127.0.0.1:1/schema" }), json!(1)),
+        (json!({ "$schema": "http://127.0.0.1:1/meta" }), json!(1)),
+        (open, json!({ "x": 1 })),
+        (formats, json!("2027-01-01")),
+        (tuple, json!([1])),
+    ];
+
+    for (schema, valid) in cases {
+        assert!(fits(&schema, &valid), "{schema}");
+        assert_eq!(invalid_keyword(&schema), None, "{schema}");
+    }
+}
+
+#[test]
+fn the_keywords_beside_an_omitted_or_invalid_one_are_still_checked() {
+    let form =
+        json!({ "properties": { "email": { "pattern": "^(?!\\.)" } }, "required": ["name"] });
+    assert!(!fits(&form, &json!({ "email": "a" })));
+
+    let invalid = json!({ "type": "boolean", "required": true });
+    assert_eq!(invalid_keyword(&invalid), Some("required"));
+    assert_eq!(parse_for_schema(&invalid, "no"), Some(json!(false)));
+
+    let misspelt = json!({ "properties": { "ok": { "type": "bool" } } });
+    assert_eq!(invalid_keyword(&misspelt), Some("type"));
+    assert!(fits(&misspelt, &json!({ "ok": true })));
+}
+
+#[test]
+fn a_schema_that_exceeds_the_bounds_rejects_no_valid_value() {
+    let names = || (0..5_000).map(|number| format!("field{number}"));
+    let properties: Value = names().map(|name| (name, json!({}))).collect();
+    let closed =
+        json!({ "type": "object", "properties": properties, "additionalProperties": false });
+    assert!(fits(&closed, &json!({ "field4999": 1 })));
+    assert!(!fits(&closed, &json!(1)));
+
+    let deep = nested(120, json!({ "const": 1 }), |inner| json!({ "not": inner }));
+    assert!(fits(&deep, &json!(1)));
+    let lists = nested(
+        120,
+        json!({}),
+        |inner| json!({ "items": inner, "nullable": true }),
+    );
+    assert!(fits(&lists, &nested(120, json!(1), |inner| json!([inner]))));
+}
+
+/// Without the bounds, each of these checks would exceed the time limit of a test.
+#[test]
+fn hostile_schemas_are_checked_in_bounded_time() {
+    let recursive = json!({ "type": "boolean", "allOf": vec![json!({ "$ref": "#" }); 50] });
+    assert_eq!(parse_for_schema(&recursive, "No"), Some(json!(false)));
+
+    let unevaluated = nested(
+        40,
+        json!({ "properties": { "a": {} } }),
+        |inner| json!({ "allOf": [inner], "unevaluatedProperties": false }),
+    );
+    assert!(fits(&unevaluated, &json!({ "a": 1 })));
+
+    let each_item = json!({ "allOf": vec![json!({ "items": { "minimum": 0 } }); 20_000] });
+    assert!(fits(&each_item, &json!(vec![1; 100_000])));
+
+    let folded = format!("(?i:{})|a", r"\p{Any}".repeat(70));
+    let repeated = "((((){1000}){1000}){1000}){1000}";
+    for pattern in [folded.as_str(), repeated, "(a*)*b|a"] {
+        let schema = json!({ "allOf": vec![json!({ "pattern": pattern }); 1_000] });
+        assert!(fits(&schema, &json!("a".repeat(100))), "{pattern}");
+    }
+}
