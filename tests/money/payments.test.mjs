@@ -382,13 +382,12 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     );
     await other.ask("acknowledge_transfer", good.ack);
     assert.deepEqual((await one.ask("propose_transfer", another)).refused, { reason: "invalid_nonce", expected: 2 });
-    const { lapses_at, ...again } = await one.ask("propose_transfer", good.propose);
+    const again = await one.ask("propose_transfer", good.propose);
     assert.deepEqual(
       again,
       { nonce: 1, balance_a: "9", balance_b: "11", duplicate: true },
       "so nobody pays again under the next nonce",
     );
-    assert.ok(Date.parse(lapses_at) <= Date.now() + 1_000);
     assert.deepEqual(state(await pair.show()), ["open", 1, "9", "11"]);
   });
 

@@ -46,22 +46,18 @@ const QUESTION_ARGUMENT: &str = "task_question_id";
 /// Checks whether a JSON Schema is allowed in an elicitation form. MCP allows only flat objects.
 pub type FormSchemaCheck = fn(&Json) -> bool;
 
-/// Keeps ASCII letters, digits and `allowed_symbols`, and replaces every other character with `_`.
-fn sanitize_name(target: &str, allowed_symbols: &str) -> String {
+/// Returns the tool name for a target. Every character except ASCII letters, digits and `-` becomes
+/// `_`. That includes dots, because OpenAI and Anthropic reject them.
+#[must_use]
+pub fn tool_name(target: &str) -> String {
     let sanitize = |letter: char| {
-        if letter.is_ascii_alphanumeric() || allowed_symbols.contains(letter) {
+        if letter.is_ascii_alphanumeric() || letter == '-' {
             letter
         } else {
             '_'
         }
     };
     target.chars().map(sanitize).take(NAME_CHARS_MAX).collect()
-}
-
-/// Returns the tool name for a target. Dots are replaced, because OpenAI and Anthropic reject them.
-#[must_use]
-pub fn tool_name(target: &str) -> String {
-    sanitize_name(target, "-")
 }
 
 /// Returns a unique tool name for each distinct target, as pairs of name and target.
@@ -94,20 +90,13 @@ fn unique_tool_names(targets: &[String]) -> Vec<(String, &str)> {
     tool_names
 }
 
-/// Finds the target for a tool name. Earlier releases kept the dots in names, so those names are
-/// accepted too.
+/// Finds the target for a tool name.
 #[must_use]
 pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
-    let listed = unique_tool_names(targets)
+    unique_tool_names(targets)
         .into_iter()
         .find(|(listed, _)| listed == name)
-        .map(|(_, target)| target);
-    listed.or_else(|| {
-        targets
-            .iter()
-            .map(String::as_str)
-            .find(|target| sanitize_name(target, "-.") == name)
-    })
+        .map(|(_, target)| target)
 }
 
 /// Returns the tool definitions for `tools/list`. `schemas` maps targets to their input schemas.

@@ -29,8 +29,6 @@ pub const ORIGINS_MAX: usize = 100;
 
 const SECRET_ID_PREFIX: &str = "sk_id_";
 const SECRET_PREFIX: &str = "sk_secret_";
-/// The legacy prefix, from before secrets had a separate id.
-const LEGACY_SECRET_PREFIX: &str = "sk_live_";
 const PUBLISHABLE_PREFIX: &str = "pk_live_";
 /// The length of an id without its hyphens.
 const ID_CHARS: usize = 32;
@@ -332,7 +330,7 @@ pub enum PresentedKey<'a> {
     /// `pk_live_…`
     Publishable(AppKeyId),
     /// `sk_id_…:sk_secret_…`, or the secret alone.
-    Secret(AppKeyId, std::borrow::Cow<'a, str>),
+    Secret(AppKeyId, &'a str),
 }
 
 /// Parses a key that a client has presented. Returns `None` if the key is malformed, or if it is an
@@ -365,17 +363,10 @@ pub fn parse_presented_key(text: &str) -> Option<PresentedKey<'_>> {
         None => (None, text),
     };
 
-    if let Some(rest) = secret.strip_prefix(LEGACY_SECRET_PREFIX) {
-        return Some(PresentedKey::Secret(
-            explicit_id.or_else(|| parse_id(rest))?,
-            format!("{SECRET_PREFIX}{rest}").into(),
-        ));
-    }
-
     let embedded_id = parse_id(secret.strip_prefix(SECRET_PREFIX)?)?;
     Some(PresentedKey::Secret(
         explicit_id.unwrap_or(embedded_id),
-        secret.into(),
+        secret,
     ))
 }
 
@@ -412,16 +403,12 @@ mod tests {
         let id = AppKeyId::from_bytes([7; 16]);
         let secret = new_secret(id, [9; 32]);
         let name = format!("sk_id_{}", hex(id));
-        let same = PresentedKey::Secret(id, secret.as_str().into());
+        let same = PresentedKey::Secret(id, &secret);
         assert_eq!(
             parse_presented_key(&format!("{name}:{secret}\r\n")),
             Some(same.clone())
         );
-        assert_eq!(parse_presented_key(&secret), Some(same.clone()));
-        assert_eq!(
-            parse_presented_key(&secret.replace("sk_secret_", "sk_live_")),
-            Some(same)
-        );
+        assert_eq!(parse_presented_key(&secret), Some(same));
         assert_eq!(
             parse_presented_key(&format!(" \"pk_live_{}\" ", hex(id))),
             Some(PresentedKey::Publishable(id))

@@ -57,7 +57,7 @@ pub enum ClientRequest<'a> {
     Send {
         to: String,
         data: &'a RawValue,
-        /// The idempotency key. Any value is accepted, because earlier releases ignored the field.
+        /// The idempotency key. A repeat is recognised by the key's JSON text.
         key: Option<&'a RawValue>,
     },
     /// Sends a question to a person.

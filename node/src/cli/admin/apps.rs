@@ -161,22 +161,7 @@ pub(crate) async fn add_agent_to_app(
 ) -> Result<(), RequestError> {
     let path = format!("{APPS_PATH}/{}", output::format_value(&app["id"]));
     let addition = json!({ "add_agents": [agent_id] });
-    let updated_app = client.send(Method::PATCH, &path, Some(&addition)).await?;
-    if bound_agents(&updated_app).contains(agent_id) {
-        return Ok(());
-    }
-
-    // A node of an older release ignores `add_agents`, and can only replace the whole list.
-    output::print_to_stderr(
-        "This node cannot add a single agent to an app, so the app's list of agents is replaced. If another \
-         command binds an agent at the same time, check the result with `muster app list`.",
-    );
-    let mut agents = bound_agents(&updated_app).to_vec();
-    agents.push(agent_id.clone());
-    let replacement = json!({ "agents": agents });
-    client
-        .send(Method::PATCH, &path, Some(&replacement))
-        .await?;
+    client.send(Method::PATCH, &path, Some(&addition)).await?;
     Ok(())
 }
 
@@ -307,14 +292,6 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             groups,
             server,
         } => {
-            if let Some(history_ms) = history_ms
-                && history_ms > 0
-                && let Some(warning) =
-                    config::short_period_warning("--history-ms", history_ms, "messages are deleted")
-            {
-                output::print_to_stderr(&warning);
-            }
-
             let body = json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
             set_namespace(&server, &app, &prefix, &body).await
         }

@@ -220,3 +220,10 @@ fn build_table(columns: &[TableColumn], rows: &[Value], now: Timestamp, chars_ma
     }
     table
 }
+
+/// Prints the server's warnings about a schedule or a rule to standard error.
+pub(crate) fn print_warnings(response: &Value) {
+    for warning in response["warnings"].as_array().into_iter().flatten() {
+        print_to_stderr(&format!("Warning: {}", format_value(warning)));
+    }
+}

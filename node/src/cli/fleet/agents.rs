@@ -109,15 +109,7 @@ async fn check_token(server: &ServerArguments) -> Result<(), RunError> {
         .send(Method::GET, "/api/v1/agents?limit=1", None)
         .await
     {
-        Err(unauthorized @ RequestError::Refused { status: 401, .. }) => {
-            // A 401 does not prove that the token is unknown. Older nodes let only users list
-            // agents, so they return 401 even for the operator token. Send an admin request to find
-            // out whether this is the operator token.
-            let admin_response = client
-                .send(Method::GET, "/api/v1/admin/users?limit=1", None)
-                .await;
-            admin_response.map(|_| ()).map_err(|_| unauthorized.into())
-        }
+        Err(unauthorized @ RequestError::Refused { status: 401, .. }) => Err(unauthorized.into()),
         // Any other rejection means that the node knows the token. For example, the token may be an
         // agent key, which is valid but cannot own agents.
         Ok(_) | Err(RequestError::Refused { .. }) => Ok(()),

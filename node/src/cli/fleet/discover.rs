@@ -70,6 +70,11 @@ pub(crate) struct DiscoverArguments {
 pub(crate) async fn run(arguments: DiscoverArguments) -> Result<(), RunError> {
     let client = arguments.server.client()?;
     let limit = arguments.limit as usize;
+    let columns = if arguments.capability.is_some() {
+        SELLER_COLUMNS
+    } else {
+        COLUMNS
+    };
     let filters = [
         ("capability", arguments.capability),
         ("online_only", arguments.online.then(|| "true".to_owned())),
@@ -108,9 +113,6 @@ pub(crate) async fn run(arguments: DiscoverArguments) -> Result<(), RunError> {
     } else if rows.is_empty() {
         output::print_to_stderr("No agents match.");
     } else {
-        // An older server reports no price for the capability.
-        let has_pricing = rows.iter().all(|row| !row["pricing"].is_null());
-        let columns = if has_pricing { SELLER_COLUMNS } else { COLUMNS };
         print(&output::format_table(columns, &rows, now));
     }
 

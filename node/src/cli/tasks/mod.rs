@@ -1,7 +1,6 @@
 //! Commands that submit, inspect and control tasks, and that manage their schedules and rules.
 
 pub(crate) mod bulk;
-pub(crate) mod legacy_options;
 pub(crate) mod notify;
 pub(crate) mod rules;
 pub(crate) mod run;

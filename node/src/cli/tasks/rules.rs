@@ -1,22 +1,20 @@
 //! `muster rule`: sets, shows or deletes one rule. A rule limits the concurrency, rate or usage of
 //! the tasks that have certain tags.
 //!
-//! A tag is a label on a task, such as `org=acme`. Earlier releases parsed some options of
-//! `muster rule set` differently. The `legacy_options` module makes sure that running an old script
-//! again does not change an existing rule.
+//! A tag is a label on a task, such as `org=acme`.
 
 use clap::{Args, Subcommand};
 use http::Method;
-use muster_agents::http_client::{RequestError, read_data};
+use muster_agents::http_client::read_data;
 use muster_protocol::admin::report::format_duration;
+use muster_protocol::base::duration::parse_ms_or_seconds;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::legacy_options::{ParsedOption, print_warnings};
 use crate::cli::admin::lists::{format_tags, query_parameter};
 use crate::cli::common::input;
 use crate::cli::common::output::CellFormat::{Text, With};
-use crate::cli::common::output::TableColumn;
+use crate::cli::common::output::{TableColumn, print_warnings};
 use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Subcommand)]
@@ -124,8 +122,7 @@ fn format_limits(rule: &Value) -> String {
 }
 
 pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
-    let mut parsed_options: Vec<ParsedOption> = Vec::new();
-    let (target, method, query, mut body) = match command {
+    let (target, method, query, body) = match command {
         RuleCommand::Set {
             target,
             wanted: match_tags,
@@ -139,31 +136,28 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
             fair,
             exceptions,
         } => {
-            parsed_options.extend(ParsedOption::tags("--match", &["match"], &match_tags));
+            let match_tags = input::parse_tags("--match", &match_tags)?;
             let amounts = input::parse_tags("--use", &amounts)?;
-            let amounts = if amounts.is_empty() {
-                None
-            } else {
-                Some(amounts)
-            };
             let mut rule = json!({
-                "per": per, "running": running, "use": amounts,
-                "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
+                "per": per, "running": running, "open": open, "time_zone": time_zone, "then": then,
+                "fair": fair.then_some(true), "exceptions": exceptions,
             });
-
-            // Send `open` only if it is set, because an older node rejects the field even if it is
-            // null.
-            if let Some(open) = open {
-                rule["open"] = open.into();
+            if !match_tags.is_empty() {
+                rule["match"] = match_tags.into();
+            }
+            if !amounts.is_empty() {
+                rule["use"] = amounts.into();
             }
 
             if let Some(every) = every {
                 match every.trim().to_lowercase().as_str() {
                     period @ ("day" | "month") => rule["every"] = period.into(),
-                    _ => parsed_options.push(
-                        ParsedOption::duration("--every", &["every_ms"], &every)
-                            .with_advice("For a calendar period, use day or month"),
-                    ),
+                    _ => {
+                        let every_ms = parse_ms_or_seconds(&every).map_err(|error| {
+                            format!("--every: {error}. For a calendar period, use day or month")
+                        })?;
+                        rule["every_ms"] = every_ms.into();
+                    }
                 }
             }
 
@@ -188,25 +182,6 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
         .map(|owner| ("x-user-id", owner.trim()));
 
     let client = target.server.client()?;
-    let mut stored = Value::Null;
-    if parsed_options.iter().any(ParsedOption::differs_from_legacy) {
-        let (status, response) = client
-            .send_with(Method::GET, &path, owner_header.as_slice(), None)
-            .await?;
-        match read_data(status, &response) {
-            Err(RequestError::Refused {
-                status: 403 | 404, ..
-            }) => {}
-            found => stored = found?,
-        }
-    }
-
-    if let Some(rule) = &mut body {
-        for option in parsed_options {
-            option.write_to_request(rule, &stored)?;
-        }
-    }
-
     let (status, response) = client
         .send_with(method, &path, owner_header.as_slice(), body.as_ref())
         .await?;

@@ -4,9 +4,6 @@
 //! Each schedule belongs to an agent, and two agents can use the same schedule name. To select a
 //! schedule by name, the command therefore needs the key of the owning agent. To select a schedule
 //! by id, the command needs a user token or the operator token.
-//!
-//! Earlier releases parsed some options of `muster schedule set` differently. The `legacy_options`
-//! module makes sure that running an old script again does not change an existing schedule.
 
 use std::path::PathBuf;
 
@@ -19,7 +16,6 @@ use muster_protocol::base::ids::{AgentId, ScheduleId};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::legacy_options::{ParsedOption, print_warnings};
 use crate::cli::admin::lists::{agent_name, parse_agent_id};
 use crate::cli::common::agent_client::agent_client;
 use crate::cli::common::input;
@@ -60,8 +56,8 @@ pub(crate) struct SetScheduleArguments {
     #[arg(long, group = "timing", value_name = "EXPRESSION")]
     cron: Option<String>,
     /// Run at this interval, such as 15m.
-    #[arg(long, group = "timing", value_name = "TIME")]
-    every: Option<String>,
+    #[arg(long, group = "timing", value_name = "TIME", value_parser = parse_ms_or_seconds)]
+    every: Option<i64>,
     /// Run once at this time, such as 2027-01-31T08:00Z. You can omit the UTC offset if you pass --time-zone.
     #[arg(long, group = "timing", value_name = "TIME")]
     at: Option<String>,
@@ -80,12 +76,12 @@ pub(crate) struct SetScheduleArguments {
     #[arg(long, value_parser = ["skip", "queue", "interrupt"])]
     if_busy: Option<String>,
     /// How late a missed run can still start, for example after an outage. Default: 1d.
-    #[arg(long, value_name = "TIME")]
-    late: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = parse_ms_or_seconds)]
+    late: Option<i64>,
     /// Delay each run by up to this duration, to spread the load. The delay is derived from the schedule's name, so it
     /// is the same for every run.
-    #[arg(long, value_name = "TIME")]
-    spread: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = parse_ms_or_seconds)]
+    spread: Option<i64>,
     /// Submit each run as a turn of this conversation. The text becomes the turn's instruction.
     #[arg(long, short, value_name = "NAME")]
     conversation: Option<String>,
@@ -240,61 +236,26 @@ async fn set_schedule(arguments: SetScheduleArguments) -> Result<Value, RunError
     if let Some(provider) = arguments.provider {
         task["provider_agent_id"] = json!(provider);
     }
+    if !arguments.tags.is_empty() {
+        task["tags"] = input::parse_tags("--tag", &arguments.tags)?.into();
+    }
 
-    let mut request = json!({
-        "cron": arguments.cron, "at": arguments.at, "after_ms": arguments.after,
-        "time_zone": arguments.time_zone, "if_busy": arguments.if_busy,
+    let request = json!({
+        "cron": arguments.cron, "every_ms": arguments.every, "at": arguments.at,
+        "after_ms": arguments.after, "latest_ms": arguments.latest, "time_zone": arguments.time_zone,
+        "if_busy": arguments.if_busy, "late_ms": arguments.late, "spread_ms": arguments.spread,
         "conversation": arguments.conversation, "task": task,
     });
-    if let Some(latest) = arguments.latest {
-        request["latest_ms"] = latest.into();
-    }
 
     let schedule = NamedSchedule {
         client,
         name: arguments.name,
         end_user: arguments.end_user,
     };
-    let parsed_options = [
-        arguments
-            .every
-            .map(|text| ParsedOption::duration("--every", &["every_ms"], &text)),
-        arguments
-            .late
-            .map(|text| ParsedOption::duration("--late", &["late_ms"], &text)),
-        arguments
-            .spread
-            .map(|text| ParsedOption::duration("--spread", &["spread_ms"], &text)),
-        ParsedOption::tags("--tag", &["task", "tags"], &arguments.tags),
-    ];
-
-    let mut stored = Value::Null;
-    if parsed_options
-        .iter()
-        .flatten()
-        .any(ParsedOption::differs_from_legacy)
-    {
-        match schedule
-            .client
-            .send(Method::GET, &schedule.path(""), None)
-            .await
-        {
-            Err(RequestError::Refused {
-                status: 401 | 403 | 404,
-                ..
-            }) => {}
-            found => stored = found?,
-        }
-    }
-
-    for option in parsed_options.into_iter().flatten() {
-        option.write_to_request(&mut request, &stored)?;
-    }
-
     schedule
         .send(Method::PUT, "", Some(&request))
         .await
-        .inspect(print_warnings)
+        .inspect(output::print_warnings)
 }
 
 fn print_run_outcome(run: &Value) -> Result<(), RunError> {

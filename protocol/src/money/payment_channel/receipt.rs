@@ -82,10 +82,8 @@ impl TransferReceipt {
     /// The reply to a repeat of the transfer, with the channel's current balances.
     #[must_use]
     pub fn reply(&self, channel: &PaymentChannelRecord) -> Json {
-        // Clients of the first release expect `lapses_at`, the deadline for acknowledging the
-        // transfer. The transfer has already been executed, so send its execution time.
         Json::from_value(&json!({
-            "nonce": self.nonce, "lapses_at": self.at, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
+            "nonce": self.nonce, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
             "duplicate": true,
         }))
     }

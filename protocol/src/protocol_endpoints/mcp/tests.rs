@@ -77,16 +77,6 @@ fn each_target_has_one_tool_of_its_own_in_any_order() {
 }
 
 #[test]
-fn a_tool_is_also_found_by_its_released_name() {
-    let targets = ["code.review v2".to_owned()];
-    assert_eq!(
-        target_of(&targets, "code.review_v2"),
-        Some("code.review v2")
-    );
-    assert_eq!(target_of(&targets, "code.review.v2"), None);
-}
-
-#[test]
 fn other_arguments_reach_the_worker_as_data_and_empty_ones_count_as_absent() {
     let arguments =
         ToolCallArguments::parse(&parsed(json!({ "text": "hi", "task_id": "", "n": 1 }))).unwrap();

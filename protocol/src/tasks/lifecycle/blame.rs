@@ -33,21 +33,12 @@ const EXCUSED_ERROR_TYPES: &[&str] = &[
     "store_restored",
 ];
 
-/// Earlier releases of the libraries do not set `client_fault`, so two of their errors are recognised
-/// by the end of the message: a sleep that does not fit before the client's deadline, and a task that
-/// pays too little.
-const RELEASED_CLIENT_FAULTS: [&str; 2] = [
-    "would end after the deadline that the task's caller has set",
-    ", or negotiate a deal",
-];
-
 /// The fields of a task's error that decide the blame. Workers may send any JSON as `details`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ErrorFields {
     #[serde(rename = "type")]
     error_type: String,
-    message: Option<String>,
     details: Option<Json>,
 }
 
@@ -104,16 +95,12 @@ fn names_client(error: &ErrorFields) -> bool {
         return false;
     }
 
-    let message = error.message.as_deref().unwrap_or_default();
     EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
         || details.client_fault
         || matches!(
             details.warning.as_deref(),
             Some(PRICE_UNPAID | HANDLER_RESTARTED)
         )
-        || RELEASED_CLIENT_FAULTS
-            .iter()
-            .any(|ending| message.ends_with(ending))
 }
 
 /// Returns whether a failure can lower the provider's reputation even if the client has another
@@ -164,11 +151,7 @@ mod tests {
 
     #[test]
     fn an_error_that_names_the_client_is_excused_even_after_retries() {
-        let late_sleep =
-            "a sleep of 9 ms would end after the deadline that the task's caller has set";
-        let low_price = "submit the task with a price of 4, or negotiate a deal";
         for (error, is_excused) in [
-            (json!({"type": "Fatal", "message": low_price}), true),
             (json!({"type": "invalid_input", "details": [1]}), true),
             (json!({"type": "invalid_amount"}), true),
             (json!({"type": "budget_spent"}), true),
@@ -177,7 +160,6 @@ mod tests {
                 json!({"type": "input_expired", "details": {"to": "provider"}}),
                 false,
             ),
-            (json!({"type": "Fatal", "message": late_sleep}), true),
             (
                 json!({"type": "Fatal", "details": {"client_fault": true}}),
                 true,

@@ -21,9 +21,10 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
             "Proposes a transfer, which is executed when the payee also signs it. The nonce must be the \
              previous nonce plus one. The request is idempotent, and the returned balances show whether \
              the transfer has been executed. A repeated request with the same `key` may use a different \
-             nonce.",
+             nonce. The reply has `lapses_at`, the deadline for the payee's signature, unless the transfer \
+             has been executed.",
             r#"{"type":"object","required":["amount","nonce","signature"],"properties":{"amount":{},"nonce":{"type":"integer","minimum":1},"signature":{"type":"string"},"key":{"type":"string"}}}"#,
-            r#"{"type":"object","required":["nonce","lapses_at"],"properties":{"nonce":{"type":"integer"},"lapses_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
+            r#"{"type":"object","required":["nonce"],"properties":{"nonce":{"type":"integer"},"lapses_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
         ),
         client_request(
             event::ACKNOWLEDGE_TRANSFER,

@@ -145,11 +145,6 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
 
 /// Runs the cleanup that `defer_remote_cancellation` has registered.
 pub(super) async fn clean_up(relay: Arc<UpstreamRelay>, task: Task) -> Result<(), Error> {
-    // An older node takes this handler for a message handler.
-    if task.outcome().is_none() {
-        return Err(Error::fatal("this handler runs only cleanups"));
-    }
-
     let input = RawClaim::from(task).task()["input"].clone();
     let cancellation: RemoteCancellation = serde_json::from_value(input)?;
     let headers: HeaderMap = cancellation
