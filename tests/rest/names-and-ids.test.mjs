@@ -81,74 +81,62 @@ describe("spelling", () => {
     const done = await server.task(client, provider);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: provider.key, body: { output: 1 } });
     const statuses = async (query) => new Set((await get(`tasks?${query}`)).data.map(({ status }) => status));
-    for (const query of ["status=completed", "status[]=completed", "state=Completed", "Status=completed"])
+    for (const query of ["status=completed", "status=Completed", "status=completed&cursor="])
       assert.deepEqual(await statuses(query), new Set(["completed"]), query);
     const found = async (query) => (await get(`agents/discover?${query}`)).data.map(({ id }) => id);
-    assert.deepEqual(await found("capabilities=brain-surgery"), []);
-    assert.deepEqual(await found("capabilities=text"), [provider.id]);
     const away = await server.agent({ name: "Away", capabilities: ["juggling"] });
-    assert.deepEqual([await found("skill=juggling"), await found("online=true&skill=juggling")], [[away.id], []]);
-    assert.equal((await found("per_page=1")).length, 1);
-    assert.equal((await get(`analytics/agents/${client.id}/metrics?range=7d`)).data.period, "7d");
-    assert.equal((await get("tasks?page=1&cursor=")).status, 200, "the first page is the first");
-    for (const [query, field] of [
-      ["page=2", "page"],
-      ["offset=20", "offset"],
-      ["limti=5", "limti"],
-    ]) {
-      const refused = await get(`tasks?${query}`);
-      assert.deepEqual([refused.status, refused.error?.code, refused.error?.field], [422, "VALIDATION_ERROR", field]);
-      assert.ok(refused.error.details.did_you_mean, refused.text);
-    }
+    assert.deepEqual(await found("capability=juggling&online_only=False"), [away.id]);
+    assert.deepEqual(await found("capability=juggling&online_only=1"), []);
   });
 
-  test("parameters that other APIs use break no request", async () => {
-    const month = "from=2026-01-01";
-    for (const query of [
-      "agents/discover?order=desc",
-      "agents/discover?count=true",
-      "agents/discover?budget=low",
-      "agents/discover?size=0",
-      `messages?${month}`,
-      "tasks?as=json",
-      "tasks?state=Bavaria",
-      `analytics/agents/${client.id}/metrics?range=long`,
-    ]) {
-      const { status, body, text } = await get(query);
-      assert.deepEqual([status, body?.meta.ignored], [200, [/\?(\w+)=/.exec(query)[1]]], `${query}: ${text}`);
-    }
-    // Another spelling of a name means that one, and is refused by what was sent.
-    for (const [query, field] of [
-      ["tasks?Limit=0", "Limit"],
-      ["tasks?Limit=all", "Limit"],
-      ["agents/discover?maxPrice=low", "maxPrice"],
-      ["agents/discover?onlineOnly=maybe", "onlineOnly"],
+  test("a misspelt parameter is refused with the name that was meant, unless it is a field of the list", async () => {
+    for (const [query, meant] of [
+      ["tasks?limti=5", "limit"],
+      ["tasks?Status=completed", "status"],
+      ["tasks?status[]=completed", "status"],
+      ["agents/discover?maxPrice=5", "max_price"],
     ]) {
       const { status, error, text } = await get(query);
-      assert.deepEqual([status, error?.field], [422, field], `${query}: ${text}`);
+      assert.deepEqual([status, error?.field, error?.details.did_you_mean], [422, /\?(.+)=/.exec(query)[1], meant], text);
     }
+    const { data } = await get("agents/discover?capabilities=text");
+    assert.deepEqual(
+      data.map(({ id }) => id),
+      [provider.id],
+    );
   });
 
-  test("paging until a page is empty comes to an end", async () => {
-    for (const [list, instead] of [
-      ["agents/discover", "cursor"],
-      ["tasks", "cursor"],
-      ["messages", "cursor"],
-      ["hirings", "offset"],
+  test("an unknown parameter is refused where ignoring it would give a wrong result", async () => {
+    for (const query of [
+      "tasks?state=completed",
+      "tasks?page=2",
+      "tasks?offset=20",
+      "hirings?skip=20",
+      "agents/discover?per_page=1",
+      "agents/discover?skill=juggling",
+      // This list has no parameters of its own.
+      `agents/${client.id}/credentials?state=revoked`,
+      `analytics/agents/${client.id}/metrics?range=7d`,
     ]) {
-      for (const query of ["page=2", "pageNumber=2", "page[number]=3"]) {
-        const { status, error, text } = await get(`${list}?${query}`);
-        assert.deepEqual(
-          [status, error?.field, error?.details.did_you_mean],
-          [422, query.split("=")[0], instead],
-          `${list}?${query}: ${text}`,
-        );
-      }
-      assert.equal((await get(`${list}?page=1`)).status, 200, list);
+      const { status, error, text } = await get(query);
+      assert.deepEqual([status, error?.code, error?.field], [422, "VALIDATION_ERROR", /\?(\w+)=/.exec(query)[1]], text);
     }
-    for (const query of ["offset=20", "skip=20"])
-      assert.equal((await get(`agents/discover?${query}`)).status, 422, query);
-    assert.deepEqual((await get("hirings?skip=20")).data, []);
+    assert.match((await get("tasks?page=2")).error.message, /Its parameters are: .*cursor/);
+    assert.equal((await get(`agents/${client.id}/credentials?limit=100`)).status, 200);
+
+    const body = { every_ms: 3_600_000, task: { capability: "none" } };
+    await server.ok("PUT", "/api/v1/schedules/own", { key: client.key, body });
+    const deleted = await server.request("DELETE", "/api/v1/schedules/own?user=bob", { key: client.key });
+    assert.deepEqual([deleted.status, (await get("schedules/own")).status], [422, 200]);
+  });
+
+  test("event streams and probes ignore the parameters that their clients add", async () => {
+    const task = await server.task(client, provider);
+    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
+    const headers = { "x-api-key": client.key, accept: "text/event-stream" };
+    const stream = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?r=123`, { headers });
+    assert.match(await stream.text(), /stream\.done/);
+    assert.equal((await fetch(`${server.url}/ready?r=123`)).status, 200);
   });
 
   test("a field that is given under one name is not required under another", async () => {

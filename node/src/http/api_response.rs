@@ -19,8 +19,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
 
-use super::ignored_fields::{IgnoredFields, RawRequest};
-use super::list_filters::ListFilters;
+use super::ignored_fields::{IgnoredFields, RawRequest, unknown_parameter};
+use super::list_filters::{ListFields, ListFilters};
 use super::revealed_secret;
 use super::revealed_secret::HoldsSecret;
 
@@ -276,18 +276,26 @@ impl ApiResponse {
     }
 
     /// Uses the query parameters that the handler ignored as filters on a list response. For
-    /// example, `?status=open` keeps only the records whose `status` is `open`. A parameter is used
-    /// only if `is_field` confirms that the records have a field of that name.
-    pub fn apply_list_filters(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
+    /// example, `?status=open` keeps only the records whose `status` is `open`. A parameter that is
+    /// not a field of the records turns the response into an error, so that the client does not take
+    /// an unfiltered list for a filtered one.
+    pub fn apply_list_filters(&mut self, request: &RawRequest, fields: ListFields) {
         let Ok(content) = self.content.as_mut() else {
             return;
         };
-        if self.ignored.is_empty() {
+        if self.ignored.is_empty() || !fields.is_list() {
+            return;
+        }
+
+        let is_ignored = |name: &str| self.ignored.iter().any(|ignored| ignored == name);
+        let mut query_names = request.query_names().into_iter();
+        if let Some(name) = query_names.find(|name| is_ignored(name) && !fields.accepts(name)) {
+            *self = Self::refused(unknown_parameter(&name, &[]));
             return;
         }
 
         let filters = ListFilters::from_query(request.uri(), |name| {
-            self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
+            is_ignored(name) && fields.contains(name)
         });
         if filters.is_empty() {
             return;

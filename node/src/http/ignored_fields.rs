@@ -2,10 +2,12 @@
 //! in `meta.ignored`. Each extractor records the names that it skipped. If a handler never extracts
 //! the query, all query parameters count as ignored. The same goes for the body and its fields.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Request, Uri};
+use muster_protocol::base::error_code::{Refusal, with_field_name};
 use muster_protocol::base::spelling::is_spelling_variant;
 use muster_protocol::base::unknown_fields::{alias_used, truncate_name};
 use parking_lot::Mutex;
@@ -23,8 +25,6 @@ pub struct IgnoredFields(Arc<Mutex<IgnoredFieldsState>>);
 struct IgnoredFieldsState {
     names: Vec<String>,
     query_is_read: bool,
-    /// Parameters sent under an alias, as (canonical name, alias).
-    query_aliases: Vec<(String, String)>,
     /// Finds the alias under which a body field was sent. Set once the body is parsed.
     find_body_alias: Option<FindAlias>,
 }
@@ -32,11 +32,10 @@ struct IgnoredFieldsState {
 type FindAlias = fn(&[u8], &str) -> Option<String>;
 
 impl IgnoredFields {
-    /// Marks the query as parsed, and records its unused parameters and aliases.
-    pub fn record_query(&self, names: Vec<String>, aliases: Vec<(String, String)>) {
+    /// Marks the query as parsed, and records its unused parameters.
+    pub fn record_query(&self, names: impl IntoIterator<Item = String>) {
         let mut state = self.0.lock();
         state.query_is_read = true;
-        state.query_aliases = aliases;
         state.names.extend(names);
     }
 
@@ -60,16 +59,7 @@ impl IgnoredFields {
     /// The alias under which the client sent `field`, if any.
     #[must_use]
     pub fn alias_used_for(&self, request: &RawRequest, field: &str) -> Option<String> {
-        let state = self.0.lock();
-        if let Some((_, name)) = state
-            .query_aliases
-            .iter()
-            .find(|(canonical_name, _)| canonical_name == field)
-        {
-            return Some(name.clone());
-        }
-        let find_alias = state.find_body_alias?;
-        drop(state);
+        let find_alias = self.0.lock().find_body_alias?;
         find_alias(&request.body, field)
     }
 
@@ -81,7 +71,7 @@ impl IgnoredFields {
         let state = self.0.lock();
         let mut names = state.names.clone();
         if succeeded && !state.query_is_read {
-            names.extend(query_names(&request.uri));
+            names.extend(request.query_names());
         }
         if succeeded && state.find_body_alias.is_none() {
             names.extend(body_names(&request.body));
@@ -110,12 +100,28 @@ impl RawRequest {
     pub fn uri(&self) -> &Uri {
         &self.uri
     }
+
+    /// Returns the names of the query parameters, each once.
+    #[must_use]
+    pub fn query_names(&self) -> BTreeSet<String> {
+        let pairs = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&self.uri);
+        let pairs = pairs.map(|query| query.0).unwrap_or_default();
+        pairs.iter().map(|(name, _)| truncate_name(name)).collect()
+    }
 }
 
-fn query_names(uri: &Uri) -> impl Iterator<Item = String> {
-    let pairs = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri);
-    let pairs = pairs.map(|query| query.0).unwrap_or_default();
-    pairs.into_iter().map(|(name, _)| truncate_name(&name))
+/// Builds the error for a query parameter that the route does not have.
+#[must_use]
+pub fn unknown_parameter(name: &str, known_names: &[&str]) -> Refusal {
+    let mut message = "this route has no such query parameter".to_owned();
+    if !known_names.is_empty() {
+        message = format!("{message}. Its parameters are: {}", known_names.join(", "));
+    }
+
+    Refusal {
+        field: Some(name.to_owned().into()),
+        ..Refusal::invalid(with_field_name(name, &message))
+    }
 }
 
 fn body_names(body: &[u8]) -> impl Iterator<Item = String> {

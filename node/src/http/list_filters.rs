@@ -5,6 +5,7 @@
 //! and still have a cursor.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::LazyLock;
 
 use axum::extract::Query;
 use http::Uri;
@@ -15,6 +16,36 @@ use serde_json::Value;
 
 /// The fields of the records that each route lists.
 pub type RecordFields = HashMap<String, BTreeSet<String>>;
+
+/// The fields by which a GET request can filter its route. A route that is not a list has none.
+#[derive(Clone, Copy)]
+pub struct ListFields {
+    /// Built only when a request has a parameter that its handler does not know.
+    pub by_route: &'static LazyLock<RecordFields>,
+    pub route: &'static str,
+}
+
+impl ListFields {
+    #[must_use]
+    pub fn is_list(&self) -> bool {
+        self.by_route.contains_key(self.route)
+    }
+
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.by_route
+            .get(self.route)
+            .is_some_and(|fields| fields.contains(name))
+    }
+
+    /// Returns whether the route accepts a parameter that its handler does not know. Every list
+    /// accepts `limit`, so that a client can read all lists in the same way. A list without pages
+    /// then returns all of its records.
+    #[must_use]
+    pub fn accepts(&self, name: &str) -> bool {
+        self.contains(name) || name == "limit" && self.is_list()
+    }
+}
 
 /// The filters of a request, as pairs of a field name and a required value. If the same field
 /// appears in several pairs, a record matches when the field has any of those values.

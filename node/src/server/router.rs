@@ -47,7 +47,7 @@ use crate::http::cors::{allow_credentials, allow_origin, is_preflight, preflight
 use crate::http::handshake::CredentialRejected;
 use crate::http::ignored_fields::{IgnoredFields, RawRequest};
 use crate::http::incoming;
-use crate::http::list_filters::{RecordFields, record_fields};
+use crate::http::list_filters::{ListFields, RecordFields, record_fields};
 use crate::http::raw_body::RawBody;
 use crate::http::route_options;
 use crate::http::route_options::{BodyLimit, ErrorFormat, RouteOptions};
@@ -115,11 +115,23 @@ impl HttpRouter {
         )
     }
 
-    async fn run_handler(&self, route: &RouteEntry, mut request: Request<Bytes>) -> Response<Body> {
+    async fn run_handler(
+        &self,
+        route: &'static RouteEntry,
+        mut request: Request<Bytes>,
+    ) -> Response<Body> {
         let raw_request = RawRequest::from_request(&request);
         let ignored_fields = IgnoredFields::default();
-        let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(ignored_fields.clone());
+
+        let has_query = request.uri().query().is_some();
+        let list_fields = (has_query && request.method() == Method::GET).then_some(ListFields {
+            by_route: &RECORD_FIELDS,
+            route: &route.name,
+        });
+        if let Some(list_fields) = list_fields {
+            request.extensions_mut().insert(list_fields);
+        }
 
         let mut audit_entry = None;
         if let Some(action) = audit_action(&request, &route.name) {
@@ -147,12 +159,8 @@ impl HttpRouter {
 
         if let Some(api_response) = response.extensions_mut().get_mut::<ApiResponse>() {
             api_response.record_ignored_fields(&raw_request, &ignored_fields);
-            if is_get {
-                api_response.apply_list_filters(&raw_request, |name| {
-                    RECORD_FIELDS
-                        .get(&*route.name)
-                        .is_some_and(|fields| fields.contains(name))
-                });
+            if let Some(list_fields) = list_fields {
+                api_response.apply_list_filters(&raw_request, list_fields);
             }
         }
 

@@ -1,13 +1,7 @@
-//! Recognises misnamed parameters and fields: other spellings, typos, and the names that other APIs
-//! use.
+//! Recognises a name that is another spelling of a known name, or a typo of it.
 //!
-//! Misnamed parameters are handled as follows:
-//!
-//! * In a query, an unambiguous alias is accepted. For example, `?per_page=` can mean only `limit`.
-//! * A typo is rejected, and is never corrected automatically. For example, `prize` may be a typo
-//!   of `price`, but may also be another system's field.
-//! * In a request body, only the documented names are accepted, because a request that is repeated
-//!   with an idempotency key is compared byte for byte.
+//! A misnamed parameter or field is rejected with a suggestion, and is never corrected. For example,
+//! `prize` may be a typo of `price`, but may also be another system's field.
 
 /// How many typos a name may contain, as pairs of (minimum name length, maximum edit distance).
 const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
@@ -15,201 +9,33 @@ const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
 /// Longer names are not compared.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Muster's field names, each with the equivalent names in other APIs.
-const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
-    ("base_price", &["price"]),
-    ("capability", &["skill", "skills"]),
-    ("content", &["text", "message", "chunk", "delta"]),
-    (
-        "cursor",
-        &[
-            "nextcursor",
-            "pagetoken",
-            "nextpagetoken",
-            "nexttoken",
-            "startingafter",
-            "continuationtoken",
-            "after",
-            "next",
-            "nextpage",
-            "marker",
-        ],
-    ),
-    (
-        "dedup_key",
-        &["deduplicationkey", "deduplicationid", "dedupid"],
-    ),
+/// The body fields that affect a cost, a permission or what is stored, each with its normalised
+/// synonyms. A synonym is never accepted, but it is rejected, whereas other unknown fields of a body
+/// are ignored. Ignoring `permissions`, for example, would create a key with every scope.
+const CRITICAL_FIELDS: &[(&str, &str)] = &[
+    ("base_price", "price"),
+    ("dedup_key", "deduplicationkey deduplicationid dedupid"),
     (
         "expires_at",
-        &[
-            "expires",
-            "expiry",
-            "expiration",
-            "expiresin",
-            "ttl",
-            "validuntil",
-        ],
-    ),
-    (
-        "from_agent_id",
-        &["from", "fromagent", "sender", "senderid", "senderagentid"],
+        "expires expiry expiration expiresin ttl validuntil",
     ),
     (
         "input",
-        &[
-            "payload",
-            "prompt",
-            "params",
-            "parameters",
-            "arguments",
-            "args",
-            "data",
-        ],
+        "payload prompt params parameters arguments args data",
     ),
-    (
-        "limit",
-        &[
-            "perpage",
-            "pagesize",
-            "size",
-            "count",
-            "maxresults",
-            "maxitems",
-            "top",
-            "take",
-        ],
-    ),
-    (
-        "max_price",
-        &["budget", "maxcost", "pricemax", "pricelte", "maxbudget"],
-    ),
-    ("member_agent_ids", &["memberids", "agentids", "agents"]),
-    ("min_price", &["mincost", "pricemin", "pricegte"]),
-    (
-        "min_reputation",
-        &["reputation", "minrating", "rating", "minscore"],
-    ),
-    ("offset", &["skip"]),
-    (
-        "output",
-        &["response", "answer", "content", "text", "data", "value"],
-    ),
-    (
-        "online_only",
-        &["online", "isonline", "onlyonline", "connected"],
-    ),
-    (
-        "period",
-        &["range", "timerange", "timeframe", "timespan", "window"],
-    ),
-    ("price", &["cost", "amount"]),
-    ("provider_agent_id", &["provider", "providerid", "agentid"]),
-    ("q", &["query", "search", "words"]),
-    ("reason", &["err", "exception", "cause"]),
+    ("max_price", "budget maxcost pricemax pricelte maxbudget"),
+    ("member_agent_ids", "memberids agentids agents"),
+    ("output", "response answer content text data value"),
+    ("price", "cost amount"),
+    ("provider_agent_id", "provider providerid agentid"),
+    ("reason", "err exception cause"),
     (
         "reference",
-        &[
-            "ref",
-            "externalid",
-            "externalreference",
-            "transactionid",
-            "invoice",
-            "invoiceid",
-        ],
+        "ref externalid externalreference transactionid invoice invoiceid",
     ),
-    ("role", &["as", "side"]),
-    ("scopes", &["permissions", "permission"]),
-    ("sort_by", &["sort", "order", "orderby", "ordering"]),
-    ("status", &["state"]),
-    ("visible_to", &["visibility"]),
-    (
-        "to_agent_id",
-        &[
-            "to",
-            "toagent",
-            "recipient",
-            "recipientid",
-            "recipientagentid",
-        ],
-    ),
+    ("scopes", "permissions permission"),
+    ("visible_to", "visibility"),
 ];
-
-/// The fields that affect a cost, a permission or what is stored.
-///
-/// Clients sometimes send a field under the name that another API uses, such as `price` for
-/// `base_price`. The server normally ignores such a field, because it may be meant for another
-/// system. But if the client seems to mean a field in this list, ignoring it could do harm, so the
-/// server rejects the request.
-const CRITICAL_FIELDS: &[&str] = &[
-    "base_price",
-    "dedup_key",
-    "expires_at",
-    "input",
-    "max_price",
-    "member_agent_ids",
-    "output",
-    "price",
-    "provider_agent_id",
-    "reason",
-    "reference",
-    "scopes",
-    "visible_to",
-];
-
-/// The pagination parameters that other APIs use. Some count from 1, so that the first page is
-/// `page=1`. Others count from 0, as in `offset=0`. The parameters are grouped by that starting
-/// value. A higher value requests a later page.
-const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
-    (
-        "1",
-        &[
-            "page",
-            "pagenumber",
-            "pageno",
-            "pagenum",
-            "pageindex",
-            "currentpage",
-            "startindex",
-        ],
-    ),
-    ("0", &["offset", "skip", "pageoffset"]),
-];
-
-/// The known name that the client probably meant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Suggestion<'a> {
-    /// The canonical name.
-    pub name: &'a str,
-    /// How the client's name resembles the canonical name.
-    pub match_kind: NameMatch,
-}
-
-/// How a name matched the known one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameMatch {
-    /// The same word in another spelling.
-    Spelling,
-    /// An alias from other APIs, where it may mean something else.
-    Alias,
-    /// A letter or two are wrong.
-    Typo,
-}
-
-/// Returns whether a pagination parameter requests a page after the first. Returns `None` for other
-/// parameters.
-#[must_use]
-pub fn requests_later_page(written: &str, value: &str) -> Option<bool> {
-    let name = normalize(written);
-    let (first_page, _) = PAGINATION_PARAMS
-        .iter()
-        .find(|(_, names)| names.contains(&name.as_str()))?;
-    let number = value.trim_start_matches('0');
-    Some(
-        !number.is_empty()
-            && number != *first_page
-            && number.bytes().all(|byte| byte.is_ascii_digit()),
-    )
-}
 
 /// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are
 /// equal.
@@ -227,20 +53,6 @@ fn singular(normalized: &str) -> String {
         (None, Some(stem)) if !stem.ends_with(['s', 'u']) => stem.to_owned(),
         _ => normalized.to_owned(),
     }
-}
-
-/// Returns the known field that the client probably meant by the name `written` in a request body.
-///
-/// Unlike `suggest_name`, this function makes no suggestion for most names that come from other
-/// APIs, because such a field may be meant for another system. It does make a suggestion if the
-/// name is an alias of one of the `CRITICAL_FIELDS`.
-#[must_use]
-pub fn suggest_body_field<'a>(
-    written: &str,
-    known_names: impl Iterator<Item = &'a str> + Clone,
-) -> Option<Suggestion<'a>> {
-    let found = suggest_name(written, known_names)?;
-    (found.match_kind != NameMatch::Alias || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
 }
 
 /// Whether two names differ only in case, punctuation or plural.
@@ -261,113 +73,105 @@ pub fn edit_distance(written: &str, word: &str) -> usize {
     strsim::osa_distance(written, word)
 }
 
-/// Returns the known name that the client probably meant by `written`, if there is one.
+/// Returns the known name of which `written` is another spelling or a typo, if there is one.
 #[must_use]
 pub fn suggest_name<'a>(
     written: &str,
-    known_names: impl Iterator<Item = &'a str> + Clone,
-) -> Option<Suggestion<'a>> {
+    mut known_names: impl Iterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
     if written.len() > NAME_BYTES_MAX {
         return None;
     }
 
     let written = normalize(written);
-    let is_other_spelling = |name: &&str| singular(&normalize(name)) == singular(&written);
-    let is_alias = |name: &&str| {
-        let entry = FOREIGN_ALIASES
-            .iter()
-            .find(|(canonical, _)| canonical == name);
-        entry.is_some_and(|(_, aliases)| aliases.contains(&written.as_str()))
-    };
     let is_typo = |name: &&str| {
         let name = normalize(name);
         let length = name.chars().count().max(written.chars().count());
-        let max_distance = TYPO_TOLERANCE
+        TYPO_TOLERANCE
             .iter()
             .find(|(min_length, _)| length >= *min_length)
-            .map_or(0, |(_, distance)| *distance);
-        max_distance > 0 && strsim::osa_distance(&name, &written) <= max_distance
+            .is_some_and(|(_, max_distance)| edit_distance(&name, &written) <= *max_distance)
     };
 
-    if let Some(name) = known_names.clone().find(is_other_spelling) {
-        return Some(Suggestion {
-            name,
-            match_kind: NameMatch::Spelling,
-        });
+    known_names
+        .clone()
+        .find(|name| is_spelling_variant(&written, name))
+        .or_else(|| known_names.find(is_typo))
+}
+
+/// Works like [`suggest_name`] for the fields of a request body, and also knows the synonyms in
+/// `CRITICAL_FIELDS`.
+#[must_use]
+pub fn suggest_body_field<'a>(
+    written: &str,
+    mut known_names: impl Iterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
+    if written.len() > NAME_BYTES_MAX {
+        return None;
     }
-    if let Some(name) = known_names.clone().find(is_alias) {
-        return Some(Suggestion {
-            name,
-            match_kind: NameMatch::Alias,
-        });
-    }
-    let name = known_names.clone().find(is_typo)?;
-    Some(Suggestion {
-        name,
-        match_kind: NameMatch::Typo,
-    })
+
+    let normalized = normalize(written);
+    let has_this_synonym = |name: &&str| {
+        CRITICAL_FIELDS.iter().any(|(field, synonyms)| {
+            field == name && synonyms.split(' ').any(|synonym| synonym == normalized)
+        })
+    };
+    suggest_name(written, known_names.clone()).or_else(|| known_names.find(has_this_synonym))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const KNOWN: [&str; 8] = [
+    const KNOWN: [&str; 6] = [
         "capability",
         "max_price",
-        "online_only",
         "limit",
-        "cursor",
         "status",
         "sort_by",
         "price",
     ];
 
-    fn found(written: &str) -> Option<(&'static str, bool)> {
-        suggest_name(written, KNOWN.into_iter())
-            .map(|meant| (meant.name, meant.match_kind != NameMatch::Typo))
-    }
-
     #[test]
-    fn spellings_and_other_words_are_certain() {
+    fn other_spellings_and_typos_get_a_suggestion() {
         for (written, name) in [
             ("capabilities", "capability"),
             ("Capability", "capability"),
             ("capabilities[]", "capability"),
             ("maxPrice", "max_price"),
             ("max-price", "max_price"),
-            ("online", "online_only"),
-            ("onlineOnly", "online_only"),
-            ("per_page", "limit"),
-            ("status[]", "status"),
-            ("state", "status"),
-            ("orderBy", "sort_by"),
-            ("prices", "price"),
+            ("prize", "price"),
+            ("limt", "limit"),
+            ("capabilty", "capability"),
+            ("satus", "status"),
         ] {
-            assert_eq!(found(written), Some((name, true)), "{written}");
+            assert_eq!(
+                suggest_name(written, KNOWN.into_iter()),
+                Some(name),
+                "{written}"
+            );
         }
     }
 
     #[test]
-    fn the_first_part_of_a_list_is_known_from_later_ones() {
-        for (name, value, later) in [
-            ("page", "1", Some(false)),
-            ("page", "0", Some(false)),
-            ("page[number]", "2", Some(true)),
-            ("pageIndex", "010", Some(true)),
-            ("page", "undefined", Some(false)),
-            ("offset", "00", Some(false)),
-            ("skip", "1", Some(true)),
-            ("limit", "2", None),
+    fn another_word_gets_no_suggestion() {
+        let long = "price".repeat(20);
+        for written in [
+            "",
+            "x",
+            "_",
+            "utm_source",
+            "per_page",
+            "cost",
+            long.as_str(),
         ] {
-            assert_eq!(requests_later_page(name, value), later, "{name}={value}");
+            assert_eq!(suggest_name(written, KNOWN.into_iter()), None, "{written}");
         }
     }
 
     #[test]
-    fn in_a_body_only_what_would_be_missed_is_known_by_words_of_others() {
-        let found =
-            |written| suggest_body_field(written, KNOWN.into_iter()).map(|meant| meant.name);
+    fn in_a_body_only_critical_fields_are_known_by_their_synonyms() {
+        let found = |written| suggest_body_field(written, KNOWN.into_iter());
         assert_eq!(
             [found("cost"), found("budget")],
             [Some("price"), Some("max_price")]
@@ -377,32 +181,5 @@ mod tests {
             [Some("price"), Some("sort_by")]
         );
         assert_eq!([found("state"), found("size"), found("order")], [None; 3]);
-    }
-
-    #[test]
-    fn a_slip_is_a_guess_and_another_word_is_none() {
-        for (written, name) in [
-            ("prize", "price"),
-            ("limt", "limit"),
-            ("capabilty", "capability"),
-            ("satus", "status"),
-        ] {
-            assert_eq!(found(written), Some((name, false)), "{written}");
-        }
-
-        let long = "price".repeat(20);
-        for written in [
-            "",
-            "x",
-            "utm_source",
-            "debug",
-            "trace_id",
-            "_",
-            "name",
-            "input",
-            long.as_str(),
-        ] {
-            assert_eq!(found(written), None, "{written}");
-        }
     }
 }

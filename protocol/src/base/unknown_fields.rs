@@ -224,14 +224,14 @@ fn collect_ignored_fields(
                 break;
             };
 
-            if alias_used_at(shape, path, &sent, known_fields, suggestion.name).is_none() {
+            if alias_used_at(shape, path, &sent, known_fields, suggestion).is_none() {
                 return Err(did_you_mean(
                     &format_path(path, name),
-                    &format_path(path, suggestion.name),
+                    &format_path(path, suggestion),
                 ));
             }
 
-            aliased_fields.push(suggestion.name);
+            aliased_fields.push(suggestion);
         }
 
         if ignored.len() < REPORTED_NAMES_MAX {
@@ -484,18 +484,18 @@ mod tests {
             )
         };
 
-        let left = ["a.text".to_owned(), "text".to_owned()];
+        let left = ["a.contents".to_owned(), "contents".to_owned()];
         assert_eq!(
             explain_missing_field(missing("content"), &left)
                 .field
                 .unwrap(),
-            "text"
+            "contents"
         );
         assert_eq!(
             explain_missing_field(missing("a.content"), &left)
                 .field
                 .unwrap(),
-            "a.text"
+            "a.contents"
         );
 
         assert_eq!(

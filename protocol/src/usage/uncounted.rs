@@ -1,7 +1,7 @@
 //! Finds the limits of a budget that a task's usage does not reach, because the task reports that
 //! usage on another meter. Such a limit looks active, but never stops anything.
 
-use crate::base::spelling::{NameMatch, suggest_name};
+use crate::base::spelling::is_spelling_variant;
 use crate::base::time::Timestamp;
 use crate::rules::limit_counter::LimitBound;
 use crate::rules::rulebook::Rulebook;
@@ -36,10 +36,11 @@ pub fn meter_reported_instead<'a>(limited: &str, reported: &'a [String]) -> Opti
         return None;
     }
 
-    if let Some(suggestion) = suggest_name(limited, reported.clone())
-        && suggestion.match_kind == NameMatch::Spelling
-    {
-        return Some(suggestion.name);
+    let other_spelling = reported
+        .clone()
+        .find(|meter| is_spelling_variant(limited, meter));
+    if other_spelling.is_some() {
+        return other_spelling;
     }
     reported.find(|meter| limited == COST_METER && *meter == TOKENS_METER)
 }

@@ -4,6 +4,7 @@
 //! holds its identity and permissions. A *tenant* is a user with all of their agents. The operator
 //! is the person who runs the server. A *DID* is an agent's unique public name.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -21,9 +22,8 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
-use muster_protocol::base::unknown_fields::{explain_missing_field, ignored_fields};
+use muster_protocol::base::unknown_fields::{explain_missing_field, fields, ignored_fields};
 use muster_protocol::limit;
-use muster_protocol::limits::Limits;
 use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -37,7 +37,8 @@ use crate::http::api_response::ApiRejection;
 use crate::http::body::media_type;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::ignored_fields::IgnoredFields;
+use crate::http::ignored_fields::{IgnoredFields, unknown_parameter};
+use crate::http::list_filters::ListFields;
 use crate::http::route_options::RouteOptions;
 
 pub type State = axum::extract::State<Arc<App>>;
@@ -465,28 +466,54 @@ pub fn idempotency_key_text(app: &App, headers: &HeaderMap) -> Result<Option<Str
 }
 
 /// The parsed query string.
+///
+/// The REST API rejects an unknown parameter, because ignoring it could give a wrong result, such as
+/// an unfiltered list or another end user's conversation. Event streams, probes and the endpoints of
+/// other protocols ignore it, because their clients add parameters of their own.
 pub struct Params<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
     type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let list_fields = parts.extensions.get::<ListFields>();
+        let is_filter = |name: &str| list_fields.is_some_and(|fields| fields.contains(name));
         let ParsedQuery {
             params,
-            ignored: unread,
-            sent_as,
-        } = query::parse_query(&parts.uri, &app.config.limits)?;
-        if let Some(ignored_fields) = parts.extensions.get::<IgnoredFields>() {
-            ignored_fields.record_query(unread, sent_as);
-        }
+            unknown_names,
+        } = query::parse_query(&parts.uri, &is_filter)?;
+
+        handle_unknown_parameters(parts, unknown_names, fields::<T>().unwrap_or_default())?;
         Ok(Self(params))
     }
+}
+
+/// Rejects the parameters that a handler does not know, or records them as ignored (see [`Params`]).
+fn handle_unknown_parameters(
+    parts: &Parts,
+    unknown_names: BTreeSet<String>,
+    known_names: &[&str],
+) -> Result<(), Refusal> {
+    let options = RouteOptions::from_extensions(&parts.extensions);
+    let is_strict = parts.uri.path().starts_with("/api/")
+        && !options.is_probe
+        && !options.opens_event_stream(&parts.method, &parts.headers);
+    let list_fields = parts.extensions.get::<ListFields>();
+    let is_accepted = |name: &str| list_fields.is_some_and(|fields| fields.accepts(name));
+
+    if is_strict && let Some(name) = unknown_names.iter().find(|name| !is_accepted(name)) {
+        return Err(unknown_parameter(name, known_names));
+    }
+    if let Some(ignored_fields) = parts.extensions.get::<IgnoredFields>() {
+        ignored_fields.record_query(unknown_names);
+    }
+    Ok(())
 }
 
 /// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form but never echoes the
 /// value.
 pub fn read_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
-    query::parse_query(uri, &Limits::default()).map(|read| read.params)
+    query::parse_query(uri, &|_| false).map(|read| read.params)
 }
 
 /// The query parameters that select one page of a list.

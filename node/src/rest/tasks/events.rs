@@ -230,7 +230,7 @@ pub async fn call_back(
     // A callback accepts any body and any query, so the response must not list any of their fields
     // as ignored.
     ignored_fields.record_body::<Json>(Vec::new());
-    ignored_fields.record_query(Vec::new(), Vec::new());
+    ignored_fields.record_query([]);
 
     // Headers and parameters that contain a Muster credential are not passed on to the task.
     let mut forwarded_headers = Vec::new();

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::spelling::{NameMatch, suggest_name};
+use muster_protocol::base::spelling::is_spelling_variant;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::events::event::{AwaitedEvents, DEAL_PREFIX, EventKey};
@@ -204,13 +204,12 @@ fn other_spelling_given_up<'a>(
     /// Each unread name is compared with each of these names, while the batch holds its locks.
     const COMPARED_NAMES_MAX: usize = 16;
 
-    let given_up_names = has_given_up_by_name
+    has_given_up_by_name
         .iter()
         .filter(|(_, has_given_up)| **has_given_up)
         .map(|(awaited, _)| awaited.as_str())
-        .take(COMPARED_NAMES_MAX);
-    let suggestion = suggest_name(name, given_up_names)?;
-    (suggestion.match_kind == NameMatch::Spelling).then_some(suggestion.name)
+        .take(COMPARED_NAMES_MAX)
+        .find(|awaited| is_spelling_variant(name, awaited))
 }
 
 /// Warns a child that has just been parked if an event that it waits for has already reached an
