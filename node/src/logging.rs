@@ -55,10 +55,7 @@ impl Write for LogLineWriter {
 /// Fails if the filter is malformed, or if logging has already started.
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
-    let log_filter::LogFilter {
-        directives,
-        unknown_words: unknown,
-    } = log_filter::parse_filter(&config.level).map_err(invalid)?;
+    let directives = log_filter::parse_filter(&config.level).map_err(invalid)?;
     let filter = EnvFilter::try_new(format!("{DEPENDENCY_FILTER},{directives}"))
         .map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
@@ -84,13 +81,6 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     };
 
     started.map_err(|error| ConfigError(format!("log: {error}")))?;
-    for word in unknown {
-        tracing::warn!(
-            word,
-            "`log.level` contains a word that is not a log level, so the node treats the word as a module \
-             name. Check the spelling"
-        );
-    }
 
     std::panic::set_hook(Box::new(|panic| {
         let place = panic

@@ -115,7 +115,7 @@ const purge = (store) =>
   });
 
 const level = (store) =>
-  withNode(store, ["tasks.retention_ms=10000"], async (server, fleet) => {
+  withNode(store, ["tasks.retention_ms=10s"], async (server, fleet) => {
     await fleet.worker({ slots: 50, does: answer, keeps: false });
     const sizes = [];
     // PostgreSQL vacuums once a minute.

@@ -42,12 +42,12 @@ test("doctor checks settings and descriptors, and creates nothing", async (t) =>
   assert.match(await doctor(...set("http.lissten=x")), /fail configuration http.lissten/);
   assert.match(await doctor("--listen", "0.0.0.0:4000"), /fail configuration .*allow_plaintext/);
   assert.match(await doctor(...set("http.allow_plaintext=true")), /warn balancer no proxy/);
-  assert.match(await doctor(...set("tasks.retention_ms=30")), /warn retention tasks.retention_ms is 30/);
+  assert.match(await doctor(...set("tasks.retention_ms=30")), /fail configuration tasks.retention_ms: 30 is ambiguous/);
   assert.match(await doctor(...set("tasks.retention_ms=6h")), /warn retention .*idempotency key/);
   assert.doesNotMatch(await doctor(...set("tasks.retention_ms=1d")), /warn retention/);
 
-  const risky = await doctor(...set("stream.ack=memory", "tasks.deadline_default_ms=1M", "http.allow_plaintext=true"));
-  assert.match(risky, /warn config tasks.deadline_default_ms is 1M.*warn streams.*skip balancer http.public_url/s);
+  const risky = await doctor(...set("stream.ack=memory", "http.allow_plaintext=true"));
+  assert.match(risky, /warn streams.*skip balancer http.public_url/s);
 });
 
 test("doctor reads the store of a running, killed or stopped node without changing it, and finds damage", async (t) => {

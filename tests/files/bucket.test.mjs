@@ -20,7 +20,7 @@ describe("with a bucket", () => {
 
   before(async () => {
     // The job for files runs as often as that for tasks.
-    server = await Server.start({ set: ["drills.enabled=true", "tasks.retention_ms=2000"] });
+    server = await Server.start({ set: ["drills.enabled=true", "tasks.retention_ms=2s"] });
     bucket = await Bucket.start();
     client = await server.agent();
     files = new Files(server, client);

@@ -14,7 +14,7 @@ const [BYTES_MAX, HOUR_MS] = [MIB, 3_600_000];
 
 describe("a file", () => {
   // The job for files runs as often as that for tasks.
-  const world = onQueues([`limits.file_bytes_max=${BYTES_MAX}`, "tasks.retention_ms=2000"]);
+  const world = onQueues([`limits.file_bytes_max=${BYTES_MAX}`, "tasks.retention_ms=2s"]);
   const filesOf = async () => new Files(world.server, (await world.fleet()).client);
   const counts = async () => [await rowCount(world.server, "files"), await rowCount(world.server, "file_pieces")];
   const reaches = (expected) => until(`${expected} rows`, async () => String(await counts()) === String(expected));

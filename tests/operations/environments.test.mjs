@@ -19,9 +19,9 @@ async function started(t, options) {
 test("a misspelt setting stops a node, an unknown variable or a short retention is a warning, and a client's variable is ignored", async (t) => {
   const server = await started(t, {
     env: { MUSTER_KEY: "a", MUSTER_AGENT_ID: "b", MUSTER_DATA_DIR: "c", MUSTER_VERSION: "d" },
-    set: ["tasks.retention_ms=30"],
+    set: ["tasks.retention_ms=30s"],
   });
-  assert.match(server.logs, /tasks\.retention_ms is 30/);
+  assert.match(server.logs, /tasks\.retention_ms is under a day/);
   assert.match(server.logs, /idempotency key can be forgotten/);
   assert.deepEqual(server.logs.match(/MUSTER_\w+(?= is not a setting)/g).sort(), ["MUSTER_DATA_DIR", "MUSTER_VERSION"]);
   assert.match(server.logs, /did you mean MUSTER_STORE_DATA_DIR/);

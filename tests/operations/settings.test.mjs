@@ -26,7 +26,7 @@ test("variables mean the same with the line ends, blanks and quotes that files o
     const env = {
       MUSTER_STORE_DATA_DIR: as("/data"),
       MUSTER_CLUSTER_NODE: as("1"),
-      MUSTER_LOG_LEVEL: as("Warning"),
+      MUSTER_LOG_LEVEL: as("Warn"),
       MUSTER_LOG_FORMAT: as("TEXT"),
       MUSTER_HTTP_ALLOW_PLAINTEXT: as("Yes"),
       MUSTER_DRAIN_TIMEOUT_MS: as("12s"),
@@ -56,13 +56,11 @@ test("an address of the store or a key that got lost is an error, not an empty s
   }
 });
 
-test("a name beside a level is a module's, and one alone that would turn everything off is refused", async () => {
-  const server = await Server.start({ env: { MUSTER_LOG_LEVEL: "info,sqlx" } });
-  await server.end();
-  assert.match(server.logs, /"level":"WARN","message":"[^"]*not a log level[^"]*","word":"sqlx"/);
-  assert.match(server.logs, /"level":"INFO"/);
-  assert.match(await configured({ MUSTER_LOG_LEVEL: "rusqlite" }), /refused: .*is not a log level.*info,rusqlite/s);
+test("a word in the log level that is no level is refused, and so is a duration that could mean two things", async () => {
+  assert.match(await configured({ MUSTER_LOG_LEVEL: "info,sqlx" }), /refused: .*"sqlx" is not a log level/s);
   assert.match(await configured({ MUSTER_LOG_LEVEL: "info,wran" }), /refused: .*"wran" is not a log level/s);
+  assert.match(await configured({ MUSTER_TASKS_RETENTION_MS: "30" }), /refused: .*tasks\.retention_ms: .* or 30d/s);
+  assert.match(await configured({ MUSTER_DRAIN_TIMEOUT_MS: "1M" }), /refused: .*drain\.timeout_ms: the unit M/s);
 });
 
 test("flags take the same, and what is misspelt is refused by name", async () => {
@@ -90,7 +88,7 @@ describe("a configuration file", () => {
   before(async () => (files = await scratch()));
   after(() => files.remove());
 
-  const text = '# Größe\n[log]\nlevel = "warning"\n\n[drain]\ntimeout_ms = 1234\n';
+  const text = '# Größe\n[log]\nlevel = "warn"\n\n[drain]\ntimeout_ms = 1234\n';
   const utf16 = (swap) => {
     const bytes = Buffer.from(`\ufeff${text}`, "utf16le");
     return swap ? bytes.swap16() : bytes;
@@ -117,10 +115,10 @@ describe("a configuration file", () => {
   });
 });
 
-test("a node that is to log warnings logs them, by whatever name and in the folder that was meant", async () => {
+test("a node that is to log warnings logs them, in any letter case and in the folder that was meant", async () => {
   const { folder, file, remove } = await scratch();
   try {
-    for (const level of ["warning", "WARN", "Info"]) {
+    for (const level of ["WARN", "Info"]) {
       // More than any machine lets a process open, which is worth a warning.
       const server = await Server.start({
         set: ["limits.connections_max=2000000000"],

@@ -124,7 +124,7 @@ describe("restarts of the node", () => {
   });
 
   test("once the store has dropped a finished stream, a join says truncated and tells the end", async () => {
-    const server = await Server.start({ set: [...ROOMY, "stream.retention_ms=1"] });
+    const server = await Server.start({ set: [...ROOMY, "stream.retention_ms=1ms"] });
     const connections = new Connections();
     try {
       const { user, client, provider, task } = await cast(server);

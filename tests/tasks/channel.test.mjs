@@ -639,7 +639,7 @@ onChannelNode(
   },
 );
 
-onChannelNode("short retention", ["stream.retention_ms=1000", "drills.enabled=true"], (world) => {
+onChannelNode("short retention", ["stream.retention_ms=1s", "drills.enabled=true"], (world) => {
   test("chunks go with the stream of their task; what is known of them stays", async () => {
     const { client, provider, task, agents } = await world.table();
     await client.ok("input_stream", { chunk: "kept a while", seq: 1 });

@@ -6,9 +6,7 @@ use muster_platform::error::ConfigError;
 use muster_protocol::base::spelling::edit_distance;
 use toml::{Table, Value};
 
-use super::retention::RETENTION_PERIODS;
-use super::units::unit_warnings;
-use super::{ClientSecret, Config, StoreUrl, file, value};
+use super::{ClientSecret, Config, StoreUrl, file, units, value};
 
 /// The inputs from which a configuration is built. Each one overrides the previous one.
 #[derive(Clone, Debug, Default)]
@@ -66,24 +64,12 @@ const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
 /// # Errors
 /// Fails if a source cannot be read, names an unknown setting, or has an invalid value.
 pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
-    load_with_warnings(sources).map(|(config, _)| config)
-}
-
-/// Works like [`load`], and also returns warnings about values whose unit is unclear.
-///
-/// # Errors
-/// Fails in the same cases as [`load`].
-pub fn load_with_warnings(sources: &ConfigSources) -> Result<(Config, Vec<String>), ConfigError> {
-    let (config, warnings) = read_and_merge(sources)?;
-    config.check().map(|()| (config, warnings))
+    let config = load_unchecked(sources)?;
+    config.check().map(|()| config)
 }
 
 /// Works like [`load`], but does not validate the result.
 pub(crate) fn load_unchecked(sources: &ConfigSources) -> Result<Config, ConfigError> {
-    read_and_merge(sources).map(|(config, _)| config)
-}
-
-fn read_and_merge(sources: &ConfigSources) -> Result<(Config, Vec<String>), ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
@@ -101,7 +87,7 @@ pub fn combine(
     environment: &[(String, String)],
     flags: &[(String, String)],
 ) -> Result<Config, ConfigError> {
-    let (config, _) = merge(file, environment, flags)?;
+    let config = merge(file, environment, flags)?;
     config.check().map(|()| config)
 }
 
@@ -118,24 +104,25 @@ fn parse_file(name: &str, text: &str) -> Result<Table, ConfigError> {
     text.parse::<Table>().or_else(retry_with_plain_spaces)
 }
 
-/// Returns the configuration, and warnings about values whose unit is unclear.
 fn merge(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
     flags: &[(String, String)],
-) -> Result<(Config, Vec<String>), ConfigError> {
+) -> Result<Config, ConfigError> {
     let mut table: Table = match file {
         Some((name, text)) => parse_file(name, text)?,
         None => Table::new(),
     };
 
     let known = known_settings()?;
+    // Holds the effective value of each setting as the operator wrote it.
     let mut written_texts = BTreeMap::new();
     for KnownSetting { path, sample } in known.values() {
         if let Some(file_value) = value_at_path(&mut table, path) {
-            if let Some(text) = file_value.as_str() {
-                written_texts.insert(path.join("."), text.to_owned());
-            }
+            let text = file_value
+                .as_str()
+                .map_or_else(|| file_value.to_string(), str::to_owned);
+            written_texts.insert(path.join("."), text);
             *file_value = value::from_file(path, sample, file_value.clone());
         }
     }
@@ -169,7 +156,12 @@ fn merge(
         set_at_path(&mut table, path, value::from_text(path, sample, text));
     }
 
-    check_retention_periods(&mut table)?;
+    for (setting, text) in &written_texts {
+        if setting.ends_with("_ms") {
+            units::check_duration(setting, text)?;
+        }
+    }
+
     let mut config: Config = Value::Table(table).try_into().map_err(|error| {
         let problem = format!("{error}").trim_end().replace('\n', " ");
         ConfigError(format!(
@@ -190,7 +182,7 @@ fn merge(
             *address = format!("127.0.0.1:{port}");
         }
     }
-    Ok((config, unit_warnings(&written_texts)))
+    Ok(config)
 }
 
 /// An empty variable normally counts as unset, because Docker Compose and service managers define
@@ -209,23 +201,6 @@ pub fn empty_variables(environment: &[(String, String)]) -> Result<Vec<String>, 
         }
     }
     Ok(notices)
-}
-
-/// Fails if a retention period is not a valid duration. Valid durations have been converted to
-/// integers by now, so any period that is still a string is invalid.
-fn check_retention_periods(table: &mut Table) -> Result<(), ConfigError> {
-    for period in RETENTION_PERIODS {
-        let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();
-        if value_at_path(table, &path).is_some_and(|value| value.is_str()) {
-            return Err(ConfigError(format!(
-                "{}: must be a number with the unit ms, s, min, h or d, such as 180d. The unit M is not \
-                 accepted, because it could mean minutes or months.",
-                period.setting
-            )));
-        }
-    }
-
-    Ok(())
 }
 
 /// Returns whether an environment variable was probably meant as a setting. That is the case if its

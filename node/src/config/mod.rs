@@ -10,7 +10,6 @@ mod layers;
 mod libpq_variables;
 pub mod log_filter;
 mod oidc;
-mod retention;
 mod risks;
 mod store_url;
 mod units;
@@ -41,15 +40,11 @@ pub use self::files::FilesConfig;
 pub(crate) use self::layers::load_unchecked;
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
-pub use self::layers::{
-    ConfigSources, combine, empty_variables, load, load_with_warnings, unknown_variables,
-};
+pub use self::layers::{ConfigSources, combine, empty_variables, load, unknown_variables};
 pub use self::libpq_variables::{LIBPQ_ADVICE, ignored_libpq_variables};
 pub use self::oidc::{ClientSecret, OidcConfig, StaffSelector, is_secure_url};
-pub use self::retention::{FORGOTTEN_KEYS_WARNING, RETENTION_ADVICE, short_period_warning};
 pub use self::risks::SettingRisk;
 pub use self::store_url::StoreUrl;
-pub use self::units::UNIT_ADVICE;
 
 /// The configuration of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -422,8 +417,7 @@ pub fn clean_value(text: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns the warnings that a node logs at startup: ignored environment variables, and retention
-/// settings that are suspiciously low.
+/// Returns the warnings that a node logs at startup about ignored environment variables.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     let environment = environment()?;
     let mut warnings = unknown_variables(&environment)?;
@@ -433,15 +427,6 @@ pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
         }
     }
 
-    warnings.extend(
-        config
-            .retention_warnings()
-            .iter()
-            .map(|warning| format!("{warning} {RETENTION_ADVICE}")),
-    );
-    if config.forgets_keys_early() {
-        warnings.push(FORGOTTEN_KEYS_WARNING.join(" "));
-    }
     Ok(warnings)
 }
 

@@ -4,6 +4,8 @@ use muster_actors::context::settings::Acknowledge;
 
 use super::{Config, WhoHosts};
 
+const DAY_MS: u64 = 86_400_000;
+
 /// A warning about a valid, but risky setting.
 pub struct SettingRisk {
     /// The check under which `muster doctor` lists the warning.
@@ -13,7 +15,7 @@ pub struct SettingRisk {
     applies: fn(&Config) -> bool,
 }
 
-const RISKS: [SettingRisk; 5] = [
+const RISKS: &[SettingRisk] = &[
     SettingRisk {
         check: "metrics",
         detail: "Anybody who can reach this node can read /metrics, which names your capabilities.",
@@ -46,15 +48,27 @@ const RISKS: [SettingRisk; 5] = [
         advice: "If every task's output must be complete, set stream.ack = durable.",
         applies: |config| config.stream.acknowledge == Acknowledge::Memory,
     },
+    SettingRisk {
+        check: "retention",
+        detail: "tasks.retention_ms is under a day, so a task's idempotency key can be forgotten before its 24 hours are over. \
+                 A request that is repeated after that creates a second task.",
+        advice: "If clients may repeat a request that late, set tasks.retention_ms to at least 1d.",
+        applies: |config| (1..DAY_MS).contains(&config.tasks.retention_ms),
+    },
+    SettingRisk {
+        check: "retention",
+        detail: "The limits keep almost no team history, such as messages and finished votes.",
+        advice: "Set limits.team_entries_max above 0, and limits.team_entries_bytes_max to at least 1MiB.",
+        applies: |config| {
+            config.limits.team_entries_max == 0 || config.limits.team_entries_bytes_max < 1 << 20
+        },
+    },
 ];
 
 impl Config {
     #[must_use]
-    pub fn risks(&self) -> Vec<SettingRisk> {
-        RISKS
-            .into_iter()
-            .filter(|risk| (risk.applies)(self))
-            .collect()
+    pub fn risks(&self) -> Vec<&'static SettingRisk> {
+        RISKS.iter().filter(|risk| (risk.applies)(self)).collect()
     }
 }
 

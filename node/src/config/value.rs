@@ -6,7 +6,6 @@ use muster_protocol::base::duration;
 use toml::{Table, Value};
 
 use super::Config;
-use super::retention::RETENTION_PERIODS;
 
 /// Strips surrounding whitespace, and the invisible characters that editors and env files can
 /// leave.
@@ -87,7 +86,7 @@ pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
 }
 
 /// Parses text as a single TOML value.
-fn parse_toml(text: &str) -> Option<Value> {
+pub fn parse_toml(text: &str) -> Option<Value> {
     let mut table: Table = format!("value = {}", trimmed(text)).parse().ok()?;
     if table.len() == 1 {
         table.remove("value")
@@ -154,18 +153,6 @@ fn parse_number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // The unit `M` could mean minutes or months. In most settings it means minutes, because
-        // existing configurations rely on that. In a retention period (how long data is kept), `M`
-        // is rejected. An operator who writes `6M` there might mean six months, and keeping data
-        // for only six minutes would delete nearly all of it.
-        let is_retention_period = RETENTION_PERIODS
-            .iter()
-            .any(|period| period.setting == path.join("."));
-        let text = if is_retention_period {
-            text.to_owned()
-        } else {
-            text.to_lowercase()
-        };
         return duration::parse_ms(&text.replace('_', ""))
             .ok()
             .filter(|ms| *ms >= 0)
@@ -382,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_file_may_say_it_otherwise_too() {
-        let file = "[log]\nlevel = \"Warning \"\nformat = \"Text\"\n[cluster]\nnode = 1\n[http]\nallow_plaintext = \"yes\"\norigins = \"https://a.example\"\n[drain]\ntimeout_ms = \"10s\"\n";
+        let file = "[log]\nlevel = \"Warn \"\nformat = \"Text\"\n[cluster]\nnode = 1\n[http]\nallow_plaintext = \"yes\"\norigins = \"https://a.example\"\n[drain]\ntimeout_ms = \"10s\"\n";
         let config = combine(Some(("muster.toml", file)), &[], &[]).unwrap();
         assert_eq!(config.cluster.node.as_deref(), Some("1"));
         assert_eq!(

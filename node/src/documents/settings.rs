@@ -132,7 +132,13 @@ fn sections_with_settings() -> Vec<(SourceField, Vec<SourceField>)> {
 /// Validates `value` for the setting `name`. If the value is out of range, returns the bound from
 /// the error message, such as `at least 1`.
 fn violated_bound(name: &str, value: u64) -> Option<String> {
-    let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
+    // Some durations accept 0 only with a unit.
+    let unit = if value == 0 && name.ends_with("_ms") {
+        "s"
+    } else {
+        ""
+    };
+    let error = combine(None, &[], &[(name.to_owned(), format!("{value}{unit}"))]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
     let bound = problem.split(", ").next()?;
     let is_bound = ["at least ", "at most ", "from "]

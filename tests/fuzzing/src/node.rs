@@ -271,7 +271,7 @@ fn is_usable(config: &Config, hops: &str) {
     );
 
     // What `muster config` prints is a file that gives the same.
-    let printed = toml::to_string(config).expect("a configuration can be printed");
+    let printed = config.to_toml().expect("a configuration can be printed");
     assert_eq!(
         combine(Some(("printed", &printed)), &[], &[]).as_ref(),
         Ok(config)

@@ -9,7 +9,7 @@ export const SHORT_LIVES = {
   set: [
     ...SHORT_GRACE.set,
     "drills.enabled=true",
-    "stream.retention_ms=1",
+    "stream.retention_ms=1ms",
     "stream.finished_replay_ms=1",
     "negotiation.timeout_ms=1000",
   ],

@@ -18,7 +18,6 @@ use crate::cli::{
     RunError, ServerArguments, encode_path_segment, non_empty_items, parse_restriction, print,
     print_all_pages, request_and_print,
 };
-use crate::config;
 
 pub(crate) const APPS_PATH: &str = "/api/v1/apps";
 

@@ -12,7 +12,7 @@ use crate::logging;
 use crate::run::{self, Node};
 
 pub(crate) async fn run(sources: ConfigSources) -> Result<(), RunError> {
-    let (config, unit_warnings) = config::load_with_warnings(&sources)?;
+    let config = config::load(&sources)?;
     let has_banner = std::io::stdout().is_terminal() && config.log.format == LogFormat::Auto;
     // If the log also goes to the terminal, print only the banner and skip the log lines with the
     // same information.
@@ -27,7 +27,7 @@ pub(crate) async fn run(sources: ConfigSources) -> Result<(), RunError> {
     }
 
     logging::start(&log)?;
-    log_warnings(&config, &unit_warnings)?;
+    log_warnings(&config)?;
 
     let connections_max = config.limits.connections_max;
     let low_file_limit = raise_open_file_limit().filter(|limit| *limit < connections_max as u64);
@@ -58,15 +58,12 @@ pub(crate) async fn run(sources: ConfigSources) -> Result<(), RunError> {
     run_until_stopped(node, stop).await
 }
 
-fn log_warnings(config: &Config, unit_warnings: &[String]) -> Result<(), RunError> {
+fn log_warnings(config: &Config) -> Result<(), RunError> {
     for notice in config::empty_variables(&config::environment()?)? {
         tracing::info!("{notice}");
     }
     for warning in config::warnings(config)? {
         tracing::warn!("{warning}");
-    }
-    for warning in unit_warnings {
-        tracing::warn!("{warning} {}", config::UNIT_ADVICE);
     }
 
     if config.allows_remote_registration() {

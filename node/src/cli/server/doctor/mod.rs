@@ -134,8 +134,8 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     let mut report = DoctorReport::default();
     let advice = "Correct the setting in the file, a MUSTER_ variable or a flag.";
     let sources = arguments.settings.sources();
-    match sources.and_then(|sources| config::load_with_warnings(&sources)) {
-        Ok((config, unit_warnings)) => {
+    match sources.and_then(|sources| config::load(&sources)) {
+        Ok(config) => {
             match crate::run::check_config(&config) {
                 Ok(()) => report.ok(
                     "configuration",
@@ -145,17 +145,6 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             }
 
             check_variables(&config, &mut report);
-            for warning in unit_warnings {
-                report.warn("config", warning, config::UNIT_ADVICE);
-            }
-            for warning in config.retention_warnings() {
-                report.warn("retention", warning, config::RETENTION_ADVICE);
-            }
-            if config.forgets_keys_early() {
-                let [detail, advice] = config::FORGOTTEN_KEYS_WARNING;
-                report.warn("retention", detail, advice);
-            }
-
             check_registration(&config, &mut report);
             for risk in config.risks() {
                 report.warn(risk.check, risk.detail, risk.advice);
