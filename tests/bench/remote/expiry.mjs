@@ -50,7 +50,7 @@ const KINDS = {
 };
 
 async function start(system, { onPostgres, kinds, keptMs }) {
-  const retention = kinds.flatMap(({ kept }) => kept.map((setting) => `${setting}=${keptMs}`));
+  const retention = kinds.flatMap(({ kept }) => kept.map((setting) => `${setting}=${keptMs}ms`));
   await system.startMuster({ onPostgres, more: [...ROOMY, ...retention] });
   system.recipients = await together(NEAR.callers, () => system.server.agent());
   await system.proxy?.setDelay(NEAR.delayMs);
