@@ -154,7 +154,6 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         metrics: Metrics::register(&mut registry),
         reports: report_parts(&config, analytics_store)?,
         shards: cores,
-        versions: config.protocol.version_table()?,
         negotiation: config.negotiation.clone(),
         server_key,
         allows_crash_drills: config.drills.enabled,

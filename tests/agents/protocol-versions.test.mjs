@@ -2,17 +2,13 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
-import { muster } from "../harness/cli.mjs";
 import { Server } from "../harness/server.mjs";
 import { ROOMY } from "../harness/streams.mjs";
-import { DAY_MS, daysAgo } from "../harness/time.mjs";
 
 describe("protocol versions", () => {
   let server;
   before(async () => {
-    // One that is going, one that is gone, and one that would be gone if it were not of the newest two majors.
-    const deprecated = `protocol.deprecated={"0.9.0"="${daysAgo(100)}","0.8.0"="${daysAgo(181)}","1.0.0"="${daysAgo(400)}"}`;
-    server = await Server.start({ set: [...ROOMY, deprecated, "drills.enabled=true"] });
+    server = await Server.start({ set: ROOMY });
   });
   after(() => server?.end());
 
@@ -36,10 +32,6 @@ describe("protocol versions", () => {
         ["1.0.0", "2.0.0"],
       ],
       [["2.0.0"], ["2.0.0"]],
-      [
-        ["1.1.0", "0.9.0"],
-        ["0.9.0", "1.1.0"],
-      ],
     ]) {
       const answer = await register(declared);
       assert.deepEqual([answer.status, answer.data?.agent.protocol_versions], [201, kept], answer.text);
@@ -48,7 +40,7 @@ describe("protocol versions", () => {
       [],
       ["3.0.0"],
       ["1.2.0"],
-      ["0.7.0"],
+      ["1.1.0", "0.9.0"],
       ["1.0"],
       ["v1.0.0"],
       [""],
@@ -59,25 +51,5 @@ describe("protocol versions", () => {
       const answer = await register(wrong);
       assert.deepEqual([answer.status, answer.error?.code], [422, "VALIDATION_ERROR"], JSON.stringify(wrong));
     }
-  });
-
-  test("a version is gone 180 days after it was deprecated, unless it is of the newest two majors", async () => {
-    const gone = await register(["1.1.0", "0.8.0"]);
-    assert.deepEqual(
-      [gone.status, gone.error.code, gone.error.details.version],
-      [426, "PROTOCOL_VERSION_BLOCKED", "0.8.0"],
-      gone.text,
-    );
-    assert.ok(Date.parse(gone.error.details.sunset_at) < Date.now());
-    assert.equal((await register(["1.0.0"])).status, 201);
-    assert.equal((await register(["0.9.0"])).status, 201);
-    await server.advanceClock(81 * DAY_MS);
-    assert.equal((await register(["0.9.0"])).status, 426);
-  });
-
-  test("an impossible deprecation keeps the node from starting", async () => {
-    const ended = await muster(["config", "--set", 'protocol.deprecated={"2.0.1"="2026-01-01T00:00:00Z"}']);
-    assert.equal(ended.code, 1);
-    assert.match(ended.stderr, /protocol\.deprecated: version 2\.0\.1 does not exist/);
   });
 });

@@ -767,21 +767,12 @@ onMessagesNode(
 
 onMessagesNode(
   "versions of messages",
-  [`protocol.deprecated={"1.1.0"="${daysAgo(100)}","0.9.0"="${daysAgo(181)}"}`],
+  [],
   (world) => {
-    test("a message in a version that is going away says so, over REST and on a socket; one that is gone is refused", async () => {
+    test("a message can name any version that both agents support", async () => {
       const [from, to] = await world.pair();
-      const answer = await world.post(from, to);
-      assert.equal(answer.status, 201, answer.text);
-      const { deprecated_at, sunset_at } = answer.data.deprecation;
-      assert.equal(Date.parse(sunset_at) - Date.parse(deprecated_at), 180 * DAY_MS);
-      assert.equal(answer.headers.get("deprecation"), `@${Math.floor(Date.parse(deprecated_at) / 1_000)}`);
-      assert.equal(Date.parse(answer.headers.get("sunset")), Math.floor(Date.parse(sunset_at) / 1_000) * 1_000);
-      const sender = await world.box(from);
-      assert.deepEqual((await sender.send(to)).response.deprecation, answer.data.deprecation);
-      const older = await world.post(from, to, { protocol_version: "1.0.0" });
-      assert.deepEqual([older.status, older.data.deprecation, older.headers.get("sunset")], [201, undefined, null]);
-      assertRefused(await world.post(from, to, { protocol_version: "0.9.0" }), 426, "PROTOCOL_VERSION_BLOCKED");
+      const core = await world.post(from, to, { protocol_version: "1.0.0" });
+      assert.deepEqual([core.status, core.data.protocol_version], [201, "1.0.0"]);
       assertRefused(await world.post(from, to, { protocol_version: "1.1" }), 422, "VALIDATION_ERROR", {
         field: "protocol_version",
       });

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable, negotiate};
+use muster_protocol::agents::protocol_version::{ProtocolVersion, negotiate};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
@@ -61,7 +61,6 @@ pub struct MessageService {
     /// Cache of sender and recipient records.
     addresses: Arc<AddressCache>,
     notifier: StatusNotifier,
-    versions: VersionTable,
     rate_limits: RateLimitBuckets<AgentId>,
     send_queue: WriteQueue<PendingSend>,
     settle_queue: WriteQueue<(MessageSettlement, Reply<DeliveryOutcome>)>,
@@ -172,7 +171,6 @@ impl MessageService {
         addresses: Arc<AddressCache>,
         mailboxes: &Mailboxes,
         analytics: Arc<Analytics>,
-        versions: &VersionTable,
         handoffs: Arc<Handoffs>,
         changes: Arc<AgentUpdater>,
     ) -> Self {
@@ -190,7 +188,6 @@ impl MessageService {
             context: context.clone(),
             notifier: notifier.clone(),
             analytics: analytics.clone(),
-            versions: versions.clone(),
             handoffs: handoffs.clone(),
             addresses: addresses.clone(),
             queues: handoffs.queues.clone(),
@@ -207,7 +204,6 @@ impl MessageService {
             addresses,
             notifier,
             context: context.clone(),
-            versions: versions.clone(),
             handoffs,
             changes,
             analytics,
@@ -336,17 +332,7 @@ impl MessageService {
         self.check_audience(&sender, from, &recipient, to, &request.kind)
             .await?;
         check_may_send(&sender, from, &recipient, now)?;
-        let sender_versions = &sender.versions;
-        let recipient_versions = &recipient.versions;
-        let requested_version = request.version()?;
-        let version = negotiate(
-            sender_versions,
-            recipient_versions,
-            requested_version,
-            now,
-            &self.versions,
-        )?
-        .version;
+        let version = negotiate(&sender.versions, &recipient.versions, request.version()?)?;
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
 

@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
@@ -35,7 +34,6 @@ pub(super) struct MessageWriter {
     pub context: Arc<Context>,
     pub notifier: StatusNotifier,
     pub analytics: Arc<Analytics>,
-    pub versions: VersionTable,
     pub handoffs: Arc<Handoffs>,
     pub addresses: Arc<AddressCache>,
     pub queues: Arc<Queues>,
@@ -59,19 +57,6 @@ pub(super) struct PendingSend {
 }
 
 impl MessageWriter {
-    /// Adds a deprecation notice if the receipt's protocol version has one.
-    fn with_deprecation(&self, receipt: MessageReceipt) -> MessageReceipt {
-        let version: Option<ProtocolVersion> = receipt.protocol_version.parse().ok();
-        let deprecation = version.and_then(|version| {
-            self.versions
-                .deprecation(version, self.context.environment.now())
-        });
-        MessageReceipt {
-            deprecation,
-            ..receipt
-        }
-    }
-
     /// Accepts messages in one transaction.
     async fn store_batch(&self, batch: Vec<(MessageToStore, Reply<MessageReceipt>)>) {
         let (new, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -220,14 +205,14 @@ impl MessageWriter {
             .mailboxes
             .notify_new_messages(recipients.iter().copied());
         let to_result = |(receipt, accepted): (MessageReceipt, MessageAcceptance)| match accepted {
-            MessageAcceptance::New => Ok(self.with_deprecation(receipt)),
+            MessageAcceptance::New => Ok(receipt),
             MessageAcceptance::Duplicate(message) => {
                 // `true` marks the receipt as that of a duplicate.
                 let original = MessageReceipt::from_message(&message, true);
-                Ok(self.with_deprecation(MessageReceipt {
+                Ok(MessageReceipt {
                     deduplicated_by: receipt.deduplicated_by,
                     ..original
-                }))
+                })
             }
             MessageAcceptance::Mismatch => Err(ErrorCode::IdempotencyMismatch.into()),
         };

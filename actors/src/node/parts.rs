@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::protocol_version;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation;
 use muster_protocol::reports::alerts::AlertSettings;
@@ -38,8 +37,6 @@ pub struct NodeParts {
     pub reports: ReportParts,
     /// The number of pubsub shards, which is one for each processor.
     pub shards: usize,
-    /// The supported versions of the protocol for messages between agents.
-    pub versions: protocol_version::VersionTable,
     pub negotiation: negotiation::NegotiationSettings,
     /// The key that signs the server's attestations. Other keys are derived from it.
     pub server_key: ServerKey,

@@ -63,7 +63,6 @@ pub(super) fn build(parts: NodeParts) -> Core {
         store,
         cluster,
         reports,
-        versions,
         ..
     } = parts;
     let context = Context::new(
@@ -178,7 +177,6 @@ pub(super) fn build(parts: NodeParts) -> Core {
             addresses,
             &mailboxes,
             analytics.clone(),
-            &versions,
             handoffs.clone(),
             agent_updater.clone(),
         ),
@@ -249,6 +247,5 @@ pub(super) fn build(parts: NodeParts) -> Core {
         maintenance,
         deadlines,
         connections,
-        versions,
     }
 }

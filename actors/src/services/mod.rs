@@ -17,7 +17,6 @@ pub mod requests;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use muster_protocol::agents::protocol_version;
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
 use muster_protocol::wire::topic::messages_topic;
 
@@ -155,7 +154,6 @@ pub struct Core {
     /// Receives the long-poll requests that other nodes forward. The HTTP server sets this when it
     /// starts.
     pub polls: OnceLock<Arc<dyn ForwardedPollHandler>>,
-    pub versions: protocol_version::VersionTable,
     /// Whether actors may be crashed on purpose, to test their supervision.
     pub allows_crash_drills: bool,
     pub(crate) sockets: DynamicSupervisor,

@@ -36,7 +36,6 @@ impl Config {
     pub fn check(&self) -> Result<(), ConfigError> {
         let invalid = |name: &str, problem: String| ConfigError(format!("{name}: {problem}"));
         self.origin_policy()?;
-        self.protocol.version_table()?;
         self.check_negotiation()?;
         self.cluster.check()?;
         self.oidc.check()?;

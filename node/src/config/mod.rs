@@ -15,7 +15,6 @@ mod store_url;
 mod units;
 mod value;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use muster_actors::context::settings::{
@@ -26,8 +25,6 @@ use muster_cluster::config::ClusterConfig;
 use muster_cluster::redis::ClusterSecrets;
 use muster_platform::error::ConfigError;
 use muster_protocol::agents::audience::DefaultAudience;
-use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable};
-use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation;
 use muster_protocol::reports::alerts::AlertSettings;
@@ -67,8 +64,6 @@ pub struct Config {
     pub log: LogConfig,
     /// These settings control graceful shutdown.
     pub drain: DrainConfig,
-    /// This setting retires old versions of the agent messaging protocol.
-    pub protocol: ProtocolConfig,
     /// These settings apply to price negotiations between agents.
     pub negotiation: negotiation::NegotiationSettings,
     /// These settings control which tasks are accepted, and how long tasks are stored.
@@ -319,30 +314,6 @@ pub struct DrillsConfig {
     /// node's clock forward. Never enable this in production. The node and `muster doctor` warn if
     /// other machines can reach such a node.
     pub enabled: bool,
-}
-
-/// `[protocol]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ProtocolConfig {
-    /// The deprecated versions of the agent messaging protocol, each with a date, such as
-    /// `{"1.0.0" = "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the
-    /// version, but receive warnings. The node then rejects the version. As an exception, the node
-    /// always accepts the two newest major versions. You can also list an old version that the node
-    /// no longer supports. Agents on that version can then use only basic messaging, until the 180
-    /// days end.
-    pub deprecated: BTreeMap<ProtocolVersion, Timestamp>,
-}
-
-impl ProtocolConfig {
-    /// Builds the table of supported and deprecated protocol versions.
-    ///
-    /// # Errors
-    /// Fails if a deprecated version is newer than the latest version.
-    pub fn version_table(&self) -> Result<VersionTable, ConfigError> {
-        VersionTable::new(self.deprecated.clone())
-            .map_err(|problem| ConfigError(format!("protocol.deprecated: {problem}")))
-    }
 }
 
 /// Returns the secrets that the nodes of a cluster share. Like the operator token, they are read

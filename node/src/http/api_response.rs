@@ -13,7 +13,6 @@ use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETR
 use http::{Response, StatusCode};
 use muster_actors::ports::store::erasure::IdentifyingRecord;
 use muster_actors::ports::store::{COUNTED_MAX, ResultPage, StoreError};
-use muster_protocol::agents::protocol_version::Deprecation;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -39,7 +38,6 @@ struct SuccessContent {
     secret: Option<HoldsSecret>,
     pagination: Option<Pagination>,
     revision: Option<String>,
-    deprecation: Option<Deprecation>,
     /// Fields repeated at the top level, next to `data`.
     top_level_fields: BTreeMap<&'static str, Json>,
     audited_record: Option<IdentifyingRecord>,
@@ -53,7 +51,6 @@ impl SuccessContent {
             secret,
             pagination: None,
             revision: None,
-            deprecation: None,
             top_level_fields: BTreeMap::new(),
             audited_record: None,
         }
@@ -181,15 +178,6 @@ impl ApiResponse {
     pub fn with_revision(mut self, revision: String) -> Self {
         if let Ok(content) = &mut self.content {
             content.revision = Some(revision);
-        }
-        self
-    }
-
-    /// Adds deprecation headers, if any.
-    #[must_use]
-    pub fn with_deprecation(mut self, deprecation: Option<Deprecation>) -> Self {
-        if let Ok(content) = &mut self.content {
-            content.deprecation = deprecation;
         }
         self
     }
@@ -404,17 +392,6 @@ impl ApiResponse {
             response
                 .headers_mut()
                 .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        }
-
-        if let Some(deprecation) = content.and_then(|content| content.deprecation) {
-            for (name, text) in [
-                ("deprecation", deprecation.deprecation_header()),
-                ("sunset", deprecation.sunset_header()),
-            ] {
-                if let Ok(value) = HeaderValue::try_from(text) {
-                    response.headers_mut().insert(name, value);
-                }
-            }
         }
 
         response.headers_mut().insert(

@@ -53,7 +53,6 @@ pub fn parts(
             caller: Arc::new(WebhookClient::new(&WebhookSettings::default()).unwrap()),
         },
         shards: 1,
-        versions: muster_protocol::agents::protocol_version::VersionTable::default(),
         negotiation: muster_protocol::money::negotiation::NegotiationSettings::default(),
         server_key: muster_protocol::signing::ServerKey::from_seed([1; 32]),
         allows_crash_drills: false,

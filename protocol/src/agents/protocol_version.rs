@@ -1,23 +1,16 @@
 //! The versions of the protocol for messages between agents. This module chooses the version that
-//! two agents use, and decides when an old version is retired.
+//! two agents use.
 //!
 //! To find out whether a version has a feature, compare versions, as in
-//! `>= ProtocolVersion::SIGNED`. A [`VersionTable`] lists the known versions and says which of them
-//! are deprecated.
-//!
-//! The newest two major versions, currently 1.x and 2.x, are never blocked. The server accepts a
-//! version before 1.0.0 only if the operator lists that version in `protocol.deprecated`. Such a
-//! version has the same features as 1.0.0. It is blocked from the date on which its support ends,
-//! which is called its *sunset*.
+//! `>= ProtocolVersion::SIGNED`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Serialize, Serializer};
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::time::Timestamp;
 
 /// A protocol version. Versions are ordered by major, minor and patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,160 +85,13 @@ impl Serialize for ProtocolVersion {
     }
 }
 
-impl<'de> Deserialize<'de> for ProtocolVersion {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-/// How long a deprecated version is still served, in milliseconds: 180 days.
-pub const SUNSET_MS: i64 = 180 * 86_400_000;
 /// The maximum number of versions that one agent may declare.
 pub const DECLARED_MAX: usize = 16;
-/// How many of the newest major versions are never blocked.
-const PROTECTED_MAJOR_VERSIONS: usize = 2;
 
-/// The retirement schedule of a protocol version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct Deprecation {
-    /// When it was deprecated.
-    pub deprecated_at: Timestamp,
-    /// When support ends.
-    pub sunset_at: Timestamp,
-}
-
-impl Deprecation {
-    /// The `Deprecation` header (RFC 9745 §2.1): `@` and seconds since 1970.
-    #[must_use]
-    pub fn deprecation_header(&self) -> String {
-        format!("@{}", self.deprecated_at.unix_ms() / 1_000)
-    }
-
-    /// The `Sunset` header (RFC 8594 §3): an HTTP date.
-    #[must_use]
-    pub fn sunset_header(&self) -> String {
-        self.sunset_at.http_date()
-    }
-}
-
-/// The known versions and their deprecations (`protocol.deprecated`).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VersionTable {
-    deprecated: BTreeMap<ProtocolVersion, Timestamp>,
-}
-
-/// The version negotiated between two agents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NegotiatedVersion {
-    pub version: ProtocolVersion,
-    pub deprecation: Option<Deprecation>,
-}
-
-impl VersionTable {
-    /// Creates the table. `deprecated` maps each deprecated version to the time of its deprecation.
-    /// It may include versions from before 1.0.0. Those versions then count as known, and can be
-    /// used until their support ends.
-    ///
-    /// # Errors
-    /// Fails if a version is newer than the latest.
-    pub fn new(deprecated: BTreeMap<ProtocolVersion, Timestamp>) -> Result<Self, String> {
-        match deprecated
-            .keys()
-            .find(|version| **version > ProtocolVersion::SIGNED)
-        {
-            Some(version) => Err(format!(
-                "version {version} does not exist. The latest version is {}",
-                ProtocolVersion::SIGNED
-            )),
-            None => Ok(Self { deprecated }),
-        }
-    }
-
-    /// All known versions, including deprecated ones.
-    fn known_versions(&self) -> BTreeSet<ProtocolVersion> {
-        ProtocolVersion::SUPPORTED
-            .into_iter()
-            .chain(self.deprecated.keys().copied())
-            .collect()
-    }
-
-    /// The version's deprecation, if it has taken effect.
-    #[must_use]
-    pub fn deprecation(&self, version: ProtocolVersion, now: Timestamp) -> Option<Deprecation> {
-        let deprecated_at = *self.deprecated.get(&version)?;
-        let sunset_at = deprecated_at.plus_ms(SUNSET_MS);
-        (deprecated_at <= now).then_some(Deprecation {
-            deprecated_at,
-            sunset_at,
-        })
-    }
-
-    /// Whether a version may no longer be used. A version is blocked once its support has ended
-    /// (its sunset). The newest two major versions are never blocked.
-    #[must_use]
-    pub fn is_blocked(&self, version: ProtocolVersion, now: Timestamp) -> bool {
-        let majors: BTreeSet<u16> = self
-            .known_versions()
-            .iter()
-            .map(|version| version.major)
-            .collect();
-        let is_recent_major = majors
-            .iter()
-            .rev()
-            .take(PROTECTED_MAJOR_VERSIONS)
-            .any(|major| *major == version.major);
-        !is_recent_major
-            && self
-                .deprecation(version, now)
-                .is_some_and(|deprecation| deprecation.sunset_at <= now)
-    }
-
-    /// Checks the versions that an agent declares.
-    ///
-    /// # Errors
-    /// Fails with `invalid_payload` for an unknown version, and with `protocol_version_blocked` for
-    /// a retired version.
-    pub fn check_declared(
-        &self,
-        versions: &[ProtocolVersion],
-        now: Timestamp,
-    ) -> Result<(), Refusal> {
-        let known = self.known_versions();
-        if !versions.iter().all(|version| known.contains(version)) {
-            let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            let message = format!("must contain only supported versions: {}", known.join(", "));
-            return Err(Refusal::field(
-                ErrorCode::InvalidPayload,
-                "protocol_versions",
-                message,
-            ));
-        }
-
-        match versions
-            .iter()
-            .find(|version| self.is_blocked(**version, now))
-        {
-            Some(version) => Err(self.blocked_error(*version, now)),
-            None => Ok(()),
-        }
-    }
-
-    fn blocked_error(&self, version: ProtocolVersion, now: Timestamp) -> Refusal {
-        let refusal =
-            Refusal::new(ErrorCode::ProtocolVersionBlocked).with_detail("version", &version);
-        match self.deprecation(version, now) {
-            Some(deprecation) => refusal.with_detail("sunset_at", &deprecation.sunset_at),
-            None => refusal,
-        }
-    }
-}
-
-/// Parses, sorts and deduplicates the versions that an agent declares. To check that the versions
-/// exist, call [`VersionTable::check_declared`].
+/// Parses, sorts and deduplicates the versions that an agent declares.
 ///
 /// # Errors
-/// Fails if the list is empty or too long, or if a version is malformed or newer than the latest.
+/// Fails if the list is empty or too long, or if a version is malformed or not supported.
 pub fn parse_declared(texts: &[String]) -> Result<Vec<ProtocolVersion>, Refusal> {
     let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
@@ -256,90 +102,50 @@ pub fn parse_declared(texts: &[String]) -> Result<Vec<ProtocolVersion>, Refusal>
     let parsed: Result<BTreeSet<ProtocolVersion>, InvalidVersion> =
         texts.iter().map(|text| text.parse()).collect();
     let versions = parsed.map_err(|error| invalid(error.to_string()))?;
-    if versions.last() > Some(&ProtocolVersion::SIGNED) {
+    if !versions
+        .iter()
+        .all(|version| ProtocolVersion::SUPPORTED.contains(version))
+    {
+        let supported = ProtocolVersion::SUPPORTED.map(|version| version.to_string());
         return Err(invalid(format!(
-            "must not include a version newer than {}",
-            ProtocolVersion::SIGNED
+            "must contain only supported versions: {}",
+            supported.join(", ")
         )));
     }
 
     Ok(versions.into_iter().collect())
 }
 
-/// Chooses a version that both the sender and the recipient declare, and that is not blocked. Uses
-/// the requested version if there is one, and otherwise the highest common version.
+/// Chooses a version that both the sender and the recipient declare. Uses the requested version if
+/// there is one, and otherwise the highest common version.
 ///
 /// # Errors
 /// Fails with `protocol_version_incompatible` if the agents have no version in common, or do not
-/// both support the requested one. Fails with `protocol_version_blocked` if the requested version,
-/// or every common version, is blocked.
+/// both support the requested one.
 pub fn negotiate(
     sender: &[ProtocolVersion],
     recipient: &[ProtocolVersion],
     requested: Option<ProtocolVersion>,
-    now: Timestamp,
-    table: &VersionTable,
-) -> Result<NegotiatedVersion, Refusal> {
-    let incompatible = || {
+) -> Result<ProtocolVersion, Refusal> {
+    let mut common = sender
+        .iter()
+        .copied()
+        .filter(|version| recipient.contains(version));
+    let version = match requested {
+        Some(requested) => common.find(|version| *version == requested),
+        None => common.max(),
+    };
+
+    version.ok_or_else(|| {
         Refusal::new(ErrorCode::ProtocolVersionIncompatible)
             .with_detail("yours", sender)
             .with_detail("theirs", recipient)
-    };
-    let common = || {
-        sender
-            .iter()
-            .copied()
-            .filter(|version| recipient.contains(version))
-    };
-
-    let version = match requested {
-        // A requested version may be both blocked and unsupported by one of the agents. Check first
-        // whether it is blocked, because that error is more useful.
-        Some(requested) if table.is_blocked(requested, now) => {
-            return Err(table.blocked_error(requested, now));
-        }
-        Some(requested) => common()
-            .find(|version| *version == requested)
-            .ok_or_else(incompatible)?,
-        None => match common()
-            .filter(|version| !table.is_blocked(*version, now))
-            .max()
-        {
-            Some(version) => version,
-            None => {
-                let newest_blocked = common().max();
-                return Err(newest_blocked
-                    .map_or_else(incompatible, |version| table.blocked_error(version, now)));
-            }
-        },
-    };
-
-    Ok(NegotiatedVersion {
-        version,
-        deprecation: table.deprecation(version, now),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const OLD: ProtocolVersion = ProtocolVersion::new(0, 9, 0);
-    const OLDER: ProtocolVersion = ProtocolVersion::new(0, 8, 1);
-
-    fn day(n: i64) -> Timestamp {
-        Timestamp::from_unix_ms(1_700_000_000_000).plus_ms(n * 86_400_000)
-    }
-
-    fn table(deprecated: &[(ProtocolVersion, i64)]) -> VersionTable {
-        VersionTable::new(
-            deprecated
-                .iter()
-                .map(|(version, since)| (*version, day(*since)))
-                .collect(),
-        )
-        .unwrap()
-    }
 
     #[test]
     fn a_version_has_one_spelling_and_orders_by_number() {
@@ -391,25 +197,13 @@ mod tests {
             (&[c, g, s], &[c, g], Some(c), Some(c)),
             (&[c, g, s], &[c, g], Some(s), None),
             (&[c, g], &[c, g, s], Some(s), None),
-            (&[c, g], &[c, g], Some(OLD), None),
+            (&[c, g], &[c, g], Some(V::new(0, 9, 0)), None),
         ];
 
         for (sender, recipient, requested, used) in cases {
-            let got = negotiate(
-                sender,
-                recipient,
-                requested,
-                day(0),
-                &VersionTable::default(),
-            );
+            let got = negotiate(sender, recipient, requested);
             match used {
-                Some(version) => assert_eq!(
-                    got,
-                    Ok(NegotiatedVersion {
-                        version,
-                        deprecation: None
-                    })
-                ),
+                Some(version) => assert_eq!(got, Ok(version)),
                 None => {
                     let refusal = got.unwrap_err();
                     assert_eq!(refusal.code, ErrorCode::ProtocolVersionIncompatible);
@@ -420,76 +214,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn a_deprecated_version_is_served_for_180_days_and_then_blocked() {
-        let table = table(&[(OLD, 10)]);
-        let both = [OLD];
-        let at = |now| negotiate(&both, &both, None, now, &table);
-        assert_eq!(
-            at(day(9)).unwrap().deprecation,
-            None,
-            "announced, but not yet"
-        );
-
-        let going = at(day(10)).unwrap().deprecation.unwrap();
-        assert_eq!((going.deprecated_at, going.sunset_at), (day(10), day(190)));
-        assert_eq!(
-            going.deprecation_header(),
-            format!("@{}", day(10).unix_ms() / 1_000)
-        );
-
-        assert_eq!(going.sunset_header(), "Wed, 22 May 2024 22:13:20 GMT");
-        assert!(at(day(190).plus_ms(-1)).is_ok());
-        let gone = at(day(190)).unwrap_err();
-        assert_eq!(
-            (gone.code, gone.code.http_status()),
-            (ErrorCode::ProtocolVersionBlocked, 426)
-        );
-
-        let requested =
-            negotiate(&[ProtocolVersion::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
-        assert_eq!(requested.code, ErrorCode::ProtocolVersionBlocked);
-
-        // The versions that both agents still have in common keep working.
-        let more = [OLD, ProtocolVersion::CORE];
-        assert_eq!(
-            negotiate(&more, &more, None, day(190), &table)
-                .unwrap()
-                .version,
-            ProtocolVersion::CORE
-        );
-
-        assert_eq!(
-            negotiate(&more, &more, Some(OLD), day(189), &table)
-                .unwrap()
-                .version,
-            OLD
-        );
-    }
-
-    /// A major is counted by what there is, so a third one pushes the oldest out.
-    #[test]
-    fn the_newest_two_majors_are_never_blocked() {
-        let table = table(&[
-            (ProtocolVersion::CORE, 0),
-            (ProtocolVersion::GUARANTEED, 0),
-            (ProtocolVersion::SIGNED, 0),
-            (OLD, 0),
-        ]);
-
-        let late = day(100_000);
-        for version in ProtocolVersion::SUPPORTED {
-            let both = [version];
-            let used = negotiate(&both, &both, Some(version), late, &table).unwrap();
-            assert!(
-                used.deprecation
-                    .is_some_and(|deprecation| deprecation.sunset_at < late)
-            );
-        }
-
-        assert!(table.is_blocked(OLD, late));
     }
 
     #[test]
@@ -505,33 +229,19 @@ mod tests {
             Ok(vec![ProtocolVersion::CORE, ProtocolVersion::SIGNED])
         );
 
-        for bad in [&[][..], &["9.0.0"], &["1.0"], &["1.0.0"; DECLARED_MAX + 1]] {
+        for bad in [
+            &[][..],
+            &["9.0.0"],
+            &["0.9.0"],
+            &["1.0.1"],
+            &["1.0"],
+            &["1.0.0"; DECLARED_MAX + 1],
+        ] {
             let refusal = read(bad).unwrap_err();
             assert_eq!(
                 (refusal.code, refusal.field.as_deref()),
                 (ErrorCode::InvalidPayload, Some("protocol_versions"))
             );
         }
-
-        let table = table(&[(OLD, 10)]);
-        let declared = |versions: &[ProtocolVersion], now| {
-            table
-                .check_declared(versions, now)
-                .map_err(|refusal| refusal.code)
-        };
-        assert_eq!(declared(&[ProtocolVersion::CORE, OLD], day(100)), Ok(()));
-        assert_eq!(
-            declared(&[ProtocolVersion::CORE, OLD], day(190)),
-            Err(ErrorCode::ProtocolVersionBlocked)
-        );
-
-        assert_eq!(declared(&[OLDER], day(0)), Err(ErrorCode::InvalidPayload));
-        assert_eq!(
-            declared(&[ProtocolVersion::new(1, 0, 1)], day(0)),
-            Err(ErrorCode::InvalidPayload)
-        );
-        assert!(
-            VersionTable::new(BTreeMap::from([(ProtocolVersion::new(2, 0, 1), day(0))])).is_err()
-        );
     }
 }

@@ -131,7 +131,6 @@ error_codes! {
     WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then delete the webhook and create it again.";
     HandoffNotActive = "handoff_not_active", "HANDOFF_NOT_ACTIVE", 409, false, "The handoff's current status does not allow this action. Check the `status` field.";
     ProtocolVersionIncompatible = "protocol_version_incompatible", "PROTOCOL_VERSION_INCOMPATIBLE", 422, false, "Your agent or the other agent does not support this protocol version. Choose a version that both support. This error lists the supported versions in its `yours` and `theirs` fields.";
-    ProtocolVersionBlocked = "protocol_version_blocked", "PROTOCOL_VERSION_BLOCKED", 426, false, "This protocol version is no longer supported. Use a newer version. This error's `sunset_at` field says when support ended.";
     AgentUnavailable = "agent_unavailable", "AGENT_UNAVAILABLE", 503, true, "The agent is suspended, banned or inactive. Choose another agent, or retry when the agent is active.";
     RateLimited = "rate_limited", "RATE_LIMIT_EXCEEDED", 429, true, "The rate limit was exceeded. Retry after `retry_after_ms` milliseconds.";
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity. Retry later.";

@@ -7,7 +7,7 @@ use crate::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::agents::protocol_version::{Deprecation, InvalidVersion, ProtocolVersion};
+use crate::agents::protocol_version::{InvalidVersion, ProtocolVersion};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::Json;
@@ -334,9 +334,6 @@ pub struct MessageReceipt {
     /// The deduplication key. Without one, identical messages are sent separately.
     #[schema(required)]
     pub deduplicated_by: Option<String>,
-    /// Present if the message's protocol version is deprecated.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deprecation: Option<Deprecation>,
 }
 
 impl MessageReceipt {
@@ -353,7 +350,6 @@ impl MessageReceipt {
             inserted_at: message.inserted_at,
             deduplicated,
             deduplicated_by: None,
-            deprecation: None,
         }
     }
 }

@@ -25,7 +25,6 @@ use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::has;
 use muster_protocol::agents::handlers::{HandlerChanges, ON_OFFER_FOR};
 use muster_protocol::agents::input_schemas::{SchemaChanges, validate_changes};
-use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, NegotiationId, PaymentChannelId, UserId};
@@ -143,9 +142,6 @@ pub async fn create_agent(
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
 
-    app.core
-        .versions
-        .check_declared(&ProtocolVersion::parse_list(&agent.protocol_versions), now)?;
     // The new record must fit in the owner's storage quota.
     app.core
         .quotas

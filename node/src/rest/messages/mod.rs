@@ -66,7 +66,7 @@ pub async fn send(
     // `dedup_key`, report the request's `Idempotency-Key`. That header prevents a duplicate too,
     // whatever the message's delivery guarantee is.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
-    Ok(ApiResponse::created(&receipt)?.with_deprecation(receipt.deprecation))
+    ApiResponse::created(&receipt)
 }
 
 /// The route options for sending a message. The router normally stores the response, so that it can

@@ -131,7 +131,7 @@ fn the_table_of_webhook_events_is_the_codes() {
 /// The versions and times that the document names are the code's.
 #[test]
 fn versions_and_times_in_the_document_are_the_codes() {
-    use crate::agents::protocol_version::{ProtocolVersion, SUNSET_MS};
+    use crate::agents::protocol_version::ProtocolVersion;
 
     let versions: Vec<String> = ProtocolVersion::SUPPORTED
         .iter()
@@ -145,10 +145,7 @@ fn versions_and_times_in_the_document_are_the_codes() {
     .map(|row| row[0])
     .collect();
     assert_eq!(named, versions);
-    assert_eq!(
-        (SUNSET_MS, crate::base::idempotency::KEY_RETENTION_MS),
-        (180 * 86_400_000, 24 * 3_600_000)
-    );
+    assert_eq!(crate::base::idempotency::KEY_RETENTION_MS, 24 * 3_600_000);
     assert_eq!(
         crate::limits::Limits::default().message_retention_ms,
         7 * 86_400_000
