@@ -11,7 +11,6 @@ import { onQueues } from "../harness/queues.mjs";
 import { Rules } from "../harness/rules.mjs";
 import { Schedules } from "../harness/schedules.mjs";
 import { binary } from "../harness/server.mjs";
-import { query } from "../harness/stored.mjs";
 
 const TABLE = JSON.parse(await readFile(new URL("../../sdk/tests/spellings.json", import.meta.url), "utf8"));
 const DAILY = { use: { cost: 1 }, every: "day" };
@@ -167,7 +166,7 @@ describe("typed input", () => {
       }
   });
 
-  test("a new schedule follows crontab, and a misleading timing is rejected", async () => {
+  test("a schedule follows crontab, and a misleading timing is rejected", async () => {
     for (const [cron, weekday] of [
       ["0 9 */1 * 1", 1],
       ["30 0 9 1-7 * */7", 0],
@@ -184,31 +183,6 @@ describe("typed input", () => {
       check({ text: cron, rejected: "ambiguous" }, await declare("new", { cron }));
     await schedules.set("new", { cron: "*/60 */24 * * *" });
     check({ rejected: "use `cron`" }, await declare("new", { every_ms: 86_400_000, time_zone: "Europe/Berlin" }));
-  });
-
-  test("what an earlier release has stored keeps its meaning when it is declared again, with a warning", async () => {
-    for (const [cron, gapMs] of [
-      ["*/90 * * * *", 3_600_000],
-      ["0 9 */1 * 1", 86_400_000],
-    ]) {
-      await schedules.set("old", { cron: "0 9 1 2 *" });
-      await query(world.server, `UPDATE schedules SET definition = replace(definition, '0 9 1 2 *', '${cron}')`);
-      const { warnings, next_times: times } = await schedules.set("old", { cron });
-      assert.match(warnings[0], /existing schedule still runs/);
-      assert.equal(Date.parse(times[2]) - Date.parse(times[1]), gapMs);
-    }
-    await schedules.set("old", { every_ms: 60_000, task: { capability: "none" } });
-    const schedule = await command("schedule", "set", "old", "none", "--every", "1M", "--time-zone", "Asia/Tokyo");
-    assert.equal(schedule.data.every_ms, 60_000);
-    assert.match(schedule.text, /Warning: .*--every.*ambiguous.*\nWarning: .*time_zone/);
-
-    const match = { org: "acme,plan=pro" };
-    await rules.set("old", { ...DAILY, match, time_zone: "America/Panama" });
-    await query(world.server, "UPDATE rule_sets SET document = replace(document, 'America/Panama', 'EST')");
-    const terms = ["--use", "cost=1", "--every", "day", "--time-zone", "EST", "--match", "org=acme,plan=pro"];
-    const rule = await command("rule", "set", "old", ...terms);
-    assert.deepEqual([rule.data.time_zone, rule.data.match], ["EST", match]);
-    assert.match(rule.text, /Warning: .*--match.*\nWarning: .*America\/New_York/);
   });
 
   test("muster dev says what to do about a virtual environment named .env", async (t) => {

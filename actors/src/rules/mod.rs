@@ -37,8 +37,6 @@ impl RuleService {
         self.context.upgrades.require(feature).await?;
 
         let stored = self.context.store.rules(owner).await?.remove(&name);
-        rule.check_zone(stored.as_ref())?;
-
         let mut warnings = Vec::from_iter(
             stored
                 .as_ref()

@@ -100,7 +100,7 @@ impl Schedules {
             declaring_task,
         }: Declarer<'_>,
         name: String,
-        mut request: ScheduleRequest,
+        request: ScheduleRequest,
     ) -> Result<ScheduleView, Refusal> {
         let context = &self.context;
         let now = context.environment.now();
@@ -111,8 +111,7 @@ impl Schedules {
             found => Some(found?),
         };
 
-        let mut warnings = request
-            .correct_legacy_timing(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
+        let mut warnings = request.warnings();
         let (definition, task) =
             request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
 

@@ -101,20 +101,3 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
         parse_ms(text)
     }
 }
-
-/// Parses a duration with the lenient rules of earlier releases, which also accepted ambiguous
-/// texts. This is needed to read the durations in schedules and rules that those releases stored.
-#[must_use]
-pub fn parse_legacy_ms(text: &str) -> Option<i64> {
-    let text = text.trim().to_lowercase();
-    let span = text
-        .parse::<Span>()
-        .or_else(|_| format!("{text}s").parse::<Span>())
-        .ok()?;
-    i64::try_from(
-        span.to_duration(SpanRelativeTo::days_are_24_hours())
-            .ok()?
-            .as_millis(),
-    )
-    .ok()
-}

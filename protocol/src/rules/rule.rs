@@ -150,10 +150,12 @@ impl Rule {
         }
 
         self.check_usage_limits()?;
-        if self.zone().is_none() {
-            // The stored name must be one that every node can look up.
-            let zone = time_zone::parse(self.time_zone.as_deref().unwrap_or_default())?;
-            self.time_zone = zone.iana_name().map(str::to_owned);
+        if let Some(name) = &self.time_zone {
+            let zone = time_zone::parse(name)?;
+            if self.zone().is_none() {
+                // The stored name must be one that every node can look up.
+                self.time_zone = zone.iana_name().map(str::to_owned);
+            }
         }
 
         let per = self.per.as_deref().unwrap_or_default();
@@ -171,18 +173,6 @@ impl Rule {
         }
 
         Ok(self)
-    }
-
-    /// Rejects a misleading time zone such as `EST`, which ignores daylight saving time. Earlier
-    /// releases accepted such zones, so a zone that the `stored` rule already uses is still
-    /// allowed.
-    pub fn check_zone(&self, stored: Option<&Self>) -> Result<(), Refusal> {
-        if stored.is_some_and(|stored| stored.time_zone == self.time_zone) {
-            return Ok(());
-        }
-        self.time_zone
-            .iter()
-            .try_for_each(|name| time_zone::parse(name).map(drop))
     }
 
     #[must_use]
@@ -417,6 +407,10 @@ mod tests {
             (
                 r#"{"use":{"cost":5},"every":"day","time_zone":"Berlin"}"#,
                 "time_zone",
+            ),
+            (
+                r#"{"use":{"cost":5},"every":"day","time_zone":"EST"}"#,
+                "America/New_York",
             ),
             (r#"{"use":{"tasks":5},"every":"day","then":"fail"}"#, "then"),
             (

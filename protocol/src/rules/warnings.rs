@@ -22,13 +22,6 @@ impl Rule {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Err(problem) = self.check_zone(None) {
-            warnings.push(format!(
-                "The existing rule keeps its time zone, which does not follow daylight saving time. {}",
-                problem.message_or_default()
-            ));
-        }
-
         let matched_names = self
             .wanted
             .iter()

@@ -162,8 +162,7 @@ impl Cron {
     /// week. Returns `None` if no rewrite is needed.
     ///
     /// In crontab, both fields must match if one of them begins with `*`. `croner` requires both
-    /// only if the days of the week have a `+` prefix, so this function adds the prefix. Nodes of
-    /// older releases understand the prefix too.
+    /// only if the days of the week have a `+` prefix, so this function adds the prefix.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
         let day_fields = [
             self.fields[DAYS_FIELD].as_str(),

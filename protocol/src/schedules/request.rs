@@ -95,6 +95,10 @@ fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
+fn is_utc(zone: &TimeZone) -> bool {
+    matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"))
+}
+
 fn check_range(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i64, Refusal> {
     if range.contains(&ms) {
         return Ok(ms);
@@ -153,56 +157,18 @@ impl ScheduleRequest {
         ))
     }
 
-    /// Rejects or corrects a timing that earlier releases misinterpreted, and returns warnings.
-    /// Call this before [`Self::into_definition`].
-    ///
-    /// If the requested timing equals the `stored` timing, it is left as it is and keeps its old
-    /// meaning. Programs typically send all their schedules again each time they start. After a
-    /// server upgrade, those unchanged schedules must not fail or run at different times.
-    pub fn correct_legacy_timing(
-        &mut self,
-        stored: Option<&ScheduleTiming>,
-        now: Timestamp,
-    ) -> Result<Vec<String>, Refusal> {
-        let is_unchanged = stored == Some(&self.timing(now)?);
-        let zone = self.zone()?;
-        let has_zone = !matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"));
+    /// Returns warnings about fields that have no effect.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut problem = None;
-
-        if let Some(expression) = &mut self.cron {
-            let cron = Cron::parse(expression, zone)?;
-            problem = cron.check_steps().err();
-            match cron.with_both_day_fields() {
-                Some(corrected) if is_unchanged => warnings.push(format!(
-                    "The existing schedule still runs when either the day of the month or the day of the week matches. To \
-                     require both, change the cron expression to {corrected}"
-                )),
-                Some(corrected) => *expression = corrected,
-                None => {}
-            }
-        } else if has_zone && self.every_ms.is_some() {
-            let message = "cannot be used with an interval, which measures elapsed time. To run at a fixed local time, use `cron`";
-            problem = Some(invalid("time_zone", message));
-        } else if has_zone && self.after_ms.is_some() {
+        if self.after_ms.is_some() && self.zone().is_ok_and(|zone| !is_utc(&zone)) {
             warnings.push(
                 "`time_zone` does not apply to a delay (`after_ms`). To run at a local time, set the `at` \
                 field instead"
                     .to_owned(),
             );
         }
-
-        match problem {
-            Some(problem) if is_unchanged => warnings.push(format!(
-                "The existing schedule still runs as before. However, it uses a setting that is not allowed \
-                 for new schedules. {}",
-                problem.message_or_default()
-            )),
-            Some(problem) => return Err(problem),
-            None => {}
-        }
-
-        Ok(warnings)
+        warnings
     }
 
     fn zone(&self) -> Result<TimeZone, Refusal> {
@@ -230,13 +196,23 @@ impl ScheduleRequest {
         match (&self.cron, self.every_ms, &self.at, self.after_ms) {
             (Some(expression), None, None, None) => {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
-                let first_run = Cron::parse(expression, zone)?.next_after(now);
+                let cron = Cron::parse(expression, zone.clone())?;
+                cron.check_steps()?;
+                let expression = cron
+                    .with_both_day_fields()
+                    .unwrap_or_else(|| expression.trim().to_owned());
+
+                let first_run = Cron::parse(&expression, zone)?.next_after(now);
                 first_run.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
                 Ok(ScheduleTiming::Cron {
-                    expression: expression.trim().to_owned(),
+                    expression,
                     time_zone,
                 })
             }
+            (None, Some(_), None, None) if !is_utc(&zone) => Err(invalid(
+                "time_zone",
+                "cannot be used with an interval, which measures elapsed time. To run at a fixed local time, use `cron`",
+            )),
             (None, Some(ms), None, None) => {
                 check_range("every_ms", ms, 1_000..=TEN_YEARS_MS).map(ScheduleTiming::EveryMs)
             }

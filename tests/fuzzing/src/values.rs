@@ -232,7 +232,13 @@ fn typed_values(data: &[u8]) {
         );
     }
 
-    let _ = duration::parse_ms_or_seconds(&text);
+    if let Ok(ms) = duration::parse_ms(&text) {
+        assert_eq!(
+            duration::parse_ms_or_seconds(&text),
+            Ok(ms),
+            "a duration with a unit means the same in commands and in settings"
+        );
+    }
 
     if let Ok(zone) = time_zone::parse(&text) {
         assert!(
