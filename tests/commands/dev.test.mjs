@@ -29,8 +29,8 @@ describe("muster dev", () => {
     const file = project.home.file(".env");
     const own = '# f\xfcr uns\r\nOPENAI_API_KEY="sk x"\r\nexport MUSTER_KEY=ap_of_production\r\nLAST=1';
     await writeFile(file, own);
-    let node = await dev(project, "--set", "stream.retention_ms=30");
-    await node.says(/stream\.retention_ms is 30/);
+    let node = await dev(project, "--set", "tasks.retention_ms=6h");
+    await node.says(/tasks\.retention_ms is under a day/);
     assert.match(node.out, /MUSTER_KEY: a new key was created, because this node rejected the old key/);
     const written = await readFile(file, "utf8");
     const replaced = `# export MUSTER_KEY=ap_of_production\r\nexport MUSTER_KEY=${project.env["export MUSTER_KEY"]}`;

@@ -10,7 +10,7 @@ import { connect, join, LATEST, push } from "../harness/phoenix.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { rate, ROOMY } from "../harness/streams.mjs";
-import { DAY_MS, daysAgo, ISO } from "../harness/time.mjs";
+import { DAY_MS, ISO } from "../harness/time.mjs";
 import { narrowKey, onMessagesNode, vanish } from "./lib/node.mjs";
 
 /** The key of an agent that signs, and how it signs. */
@@ -765,25 +765,21 @@ onMessagesNode(
   },
 );
 
-onMessagesNode(
-  "versions of messages",
-  [],
-  (world) => {
-    test("a message can name any version that both agents support", async () => {
-      const [from, to] = await world.pair();
-      const core = await world.post(from, to, { protocol_version: "1.0.0" });
-      assert.deepEqual([core.status, core.data.protocol_version], [201, "1.0.0"]);
-      assertRefused(await world.post(from, to, { protocol_version: "1.1" }), 422, "VALIDATION_ERROR", {
-        field: "protocol_version",
-      });
-      const incompatible = await world.post(from, to, { protocol_version: "2.0.0" });
-      assert.deepEqual(
-        [incompatible.error.details.reason, incompatible.error.details.yours],
-        ["protocol_version_incompatible", ["1.0.0", "1.1.0"]],
-      );
+onMessagesNode("versions of messages", [], (world) => {
+  test("a message can name any version that both agents support", async () => {
+    const [from, to] = await world.pair();
+    const core = await world.post(from, to, { protocol_version: "1.0.0" });
+    assert.deepEqual([core.status, core.data.protocol_version], [201, "1.0.0"]);
+    assertRefused(await world.post(from, to, { protocol_version: "1.1" }), 422, "VALIDATION_ERROR", {
+      field: "protocol_version",
     });
-  },
-);
+    const incompatible = await world.post(from, to, { protocol_version: "2.0.0" });
+    assert.deepEqual(
+      [incompatible.error.details.reason, incompatible.error.details.yours],
+      ["protocol_version_incompatible", ["1.0.0", "1.1.0"]],
+    );
+  });
+});
 
 describe("messages over restarts and days", () => {
   test("under exactly_once an X-Idempotency-Key gives the first message for seven days, and else the first answer for one", async () => {

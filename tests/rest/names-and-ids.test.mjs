@@ -97,7 +97,11 @@ describe("spelling", () => {
       ["agents/discover?maxPrice=5", "max_price"],
     ]) {
       const { status, error, text } = await get(query);
-      assert.deepEqual([status, error?.field, error?.details.did_you_mean], [422, /\?(.+)=/.exec(query)[1], meant], text);
+      assert.deepEqual(
+        [status, error?.field, error?.details.did_you_mean],
+        [422, /\?(.+)=/.exec(query)[1], meant],
+        text,
+      );
     }
     const { data } = await get("agents/discover?capabilities=text");
     assert.deepEqual(

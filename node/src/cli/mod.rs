@@ -441,7 +441,7 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
             Ok(())
         }
         CliCommand::Config(arguments) => {
-            print(&toml::to_string_pretty(&arguments.load()?)?);
+            print(&arguments.load()?.to_toml()?);
             Ok(())
         }
         CliCommand::Docs { root } => write_documents(&root),

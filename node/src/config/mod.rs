@@ -388,7 +388,8 @@ pub fn clean_value(text: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns the warnings that a node logs at startup about ignored environment variables.
+/// Returns the warnings that a node logs at startup: ignored environment variables, and risky
+/// settings.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     let environment = environment()?;
     let mut warnings = unknown_variables(&environment)?;
@@ -398,6 +399,9 @@ pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
         }
     }
 
+    for risk in config.risks() {
+        warnings.push(format!("{} {}", risk.detail, risk.advice));
+    }
     Ok(warnings)
 }
 

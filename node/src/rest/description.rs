@@ -15,16 +15,18 @@ use std::collections::BTreeSet;
 use http::StatusCode;
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
-use utoipa::openapi::OpenApi;
 use utoipa::{PartialSchema, ToSchema};
 
 use super::realtime::response::RealtimeRefusal;
+use crate::http::route_options::IdempotencyMode;
+use crate::http::routes::Routes;
 
 const SCHEMA_REF_PREFIX: &str = "#/components/schemas/";
 
 /// The whole document, for a node with these limits.
 #[must_use]
-pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
+pub fn complete(routes: &Routes, limits: &Limits) -> Value {
+    let mut document = routes.document();
     document.info.title = "Muster".into();
     document.info.version = env!("CARGO_PKG_VERSION").into();
     document.info.description = Some(
@@ -59,8 +61,10 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
                 // Endpoints under `/v1` have their own responses.
                 if path.starts_with("/api/") {
                     add_body_errors(operation);
-                    if ["post", "put"].contains(&method.as_str()) {
-                        add_idempotency_key_parameter(operation, path, limits);
+                    if ["post", "put"].contains(&method.as_str())
+                        && takes_idempotency_key(routes, path, operation)
+                    {
+                        add_idempotency_key_parameter(operation, limits);
                     }
                 }
                 share_errors(path, operation, &mut shared);
@@ -119,17 +123,18 @@ fn describe_responses(operation: &mut Map<String, Value>) {
     }
 }
 
-/// The routes that ignore `Idempotency-Key`. Their options have `IdempotencyMode::None`. They still
-/// list the header, because generated clients of earlier releases pass it.
-const PATHS_THAT_IGNORE_IDEMPOTENCY_KEY: [&str; 4] = [
-    "/api/v1/files",
-    "/api/v1/files/{id}/url",
-    "/api/v1/tasks/{id}/callbacks",
-    "/api/v1/tasks/{id}/state",
-];
+/// Returns whether the router or the handler reads the key. The router ignores it on the routes for
+/// chunks, whose handlers accept it in either header.
+fn takes_idempotency_key(routes: &Routes, path: &str, operation: &Map<String, Value>) -> bool {
+    let route = routes.by_path.get(path);
+    let parameters = operation.get("parameters").and_then(Value::as_array);
+    let mut parameters = parameters.into_iter().flatten();
+    route.is_some_and(|route| !matches!(route.options.idempotency, IdempotencyMode::None))
+        || parameters.any(|parameter| parameter["name"] == "x-idempotency-key")
+}
 
 /// Adds `Idempotency-Key` to mutating operations that have an authenticated caller.
-fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, path: &str, limits: &Limits) {
+fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, limits: &Limits) {
     if operation
         .get("security")
         .is_some_and(|security| *security == json!([{}]))
@@ -137,16 +142,11 @@ fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, path: &str,
         return;
     }
 
-    let description = if PATHS_THAT_IGNORE_IDEMPOTENCY_KEY.contains(&path) {
-        "This route ignores the header. A repeated request runs again."
-    } else {
-        "A request repeated with the same key runs once and gets the original response."
-    };
     let parameters = operation.entry("parameters").or_insert_with(|| json!([]));
     if let Some(parameters) = parameters.as_array_mut() {
         parameters.push(json!({
             "name": "idempotency-key", "in": "header", "required": false,
-            "description": description,
+            "description": "A request repeated with the same key runs once and gets the original response.",
             "schema": { "type": "string", "minLength": 1, "maxLength": limits.idempotency_key_bytes_max },
         }));
     }

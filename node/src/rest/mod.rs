@@ -547,7 +547,7 @@ fn node_routes(routes: Routes) -> Routes {
 /// The OpenAPI document for a node with these limits.
 #[must_use]
 pub fn document(limits: &muster_protocol::limits::Limits) -> serde_json::Value {
-    description::complete(routes(Routes::default()).document(), limits)
+    description::complete(&routes(Routes::default()), limits)
 }
 
 #[cfg(test)]

@@ -69,9 +69,6 @@ fn log_warnings(config: &Config) -> Result<(), RunError> {
     if config.allows_remote_registration() {
         tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
     }
-    for risk in config.risks() {
-        tracing::warn!("{} {}", risk.detail, risk.advice);
-    }
 
     if !crate::audit::is_logged() {
         tracing::warn!(
