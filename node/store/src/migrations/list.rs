@@ -173,6 +173,8 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     rewrite("schedule_holds", &rewrites::file_holds::OF_SCHEDULES),
     rewrite("task_holds", &rewrites::file_holds::OF_TASKS),
     stopping!("81_rewrite_marks"),
+    rewrite("cron_expressions", &rewrites::cron_expressions::REWRITE),
+    rewrite("rule_time_zones", &rewrites::rule_time_zones::REWRITE),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -9,9 +9,11 @@
 //! enforce foreign keys.
 
 pub mod answer_times;
+pub mod cron_expressions;
 pub mod erasure_indexes;
 pub mod file_holds;
 mod json_object;
+pub mod rule_time_zones;
 pub mod seller_errors;
 pub mod task_records;
 pub mod team_terms;
