@@ -34,16 +34,15 @@ const requestsTo = (target) => ({
 const formOf = ({ json }) => (json?.errors && "envelope") ?? (json?.error && (json.jsonrpc ?? "openai"));
 const FORMS = ["envelope", "envelope", "2.0", "openai", "2.0"];
 
-test("an MCP tool is listed without its target's dot, and is called by either name", async () => {
+test("an MCP tool is listed without its target's dot, and is called only by that name", async () => {
   const { doors } = await withWorker(await world.fleet("code.review"), {});
   const { client } = await doors.mcp();
   assert.deepEqual(
     (await client.listTools()).tools.map(({ name }) => name),
     ["code_review"],
   );
-  for (const name of ["code_review", "code.review"])
-    assert.equal((await client.callTool({ name, arguments: { text: "hi" } })).isError, false, name);
-  await assert.rejects(client.callTool({ name: "code-review", arguments: {} }), /unknown tool/);
+  assert.equal((await client.callTool({ name: "code_review", arguments: { text: "hi" } })).isError, false);
+  await assert.rejects(client.callTool({ name: "code.review", arguments: {} }), /unknown tool/);
 });
 
 test("a tool's lease is refused to a second device, to another user, and after the result", async () => {

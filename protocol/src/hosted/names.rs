@@ -31,8 +31,8 @@ impl std::fmt::Display for InstanceKey {
     }
 }
 
-/// Normalises a class name to its URL form, so that `ChatAgent` becomes `chat-agent`. Newer clients
-/// do this themselves, but the server must do it for older clients, which send the name unchanged.
+/// Normalises a class name to its URL form, so that `ChatAgent` becomes `chat-agent`. Some versions
+/// of Cloudflare's clients send the name unchanged.
 #[must_use]
 pub fn normalize_class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()

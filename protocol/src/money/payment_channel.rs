@@ -127,8 +127,8 @@ pub struct CloseRecord {
     pub at: Timestamp,
 }
 
-/// The stored state of a payment channel. The `#[serde(rename)]` attributes keep the names that
-/// earlier releases stored.
+/// The stored state of a payment channel. The `#[serde(rename)]` attributes give the stored
+/// names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaymentChannelRecord {
     pub id: PaymentChannelId,

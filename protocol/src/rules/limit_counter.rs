@@ -6,7 +6,7 @@
 //! worker is running. When a rule's budget is spent, one task may ask the owner to raise it by its
 //! original amount. This module calls that request a *question*.
 //!
-//! The `#[serde(rename)]` attributes keep the names that earlier releases stored.
+//! The `#[serde(rename)]` attributes give the stored names.
 
 use serde::{Deserialize, Serialize};
 

@@ -276,8 +276,8 @@ impl RelayAttempt {
         }
     }
 
-    /// Cancels the A2A task that the previous turn has left waiting. That turn has no cleanup if an
-    /// older relay or node parked it.
+    /// Cancels the A2A task that the previous turn has left waiting. That turn may have no cleanup,
+    /// for example because registering the cleanup failed.
     async fn cancel_abandoned_task(&self, claimed: &RelayedTask) {
         if self.relay.protocol == UpstreamProtocol::A2a
             && let Some(abandoned) = abandoned_remote_task_id(claimed)
