@@ -17,8 +17,7 @@
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
 //! * [`pubsub`]: topics and their subscribers
 //! * [`presence`]: who is subscribed to a topic, and which agents are online
-//! * [`context`]: the dependencies that all services share, including settings, storage quotas and
-//!   the gate that keeps new features off during an upgrade
+//! * [`context`]: the dependencies that all services share, including settings and storage quotas
 //! * [`reports`]: analytics and alerts
 //! * [`webhooks`]: outgoing HTTP notifications
 //! * [`idempotency`]: stored responses for requests with an `Idempotency-Key` header

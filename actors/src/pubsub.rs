@@ -365,30 +365,22 @@ impl PubSub {
                 events for the extra topics");
         }
 
-        // A nonzero token means that the other node wants an acknowledgement. The acknowledgement's
-        // `knows_wildcard` flag says that this node supports subscribing to all agent topics with
-        // one wildcard.
+        // A nonzero token means that the other node wants an acknowledgement.
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
             let _ = self.cluster.send(
                 node,
                 NodeMessage::InterestAck {
                     token: interest.token,
-                    knows_wildcard: true,
                 },
             );
         }
     }
 
     /// Handles a peer's acknowledgement of this node's topics.
-    pub fn handle_interest_acknowledgement(
-        &self,
-        node: &NodeKey,
-        token: u64,
-        knows_wildcard: bool,
-    ) {
+    pub fn handle_interest_acknowledgement(&self, node: &NodeKey, token: u64) {
         let mut table = self.interests.lock();
-        let acknowledged_topics = table.interests.record_ack(node, token, knows_wildcard);
+        let acknowledged_topics = table.interests.record_ack(node, token);
         table.wake_subscriptions(acknowledged_topics);
     }
 

@@ -21,7 +21,6 @@
 //!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
 //! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
 //!   agents have submitted.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A *knowledge entry* is a note in the team's log, for which other members can pay its author a
 //!   reward.
 
@@ -35,7 +34,6 @@ use muster_protocol::base::idempotency::{Hash, KEY_RETENTION_MS, short_hash};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::has_left_vote;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_dedup_key;
@@ -502,7 +500,6 @@ impl Teams {
         if let TeamAction::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
             check_dedup_key(key, &self.context.limits)
                 .map_err(|refusal| refusal.for_field("key"))?;
-            self.context.upgrades.require(Feature::DealKeys).await?;
         }
 
         // A task is opening this vote, and will then wait for the result, so the task cannot cast a
@@ -516,7 +513,6 @@ impl Teams {
             },
         ) = &mut action
         {
-            self.context.upgrades.require(Feature::Handlers).await?;
             let opener = self.context.store.agent(by).await?;
             request.opener_abstains = !opener.handlers.has_trigger(ON_VOTE);
         }
@@ -524,7 +520,6 @@ impl Teams {
         if let TeamAction::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
             check_dedup_key(key, &self.context.limits)
                 .map_err(|refusal| refusal.for_field("key"))?;
-            self.context.upgrades.require(Feature::Handlers).await?;
         }
 
         let content_bytes = match &action {

@@ -16,7 +16,6 @@ import {
   textOf,
   write,
 } from "../harness/conversations.mjs";
-import { dataUrl, Files, KIB, partFor } from "../harness/files.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -30,23 +29,6 @@ describe("conversations on a cluster", () => {
   const world = onCluster({ balancer: false });
   const newFleet = () => Fleet.make(world.one, world.open);
   const at = (n) => ({ at: world.nodes[n % 3] });
-
-  test("nothing that an older node would misread is stored while one is active", async () => {
-    const [fleet, { postgres }] = [await newFleet(), world.cluster];
-    const [worker, task] = [await fleet.worker(), await fleet.give()];
-    const claim = await worker.next();
-    const reasons = async () =>
-      [
-        await worker.say("stream_chunk", claim, { part: { type: "step" } }),
-        await worker.push("task.create", { capability: "a", parent_task_id: task.id }),
-        await worker.push("conversation.send", { conversation: "a", capability: "a", message: "a" }),
-        await worker.say("release", claim, { questions: [approval("q")] }),
-      ].map(({ reason }) => reason);
-    await postgres.query("INSERT INTO clocks (node, ahead_ms, at) VALUES ('older', 0, now())");
-    const refused = await reasons();
-    await postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.deepEqual([refused, await reasons()], [Array(4).fill("upgrade_pending"), Array(4).fill(undefined)]);
-  });
 
   test("a turn waits for its sticky worker at another node, until that disconnects", async () => {
     const fleet = await newFleet();
@@ -98,14 +80,9 @@ describe("conversations on a cluster", () => {
     );
   });
 
-  test("an undo is refused beside an older node, and otherwise runs between its step and the retry", async () => {
+  test("an undo runs between its step and the retry", async () => {
     const saga = await sagaOf(await newFleet(), { at });
     const claim = await saga.claimed();
-    const { postgres } = world.cluster;
-    await postgres.query("INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 54)");
-    const refusal = await saga.begin(claim, 1, "charge").catch((error) => error.message);
-    await postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.match(refusal, /upgrade_pending/i);
 
     await saga.begin(claim, 1, "charge");
     await saga.cancel(claim.task);
@@ -115,21 +92,6 @@ describe("conversations on a cluster", () => {
     assert.ok(await saga.isHeld(retry.id));
     assert.equal((await saga.undo()).result, 7);
     assert.equal((await saga.worker.next()).task.id, retry.id);
-  });
-
-  test("uploads are refused and inline files stay in their turns while a node without files is active", async () => {
-    const [fleet, { postgres }] = [await newFleet(), world.cluster];
-    const part = partFor({ url: dataUrl(Buffer.alloc(32 * KIB)), media_type: "application/pdf" });
-    const sendFiles = async () => {
-      const upload = await new Files(world.one, fleet.client).tryUpload("contract");
-      await new Chat(fleet).send({ parts: [part] });
-      return { error: upload.error?.code, stored: Number(await postgres.query("SELECT count(*) FROM files")) };
-    };
-    await postgres.query("INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 46)");
-    const duringUpgrade = await sendFiles();
-    await postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.deepEqual(duringUpgrade, { error: "UPGRADE_PENDING", stored: 0 });
-    assert.deepEqual(await sendFiles(), { error: undefined, stored: 2 });
   });
 
   test("of two answers at two nodes, one wins", async () => {

@@ -4,9 +4,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client } from "../../sdk/typescript/dist/index.js";
 import { Chat, textOf } from "../harness/conversations.mjs";
-import { Fleet, onQueues } from "../harness/queues.mjs";
-import { Server, until } from "../harness/server.mjs";
-import { query, urlOf } from "../harness/stored.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
 import { a2aMessage, contents, say, uiText } from "./lib/doors.mjs";
 import { recording, sse } from "./lib/http.mjs";
 import { connect, doorsOf } from "./lib/world.mjs";
@@ -121,22 +120,6 @@ test("a relay's cleanup is no capability, causes no warning after an answer, and
   resume();
   assert.deepEqual((await fleet.show(task)).warnings ?? [], []);
   await post("retry", {});
-});
-
-test("a relay asks its question without a cleanup until an upgrade is finalized", async (t) => {
-  const node = await Server.start();
-  t.after(() => node.end());
-  const record = urlOf(node) ? "'0058 0.1.0'" : "CAST('0058 0.1.0' AS BLOB)";
-  await query(node, `UPDATE meta SET value = ${record} WHERE key = 'oldest_release'`);
-  await node.stop();
-  await node.startAgain();
-
-  const fleet = await Fleet.make(node, world.open);
-  await connect(fleet, "a2a", (await a2aServer(world.open)).url);
-  const task = await fleet.give({ input: "ask" });
-  await until("the question", async () => (await fleet.show(task)).questions?.[0]);
-  await fleet.ok(fleet.client, `POST /${task.id}/cancel`, {});
-  assert.deepEqual((await fleet.ok(fleet.client, `GET /${task.id}/cleanups`)).cleanups, []);
 });
 
 test("a task has a warning if the model does not get an attachment, a tool or an end user's earlier file", async () => {

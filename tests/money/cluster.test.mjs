@@ -12,7 +12,7 @@ import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
 import { PRICE_CASES } from "./lib/price-cases.mjs";
-import { delivered, refund, REFUND_CASES } from "./lib/refund-cases.mjs";
+import { REFUND_CASES } from "./lib/refund-cases.mjs";
 
 describe("money on two nodes", () => {
   const world = onCluster({ count: 2, balancer: false });
@@ -139,46 +139,6 @@ describe("money on two nodes", () => {
 
 describe("paid work on three nodes", () => {
   const world = onCluster({ balancer: false, set: SETTINGS });
-
-  // This comes first, because a node asks no more once it has seen that all are upgraded.
-  test("what an older node would ignore is refused while one is active", async () => {
-    const market = await Market.open(world.nodes, world.open);
-    const [plan, { planner, seller }] = [await market.plan(), market];
-    const team = await market.ok(planner, "POST /teams", { name: "desk" });
-    const waiting = { waiting_task_id: plan.task.id };
-    await world.cluster.postgres.query(
-      "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 47)",
-    );
-    const answers = [
-      await market.ask(seller, "PUT /agents/me", { handlers: { "on:note": {} } }),
-      await market.buy(plan, null, { up_to: "1" }),
-      await market.buy(plan, "4", { budget: { "@paid": 5 } }),
-      await market.ask(planner, "POST /negotiations", { to_agent_id: seller.id, amount: "1", ...waiting }),
-      await market.ask(planner, `POST /teams/${team.id}/votes`, { question: "Go?", options: ["a", "b"], ...waiting }),
-    ];
-    // A worker without terms must still be able to start.
-    const plain = await market.ask(seller, "PUT /agents/me", { handlers: { write: null } });
-    await world.cluster.postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.deepEqual([answers.map(({ error }) => error?.code), plain.status], [Array(5).fill("UPGRADE_PENDING"), 200]);
-  });
-
-  test("refunds and disputes wait until no node of the previous format is active", async () => {
-    const market = await Market.open(world.nodes, world.open);
-    const task = await delivered(market);
-    await world.cluster.postgres.query(
-      "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 56)",
-    );
-    const answers = [
-      await market.ask(market.seller, "PUT /agents/me", { handlers: { write: { disputes: true } } }),
-      await market.ask(market.planner, `POST /tasks/${task.id}/dispute`, { reason: "empty" }),
-      await refund(market, task, {}),
-    ];
-    await world.cluster.postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.deepEqual(
-      answers.map(({ error }) => error?.code),
-      Array(3).fill("UPGRADE_PENDING"),
-    );
-  });
 
   for (const [name, check] of Object.entries({
     ...PAID_WORK_CASES,

@@ -220,31 +220,3 @@ describe("queues on a cluster", () => {
     }
   });
 });
-
-// With TEST_MUSTER_BEFORE, the binary of an earlier release, the other nodes are of that. Without it their statements stand in.
-describe("queues during an upgrade", () => {
-  const before = process.env.TEST_MUSTER_BEFORE;
-  const world = onCluster({ count: 2, balancer: false, before });
-
-  test("older nodes list and cancel queued tasks, and new ones assign the rest", async () => {
-    await world.one.stop();
-    await world.cluster.restart(world.one.name);
-    await world.cluster.seen();
-    const [fleet, { postgres }, old] = [await Fleet.make(world.one, world.open), world.cluster, { at: world.two }];
-    const tasks = [await fleet.give(), await fleet.give()];
-    const listed = await postgres.query(
-      "SELECT t.id FROM tasks t JOIN agents a ON a.id = t.provider WHERE t.status = 'pending' ORDER BY t.id",
-    );
-    assert.deepEqual(
-      [listed.flat(), (await fleet.ok(fleet.client, "GET", null, old)).length],
-      [tasks.map(({ id }) => id), 2],
-    );
-    if (before) await fleet.ok(fleet.client, `POST /${tasks[0].id}/cancel`, {}, old);
-    else
-      await postgres.query(`UPDATE tasks SET status = 'cancelled', ended_at = updated_at WHERE id = '${tasks[0].id}'`);
-    const worker = await fleet.worker({ does: (claim, line) => line.say("complete", claim) });
-    await fleet.reaches(tasks[1], "completed");
-    await fleet.reaches(await fleet.give({ provider_agent_id: worker.agent.id }, old), "completed");
-    assert.deepEqual([worker.all("task.assigned").length, await postgres.query("SELECT id FROM work")], [2, []]);
-  });
-});

@@ -311,7 +311,7 @@ describe("events", () => {
     });
   }
 
-  test("do not come again out of order if an older node has dropped the body of an earlier one", async () => {
+  test("do not come again out of order if an earlier one is stored without its body", async () => {
     const { fleet, worker, claimed, send, untaken } = await working();
     const claim = await claimed();
     for (const body of ["the dropped one", 2, 3]) await send(claim.task, "paid", body);

@@ -1,4 +1,4 @@
-// Locks that somebody holds for long, as in psql or on a frozen node, and the counters of rules during an upgrade.
+// Locks that somebody holds for long, as in psql or on a frozen node, and the counters of rules on several nodes.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -134,18 +134,12 @@ describe("rules and locks on a cluster", () => {
     release();
   });
 
-  test("a limit is exact and no report is lost while an older node comes and goes", async () => {
+  test("a limit is exact and no report is lost when the reports arrive at two nodes", async () => {
     const limited = await fleetWithRules({ running: 2, slots: 10 });
     const { fleet, rules, worker } = limited;
     const claims = [await claimed(limited, "a"), await claimed(limited, "a")];
     await inBatches(4, () => fleet.give({ tags: { org: "a" } }));
-    const changes = [
-      "SELECT 1",
-      "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 47)",
-      "DELETE FROM clocks WHERE node = 'older'",
-    ];
-    for (const [round, change] of changes.entries()) {
-      await query(change);
+    for (const round of [0, 1, 2]) {
       await inBatches(10, (n) => use(fleet, worker, claims[0], world.nodes[n % 2]));
       await worker.say("complete", claims.shift());
       claims.push(await worker.next());

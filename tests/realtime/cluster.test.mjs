@@ -29,18 +29,6 @@ describe("/v1 on a cluster", () => {
     return connected;
   };
 
-  test("an agent cannot accept peers' messages while an older node is active", async () => {
-    const { key } = await world.one.agent();
-    const body = { handlers: { "on:direct": { peers: true } } };
-    const declare = () => world.one.request("PUT", "/api/v1/agents/me", { key, body });
-
-    await world.cluster.postgres.query("INSERT INTO clocks (node, ahead_ms, at) VALUES ('older', 0, now())");
-    const refused = await declare();
-    await world.cluster.postgres.query("DELETE FROM clocks WHERE node = 'older'");
-    assert.match(refused.text, /upgrade_pending/);
-    assert.equal((await declare()).status, 200);
-  });
-
   test("agents that are added to an app at all nodes at once are all bound", async () => {
     const { id, owner } = await App.make(world.one);
     const nodes = [...world.nodes, ...world.nodes];

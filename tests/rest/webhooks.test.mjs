@@ -14,7 +14,7 @@ import { collect, join, push } from "../harness/phoenix.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Schedules } from "../harness/schedules.mjs";
 import { until } from "../harness/server.mjs";
-import { idIn, query, urlOf } from "../harness/stored.mjs";
+import { idIn, query } from "../harness/stored.mjs";
 import { DAY_MS } from "../harness/time.mjs";
 import { LOOPBACK, Receiver } from "./lib/receiver.mjs";
 
@@ -865,25 +865,6 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
 
     await world.ok("DELETE", `/agents/${to.id}`, owner);
     assert.equal((await receiver.next("message.expired")).body.data.message.id, id);
-  });
-
-  test("the events that a suspension drops before an upgrade is finalized are counted", async () => {
-    const { server } = world;
-    const [provider, client] = [await server.agent(), await server.agent()];
-    const receiver = await world.receiver();
-    const hook = await world.ok("POST", "/webhooks", provider, { url: receiver.url, events: ["task.cancelled"] });
-    const [waiting, later] = [await server.task(client, provider), await server.task(client, provider)];
-    await server.setStatus(provider, "suspended");
-    await world.ok("POST", `/tasks/${waiting.id}/cancel`, client, {});
-
-    const record = urlOf(server) ? "'0058 0.1.0'" : "CAST('0058 0.1.0' AS BLOB)";
-    await query(server, `UPDATE meta SET value = ${record} WHERE key = 'oldest_release'`);
-    await world.ok("POST", `/tasks/${later.id}/cancel`, client, {});
-    await server.setStatus(provider, "active");
-
-    assert.equal((await receiver.next("task.cancelled")).body.data.task.id, waiting.id);
-    const lostEvents = async () => (await world.ok("GET", `/webhooks/${hook.id}`, provider)).lost_events;
-    assert.equal((await until("the loss is counted", lostEvents)).count, 1);
   });
 });
 

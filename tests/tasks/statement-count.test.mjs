@@ -123,17 +123,4 @@ describe("a task on PostgreSQL", () => {
     const shown = await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
     assert.equal(shown.tasks_completed, 5_020);
   });
-
-  test("is counted in its worker's own row while an older node is active", async () => {
-    const fleet = await Fleet.make(server, open);
-    const { agent } = await fleet.worker({ does: answer });
-    await postgres.query(`UPDATE agents SET tasks_completed = 5000, reputation = 5 WHERE id = '${agent.id}'`);
-    const countAfter = async (statement) => {
-      await postgres.query(statement);
-      await submitAndRead(fleet);
-      return Number(await postgres.query(`SELECT tasks_completed FROM agents WHERE id = '${agent.id}'`));
-    };
-    assert.equal(await countAfter("INSERT INTO clocks (node, ahead_ms, at) VALUES ('older', 0, now())"), 5_001);
-    assert.equal(await countAfter("UPDATE clocks SET at = at - interval '2 minutes'"), 5_001);
-  });
 });

@@ -3,7 +3,6 @@
 use futures_util::future::BoxFuture;
 use muster_protocol::admin::live::{AlertRow, LiveRow};
 use muster_protocol::admin::{ListFilter, LiveList};
-use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::topic::AnalyticsScope;
 
@@ -42,11 +41,9 @@ impl ClusterAlerts for Admin {
                 mut rows,
                 is_complete,
             } = self.alert_rows(&filter).await?;
-            // A node of an older release ignores `only_global_alerts`.
-            rows.retain(|row| !filter.only_global_alerts || row.is_global());
             rows.sort_by_key(|row| row.at);
             Ok(ActiveAlerts {
-                payloads: rows.iter().map(|row| self.alert_payload(row)).collect(),
+                payloads: rows.iter().map(alert_payload).collect(),
                 is_complete,
             })
         })
@@ -86,27 +83,20 @@ impl Admin {
             }
         }
     }
+}
 
-    fn alert_payload(&self, row: &AlertRow) -> Json {
-        // A node of an older release does not report the id and the time of an alert.
-        let environment = &self.core.environment;
-        let at = row.at.unwrap_or_else(|| environment.now());
-        let id = row
-            .id
-            .unwrap_or_else(|| MessageId::new(at, environment.id_entropy()));
-
-        let alert = AlertEvent {
-            id,
-            at,
-            severity: &row.severity,
-            kind: &row.r#type,
-            message: &row.message,
-            agent: row.agent.as_ref().map(|agent| agent.id),
-            capability: row.capability.as_deref(),
-            version: row.version,
-            channel_ids: row.channel_ids.clone(),
-            task_ids: row.task_ids.clone(),
-        };
-        alert.payload()
-    }
+fn alert_payload(row: &AlertRow) -> Json {
+    let alert = AlertEvent {
+        id: row.id,
+        at: row.at,
+        severity: &row.severity,
+        kind: &row.r#type,
+        message: &row.message,
+        agent: row.agent.as_ref().map(|agent| agent.id),
+        capability: row.capability.as_deref(),
+        version: row.version,
+        channel_ids: row.channel_ids.clone(),
+        task_ids: row.task_ids.clone(),
+    };
+    alert.payload()
 }

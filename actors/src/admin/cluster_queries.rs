@@ -1,8 +1,8 @@
 //! Sends an admin query to every node, and merges the replies. The result leaves out any node that
 //! does not reply in time, which [`detect_omitted_nodes`] reports.
 //!
-//! Requests and replies are ordinary pubsub messages. A node that runs an older release might not
-//! be subscribed to the request's topic, so the sender waits only for the nodes that are.
+//! Requests and replies are ordinary pubsub messages. A node that is starting might not be
+//! subscribed to the request's topic yet, so the sender waits only for the nodes that are.
 //!
 //! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
 //! workers. A node is `suspect` if it has missed heartbeats.
@@ -27,11 +27,6 @@ use crate::pubsub::{Subscription, TopicListener};
 use crate::runtime;
 
 const ALL_NODES_TOPIC: &str = "admin-nodes";
-/// The topic for requests that older nodes cannot parse. Older nodes do not subscribe to this
-/// topic, so the sender does not wait for them to reply.
-const NEWER_NODES_TOPIC: &str = "admin-nodes-2";
-/// Like `NEWER_NODES_TOPIC`, for the request that was added after it.
-const AGENT_POOLS_TOPIC: &str = "admin-nodes-3";
 const REQUEST: &str = "request";
 const REPLY: &str = "reply";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,20 +63,6 @@ pub(super) enum ClusterQuery {
     },
 }
 
-impl ClusterQuery {
-    /// Returns the topic of the nodes that can parse this query.
-    const fn topic(&self) -> &'static str {
-        match self {
-            Self::AgentPools { .. } => AGENT_POOLS_TOPIC,
-            Self::List {
-                list: LiveList::Pools,
-                ..
-            } => NEWER_NODES_TOPIC,
-            Self::List { .. } | Self::Disconnect { .. } => ALL_NODES_TOPIC,
-        }
-    }
-}
-
 #[derive(Serialize, Deserialize)]
 struct ClusterQueryMessage {
     number: u64,
@@ -107,7 +88,7 @@ pub(super) struct ClusterQueryResult {
 pub(super) struct ClusterQueries {
     /// Maps the number of each running query to the channel that receives the query's replies.
     pending: Mutex<HashMap<u64, mpsc::Sender<ClusterQueryReply>>>,
-    subscriptions: OnceLock<[Subscription; 4]>,
+    subscriptions: OnceLock<[Subscription; 2]>,
 }
 
 struct ClusterQueryListener(Weak<Admin>);
@@ -163,15 +144,10 @@ impl Admin {
         let pubsub = &self.core.pubsub;
         let listener = Arc::new(ClusterQueryListener(Arc::downgrade(self)));
         let requests = pubsub.listen(ALL_NODES_TOPIC, 1, listener.clone()).await;
-        let newer = pubsub.listen(NEWER_NODES_TOPIC, 1, listener.clone()).await;
-        let agent_pools = pubsub.listen(AGENT_POOLS_TOPIC, 1, listener.clone()).await;
         let replies = pubsub.listen(self.reply_topic(), 1, listener).await;
         // `set` fails only if `subscriptions` is already set. That cannot happen, because a node
         // subscribes only once.
-        let _ = self
-            .cluster_queries
-            .subscriptions
-            .set([requests, newer, agent_pools, replies]);
+        let _ = self.cluster_queries.subscriptions.set([requests, replies]);
     }
 
     fn reply_topic(&self) -> String {
@@ -197,13 +173,12 @@ impl Admin {
             pending_queries.insert(number, sender);
         }
 
-        let topic = request.topic();
         let message = Json::from_value(&ClusterQueryMessage {
             number,
             reply_to: self.reply_topic(),
             request,
         });
-        let mut pending_nodes = self.core.pubsub.interested_nodes(topic);
+        let mut pending_nodes = self.core.pubsub.interested_nodes(ALL_NODES_TOPIC);
         pending_nodes.retain(|node| {
             members
                 .nodes
@@ -217,7 +192,7 @@ impl Admin {
 
         self.core
             .pubsub
-            .publish_to_other_nodes(topic, REQUEST, &message);
+            .publish_to_other_nodes(ALL_NODES_TOPIC, REQUEST, &message);
         let collect = async {
             while !pending_nodes.is_empty()
                 && let Some(reply) = replies.recv().await

@@ -237,7 +237,10 @@ impl Admin {
         for ((subject, kind), severity) in self.core.alerts.active() {
             let agent = subject.agent();
             let queue = subject.queue();
-            let (id, at) = self.core.alerts.announcement(&subject, kind).unzip();
+            // The alert may have ended since the list was read.
+            let Some((id, at)) = self.core.alerts.announcement(&subject, kind) else {
+                continue;
+            };
             let disputes = self.core.alerts.listed_disputes(&subject, kind);
             let row = AlertRow {
                 id,

@@ -1,7 +1,7 @@
 //! Counts the hires, messages and payments of a period, for the fleet map.
 //!
-//! The counts are read from the tasks, the messages and the ledger themselves. They therefore
-//! include what older releases wrote, and the code that writes those records does no extra work.
+//! The counts are read from the tasks, the messages and the ledger themselves. The code that writes
+//! those records therefore does no extra work.
 //!
 //! A period is read in *slices* of time, newest first. A request reads at most one small slice. If
 //! the period has more, the node counts it in the background and keeps the result in memory. All

@@ -12,7 +12,6 @@ use muster_protocol::agents::staff::{NewStaffToken, StaffToken, staff_issuer_id}
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{CredentialId, TaskId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
@@ -199,7 +198,6 @@ impl AccountService {
         let now = environment.now();
         let token = request.into_token(CredentialId::new(now, environment.id_entropy()), now)?;
 
-        self.context.upgrades.require(Feature::StaffTokens).await?;
         self.context
             .store
             .create_staff_token(token.clone(), hash)

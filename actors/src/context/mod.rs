@@ -16,13 +16,11 @@ pub mod quotas;
 pub mod settings;
 mod sides;
 pub(crate) mod stranger_storage;
-pub mod upgrade_gate;
 
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::{EstimatedTotal, Limits};
 use muster_protocol::step_records::writes::StepWrites;
@@ -35,7 +33,6 @@ use crate::context::history::History;
 use crate::context::journal_clearing::JournalClearing;
 use crate::context::quotas::Quotas;
 use crate::context::stranger_storage::StrangerStorage;
-use crate::context::upgrade_gate::UpgradeGate;
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
@@ -65,7 +62,6 @@ pub struct Context {
     pub erased: broadcast::Sender<Vec<[u8; 16]>>,
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
-    pub upgrades: UpgradeGate,
     pub expiry: ExpiryBacklog,
     pub history: History,
     /// The estimated size of each task's step records.
@@ -97,7 +93,6 @@ impl Context {
             quotas,
             expiry: ExpiryBacklog::new(&environment),
             history: History::new(store.clone()),
-            upgrades: UpgradeGate::new(store.clone(), cluster.is_alone()),
             store,
             cluster,
             environment,
@@ -120,7 +115,6 @@ impl Context {
         task_id: TaskId,
         writes: &StepWrites,
     ) -> Result<(), Refusal> {
-        self.upgrades.require(Feature::StepRecords).await?;
         let limit = limit!(self.limits, step_bytes_per_task_max);
         let added_bytes = writes.record_bytes() as u64;
         if added_bytes == 0 {

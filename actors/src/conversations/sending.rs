@@ -5,7 +5,6 @@
 //! * An *end user* is a person who uses an app that is built on this server, and has no account of
 //!   their own.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * An *instruction* is a turn that the app's backend or a running task starts, without a message
 //!   from the user. A `PostChain` tracks a sequence of turns that tasks have started in this way.
 //! * *Backend fields* are the parts of a turn's input that only the backend may see. A *forwarded*
@@ -19,7 +18,6 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnPlacement, TurnSelector, hash_turn_key,
     no_such_turn,
@@ -202,7 +200,6 @@ impl Conversations {
         sender: TurnSender<'_>,
         request: &TurnRequest,
     ) -> Result<Task, Refusal> {
-        self.context.upgrades.require(Feature::Waits).await?;
         let (input, _) = request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let links = TaskLinks {
             has_chat_input: true,
@@ -354,7 +351,6 @@ impl Conversations {
         request: TurnRequest,
         post_chain: Option<PostChain>,
     ) -> Result<(NewTurn, Option<EndUserQuotaGuard>), Refusal> {
-        self.context.upgrades.require(Feature::Waits).await?;
         let mut task = self.task_request(sender, &request).await?;
         let id = ConversationOwner {
             client: sender.agent().id,
@@ -365,11 +361,6 @@ impl Conversations {
         let (mut input, message_id) =
             request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
-        if is_instruction {
-            // An instruction is a turn that the app's backend starts, and the end user must not see
-            // its text. An older node would show the text, so all nodes must have been upgraded.
-            self.context.upgrades.require(Feature::StepRecords).await?;
-        }
 
         let mut follows_budgeted_turn = false;
         if task.capability.is_empty() && task.provider_agent_id.is_none() {

@@ -9,7 +9,6 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::state::{
     self, SaveStateRequest, StateAccessor, StateView, check_name,
 };
@@ -101,9 +100,6 @@ impl Conversations {
             return Ok(());
         }
 
-        // All nodes must be upgraded before state can be saved, because an older node would leave
-        // the saved state behind when it erases the conversation.
-        context.upgrades.require(Feature::StepRecords).await?;
         hold_for_worker(
             context,
             agent.id,

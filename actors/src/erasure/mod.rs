@@ -24,7 +24,6 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -183,9 +182,6 @@ impl Erasure {
         self: &Arc<Self>,
         subject: ErasureSubject,
     ) -> Result<ErasureReport, Refusal> {
-        // Fail unless every node of the cluster is new enough to support erasure.
-        self.core.upgrades.require(Feature::Waits).await?;
-
         // Much of the report is found through the tasks, so read it first.
         let mut report = if let ErasureSubject::EndUser(client, name) = &subject {
             self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))

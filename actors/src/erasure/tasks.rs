@@ -13,7 +13,6 @@ use std::collections::{BTreeSet, HashSet};
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::tasks::refunds::check_none_disputed;
@@ -75,8 +74,6 @@ impl Erasure {
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
     /// open, or if the payment for the task or a descendant is disputed.
     pub async fn erase_task(&self, task: &Task) -> Result<ErasureRemainders, Refusal> {
-        // Fail unless every node of the cluster is new enough to support erasure.
-        self.core.upgrades.require(Feature::Waits).await?;
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
         self.require_no_disputes(TaskSelection::One(task.id))
             .await?;

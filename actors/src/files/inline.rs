@@ -1,5 +1,5 @@
-//! Turns stored files back into the `data:` URLs that a client sent. Programs that were written for
-//! earlier releases expect to receive such files inline.
+//! Turns stored files back into the `data:` URLs that a client sent. A reader receives such files
+//! inline, unless it asks for references.
 //!
 //! A *turn* is the task that answers one message of a conversation. A *part* is one item of a
 //! message, such as a text or a file. A file is stored in numbered *pieces*. Its reference has a
@@ -63,9 +63,7 @@ impl Files {
 
     /// Converts the files of a turn's message and context to the requested format.
     ///
-    /// The total size of the inlined files is limited to the maximum size of a task's input. That
-    /// is enough for any turn that earlier releases accepted, because they stored the files inside
-    /// the input.
+    /// The total size of the inlined files is limited to the maximum size of a task's input.
     async fn format_attachments(
         &self,
         message: &mut Option<Json>,

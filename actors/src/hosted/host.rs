@@ -25,7 +25,7 @@ use std::time::Duration;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::frame::{Access, ClassDeclaration, Hello, StopReason, ToHost};
+use muster_protocol::hosted::frame::{ClassDeclaration, Hello, StopReason, ToHost};
 use muster_protocol::hosted::link::ResumableLink;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{HostCommand, HostOffer, HostUpdate, HostedMessage};
@@ -113,8 +113,7 @@ pub(super) struct HostSession {
     /// How many instances the host can run at once.
     slots: usize,
     pub sizes: HostedSizeLimits,
-    /// `None` while the cluster has nodes that are too old to support tunnels.
-    tunnels: Option<Arc<Tunnels<Self>>>,
+    tunnels: Arc<Tunnels<Self>>,
     services: Arc<HostServices>,
     listener: Arc<dyn HostSessionListener>,
     /// The lock is held while sending to owner nodes, which keeps frames in order across
@@ -221,7 +220,6 @@ impl HostSession {
         listener: Arc<dyn HostSessionListener>,
         identity: HostIdentity,
         hello: Hello,
-        sizes: Option<HostedSizeLimits>,
     ) -> Arc<Self> {
         let session = format_smolstr!(
             "{:016x}",
@@ -229,8 +227,8 @@ impl HostSession {
         );
         let Hello { classes, slots, .. } = hello;
         Arc::new_cyclic(|host| Self {
-            tunnels: sizes.map(|_| Tunnels::new(services.client_sessions.clone(), host.clone())),
-            sizes: sizes.unwrap_or(HostedSizeLimits::LEGACY),
+            tunnels: Tunnels::new(services.client_sessions.clone(), host.clone()),
+            sizes: HostedSizeLimits::from_limits(&services.relay.context.limits),
             session,
             identity,
             classes,
@@ -243,25 +241,13 @@ impl HostSession {
 
     /// Builds the host's *offer*, which tells the other nodes its classes and its free capacity.
     pub fn offer(&self) -> HostOffer {
-        let owner_only = self
-            .classes
-            .iter()
-            .filter(|class| class.access == Access::Owner);
-        // Older nodes cannot parse `Access::Owner`. The offer therefore declares such a class as
-        // `Access::Credential`, and also lists its name in `owner_only`.
-        let for_older_nodes = |class: &ClassDeclaration| ClassDeclaration {
-            access: class.access.min(Access::Credential),
-            ..class.clone()
-        };
-
         let state = self.state.lock();
         HostOffer {
             session: self.session.clone(),
             agent: self.identity.agent,
             user: self.identity.user,
             credential: self.identity.principal.credential,
-            classes: self.classes.iter().map(for_older_nodes).collect(),
-            owner_only: owner_only.map(|class| class.class.clone()).collect(),
+            classes: self.classes.clone(),
             slots: self.slots,
             running_instances: state.runs.len(),
             accepts_instances: state.is_open(),
@@ -475,7 +461,7 @@ impl HostSession {
             frame_bytes_max: self.sizes.frame_bytes_max(),
             message_bytes_max: self.sizes.message_bytes_max,
             database_bytes_max: self.sizes.database_bytes_max,
-            tunnels: self.tunnels.is_some(),
+            tunnels: true,
             warnings,
         });
 
@@ -545,9 +531,7 @@ impl HostSession {
         drop(state);
 
         self.listener.session_ended(&self.session);
-        if let Some(tunnels) = &self.tunnels {
-            tunnels.host_lost();
-        }
+        self.tunnels.host_lost();
         self.notify_owners(&HostUpdate::Lost);
     }
 

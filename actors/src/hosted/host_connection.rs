@@ -150,16 +150,7 @@ impl HostConnection {
             tracing::warn!("{warning}");
         }
 
-        let Ok(sizes) = hosted.sizes().await else {
-            return self.close(
-                CloseCode::Overloaded,
-                "the store is unavailable. Reconnect later",
-            );
-        };
-
-        let host = hosted
-            .hosts
-            .create_session(self.identity.clone(), hello, sizes);
+        let host = hosted.hosts.create_session(self.identity.clone(), hello);
         self.attach_to(&host, None, &warnings);
     }
 
@@ -291,8 +282,7 @@ impl SocketHandler for HostConnection {
 
     fn decoder_limits(&self) -> DecoderLimits {
         DecoderLimits {
-            message_bytes_max: HostedSizeLimits::from_limits(&self.hosted.core.limits)
-                .frame_bytes_max(),
+            message_bytes_max: self.hosted.sizes().frame_bytes_max(),
             fragments_max: 1_024,
         }
     }
@@ -309,11 +299,7 @@ impl SocketHandler for HostConnection {
     }
 
     fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        let sizes = self
-            .host
-            .get()
-            .map_or(HostedSizeLimits::LEGACY, |host| host.sizes);
-        let result = frame::parse(text, sizes)
+        let result = frame::parse(text, self.hosted.sizes())
             .and_then(|frame| self.handle_frame(frame, text).map_err(str::to_owned));
         if let Err(problem) = result {
             self.close(CloseCode::ProtocolError, &problem);

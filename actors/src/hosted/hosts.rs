@@ -16,7 +16,6 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::NodeMessage;
 use muster_protocol::hosted::frame::Hello;
 use muster_protocol::hosted::relay::{HostCommand, HostOffer, HostUpdate, HostedMessage};
-use muster_protocol::hosted::sizes::HostedSizeLimits;
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
@@ -104,9 +103,8 @@ impl HostSessions {
         self: &Arc<Self>,
         identity: HostIdentity,
         hello: Hello,
-        sizes: Option<HostedSizeLimits>,
     ) -> Arc<HostSession> {
-        let host = HostSession::new(self.services.clone(), self.clone(), identity, hello, sizes);
+        let host = HostSession::new(self.services.clone(), self.clone(), identity, hello);
         self.by_session
             .write()
             .insert(host.session.clone(), host.clone());

@@ -58,7 +58,6 @@ use std::sync::{Arc, Weak};
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::hosted::event::InstanceEvent;
 use muster_protocol::hosted::instance::InstanceInput;
 use muster_protocol::hosted::names::InstanceKey;
@@ -210,17 +209,15 @@ impl HostedAgents {
         !is_local && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
-    /// Returns the configured size limits for hosted agents. Returns `None` while any node in the
-    /// cluster runs an older version, which supports neither configurable sizes nor tunnels.
-    pub async fn sizes(&self) -> Result<Option<HostedSizeLimits>, Refusal> {
-        let is_supported = self.core.context.upgrades.allows(Feature::Waits).await?;
-        Ok(is_supported.then(|| HostedSizeLimits::from_limits(&self.core.limits)))
+    /// Returns the configured size limits for hosted agents.
+    #[must_use]
+    pub fn sizes(&self) -> HostedSizeLimits {
+        HostedSizeLimits::from_limits(&self.core.limits)
     }
 
     /// Deletes an instance with all its data, stops its code and closes its clients. This works
     /// even if no host is connected.
     pub async fn delete_instance(&self, key: &InstanceKey) -> Result<(), Refusal> {
-        self.core.context.upgrades.require(Feature::Waits).await?;
         let owner = self
             .core
             .store

@@ -107,14 +107,11 @@ impl HostOffers {
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();
-        let declared = table.offers.iter().filter_map(|(_, offer)| {
-            let hosted_class = find_class(offer, &class.name)?;
-            Some(if offer.owner_only.contains(&class.name) {
-                Access::Owner
-            } else {
-                hosted_class.access
-            })
-        });
+        let declared = table
+            .offers
+            .iter()
+            .filter_map(|(_, offer)| find_class(offer, &class.name))
+            .map(|hosted_class| hosted_class.access);
         declared.max().unwrap_or(class.access).max(class.access_min)
     }
 

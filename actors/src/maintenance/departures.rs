@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::{self, BANNED_REASON, ERASED_REASON, HANDLER_REMOVED_REASON};
 use muster_protocol::money::negotiation::{Negotiation, NegotiationCommand, NegotiationStatus};
 use muster_protocol::money::payment_channel::ChannelStatus;
@@ -38,8 +37,6 @@ const RECORDS_PER_PAGE: usize = 100;
 /// A departure that cannot be finished is postponed by this long, so that it does not block the
 /// other departures.
 const RETRY_MS: i64 = 5_000;
-/// How often a departure that waits for the end of an upgrade is tried again.
-const UPGRADE_RETRY_MS: i64 = 60_000;
 
 pub struct Departures {
     pub(crate) context: Arc<Context>,
@@ -118,21 +115,13 @@ impl Departures {
 
     async fn check(&self, departure: Departure) -> Result<(), Refusal> {
         let began_at = self.context.environment.now();
-        let may_return_messages = self
-            .context
-            .upgrades
-            .allows(Feature::ReturnedMessages)
-            .await?;
-        let result = self.end_waits(departure.agent, may_return_messages).await;
+        let result = self.end_waits(departure.agent).await;
 
         let now = self.context.environment.now();
-        let next_check = departures::next_check(departure.departed_at, began_at);
         let due_at = if result.is_err() {
             Some(now.plus_ms(RETRY_MS))
-        } else if may_return_messages {
-            next_check
         } else {
-            next_check.or(Some(now.plus_ms(UPGRADE_RETRY_MS)))
+            departures::next_check(departure.departed_at, began_at)
         };
         self.context
             .store
@@ -141,7 +130,7 @@ impl Departures {
         result
     }
 
-    async fn end_waits(&self, id: AgentId, may_return_messages: bool) -> Result<(), Refusal> {
+    async fn end_waits(&self, id: AgentId) -> Result<(), Refusal> {
         let Some(agent) = if_found(self.context.store.agent(id).await)? else {
             return Ok(());
         };
@@ -150,14 +139,12 @@ impl Departures {
         }
 
         // Each step runs even if another fails, so that a damaged record holds up nothing else.
-        let mut results = vec![
+        let results = [
             self.cancel_orders(id).await,
             self.reject_negotiations_of_removed_handlers(&agent).await,
             self.excuse_from_votes(id).await,
+            self.cancel_handler_tasks(id).await,
         ];
-        if may_return_messages {
-            results.push(self.cancel_handler_tasks(id).await);
-        }
         results.into_iter().collect()
     }
 

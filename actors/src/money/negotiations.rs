@@ -26,7 +26,6 @@ use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::require_not_removed;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_dedup_key;
@@ -114,15 +113,10 @@ impl NegotiationRules {
     async fn with_lifetime(&self, agreement: &Agreement, terms: &Json) -> StoreResult<Agreement> {
         let seller = self.context.store.agent(agreement.provider).await?;
         let capability = agreed_capability(terms);
-        let mut lifetime_ms = seller.handlers.agreement_ms(capability.as_deref());
-
-        let upgrades = &self.context.upgrades;
-        if lifetime_ms.is_none()
-            && let Some(default_ms) = default_agreement_ms(&seller, capability.as_deref())
-            && upgrades.allows(Feature::AgreementLifetimes).await?
-        {
-            lifetime_ms = Some(default_ms);
-        }
+        let lifetime_ms = seller
+            .handlers
+            .agreement_ms(capability.as_deref())
+            .or_else(|| default_agreement_ms(&seller, capability.as_deref()));
 
         Ok(Agreement {
             expires_at: lifetime_ms.map(|ms| agreement.created_at.plus_ms(ms)),
@@ -610,7 +604,6 @@ impl Negotiations {
         // The caller's task waits for this negotiation. Record that, so that a response wakes the
         // task.
         if let Some(task) = request.waiting_task_id {
-            self.context.upgrades.require(Feature::Handlers).await?;
             let deal = Deal::Negotiation(negotiation.id);
             writes.wait = Some(DealWait {
                 deal,

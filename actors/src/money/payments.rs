@@ -16,7 +16,6 @@
 //! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
 //!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
 //! * `counterpart` loads the other agent, and checks that the caller may deal with it.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A transfer takes two actions: one agent *proposes* it, and the other *acknowledges* it. A
 //!   *receipt* is the stored record of an executed transfer.
 
@@ -29,7 +28,6 @@ use muster_protocol::base::idempotency::{KEY_RETENTION_MS, short_hash};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
 use muster_protocol::messages::message::check_dedup_key;
@@ -286,8 +284,8 @@ impl Payments {
             .await
         {
             // A channel with the derived id exists, but the check above did not recognize the
-            // request as a retry. Either the idempotency key has expired, or an older node stored
-            // the channel without the key's hash.
+            // request as a retry. Either the idempotency key has expired, or the channel was stored
+            // without the key's hash.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let existing = self.get_for_agent(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
@@ -441,10 +439,6 @@ impl Payments {
             PaymentChannelAction::Propose(SignedTransfer { key: Some(key), .. }) => {
                 check_dedup_key(key, &self.context.limits)
                     .map_err(|refusal| refusal.for_field("key"))?;
-                self.context.upgrades.require(Feature::DealKeys).await?;
-            }
-            PaymentChannelAction::Close(request) if !request.has_both_signatures() => {
-                self.context.upgrades.require(Feature::DealKeys).await?;
             }
             PaymentChannelAction::Reject(rejection) => {
                 if let Some(reason) = &rejection.reason {

@@ -62,13 +62,10 @@ impl Actors {
     fn route_message(&self, node: NodeKey, message: NodeMessage) {
         match message {
             NodeMessage::Interest(interest) => self.core.pubsub.handle_interest(&node, &interest),
-            NodeMessage::InterestAck {
-                token,
-                knows_wildcard,
-            } => {
+            NodeMessage::InterestAck { token } => {
                 self.core
                     .pubsub
-                    .handle_interest_acknowledgement(&node, token, knows_wildcard);
+                    .handle_interest_acknowledgement(&node, token);
             }
             NodeMessage::Publish {
                 topic,

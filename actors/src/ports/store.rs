@@ -63,7 +63,6 @@ use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, HiringId
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
@@ -626,14 +625,6 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Returns whether a new feature must stay disabled because an older release does not support
-    /// it.
-    ///
-    /// The feature stays disabled in two cases. One is that the cluster can still be rolled back to
-    /// the older release. The other is that a node of the older release was running within the last
-    /// minute.
-    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
-    -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 

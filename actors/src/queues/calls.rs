@@ -7,7 +7,6 @@
 //! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
 //! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
 //!   the task's questions and their answers.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A *permit* is a reservation of bytes from an agent's quota for pending requests.
 
 use std::sync::Arc;
@@ -17,7 +16,6 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::streams::chunk::ChunkClaim;
 use muster_protocol::tasks::lifecycle::era::{LostCommit, TaskLoss};
@@ -238,19 +236,9 @@ impl TaskCalls {
         Ok((job, attempt))
     }
 
-    /// Checks that the cluster supports a worker's request to wait, and that the request is valid.
+    /// Checks that a worker's request to wait is valid.
     async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
-
-        // Call `require` even if this wait does not need step records (stored results of steps),
-        // because the call also caches whether all nodes support step records. The dispatcher
-        // relies on that cache, since it cannot ask the store. It uses the cached value to decide
-        // whether it may move a task's older answers to a separate table.
-        if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
-            && wait.requires_step_record_support()
-        {
-            return Err(refusal);
-        }
 
         if let Some(writes) = &wait.steps {
             context.admit_step_records(task_id, writes).await?;
@@ -302,7 +290,6 @@ impl TaskCalls {
         mut action: WorkerAction,
     ) -> Result<JobEvent, Refusal> {
         if let WorkerAction::Wait(wait) = &mut action {
-            self.state.context.upgrades.require(Feature::Waits).await?;
             self.check_wait(task_id, wait).await?;
             hold_for_worker(
                 &self.state.context,

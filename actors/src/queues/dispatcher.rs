@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::NewTurn;
 use muster_protocol::queues::batch::{Batch, BatchResult, ClaimHeartbeat};
 use muster_protocol::tasks::lifecycle::event::JobEvent;
@@ -241,8 +240,6 @@ impl QueueDispatcher {
             jitter,
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
-            may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
-            may_store_last_worker: context.upgrades.has_allowed(Feature::Cleanups),
             sticky_workers: Some(Arc::new(StickyTopics(context.pubsub.clone()))),
             failovers: Some(self.state.clone()),
             events_era,

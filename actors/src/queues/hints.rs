@@ -35,7 +35,6 @@ use crate::ports::store::ConsumerGroup;
 use crate::pubsub::{Subscription, TopicListener};
 use crate::streams::StreamService;
 
-/// Only nodes that support queues subscribe, so older nodes never receive these hints.
 const TOPIC: &str = "work:nodes";
 const EVENT: &str = "hints";
 

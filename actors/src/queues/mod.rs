@@ -22,8 +22,8 @@
 //! claim has ended. [`Witnesses`] finds the tasks that have lost commits.
 //!
 //! A *direct task* names its provider and has no queue options. It gets no row in the table `work`
-//! until one of the provider's workers claims it. This saves a write, and also works for tasks that
-//! older nodes have created. The cost is that every direct task sends a hint to all nodes.
+//! until one of the provider's workers claims it. This saves a write. The cost is that every direct
+//! task sends a hint to all nodes.
 //!
 //! A *consumer group* is a set of subscribers of a realtime channel, only one of which should
 //! process each message. The groups' messages use the same queues as tasks.

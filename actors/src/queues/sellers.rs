@@ -4,12 +4,10 @@
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::access::{is_seller, warnings_for_seller};
 use muster_protocol::tasks::lifecycle::event::WaitRequest;
 use muster_protocol::tasks::record::Side;
 use muster_protocol::tasks::record::private_error::{PrivateError, without_private_details};
-use muster_protocol::tasks::record::questions::TaskQuestion;
 
 use super::state::QueueState;
 use crate::context::Context;
@@ -24,10 +22,6 @@ pub(super) async fn prepare_wait(
     task: TaskId,
     wait: &mut WaitRequest,
 ) -> Result<(), Refusal> {
-    if wait.questions.iter().any(TaskQuestion::is_for_provider) {
-        context.upgrades.require(Feature::ProviderQuestions).await?;
-    }
-
     let worker = context.side_of(worker).await?;
     wait.worker_owner = worker.owner;
     let warnings = warnings_for_seller(&wait.questions);

@@ -22,7 +22,6 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::ClusterMember;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 
 use super::Queues;
@@ -143,24 +142,11 @@ impl Sweeper {
         self.handle_changed_agents().await.and(recovery_result)
     }
 
-    /// Drops stale cached counts, checks whether all nodes support newer features, and reads the
-    /// consumer groups that other nodes have used.
+    /// Drops stale cached counts, and reads the consumer groups that other nodes have used.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;
         queues.stats.remove_expired(self.state.monotonic_ms());
         queues.quota.remove_expired(self.state.monotonic_ms());
-
-        self.state
-            .context
-            .upgrades
-            .allows(Feature::CreatedStreams)
-            .await?;
-
-        self.state
-            .context
-            .upgrades
-            .allows(Feature::Cleanups)
-            .await?;
 
         queues.groups.refresh().await
     }

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::request::{ClaimRef, UnbegunWorkRequest, WorkRequest};
@@ -95,17 +94,6 @@ impl WorkerHandle {
 
     /// Looks up the lanes from which this worker's agent may claim tasks that match `filter`.
     pub async fn source(&self, filter: WorkFilter) -> Result<WorkSource, Refusal> {
-        if filter.name.is_some() {
-            // This call only fills the cache that says whether the cluster can store workers'
-            // names. The dispatcher cannot wait for the store, so the result must be cached before
-            // this worker's first claim.
-            self.state
-                .context
-                .upgrades
-                .allows(Feature::Cleanups)
-                .await?;
-        }
-
         let mut candidates = self
             .state
             .context

@@ -41,7 +41,6 @@ pub(super) fn process_tag(node: &NodeKey) -> ProcessTag {
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// Nodes of earlier releases never read this key.
 fn checkpoint_key(key: SubscriptionKey) -> SubscriptionKey {
     derive_id(&[key.as_slice(), b"checkpoint".as_slice()])
 }

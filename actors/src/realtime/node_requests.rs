@@ -31,12 +31,6 @@ use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const ALL_NODES_TOPIC: &str = "v1-nodes";
-/// The topic for requests that older nodes (release 92300d0) cannot parse. Older nodes do not
-/// subscribe to this topic, so the sender does not wait for them to reply.
-const NEWER_NODES_TOPIC: &str = "v1-nodes-2";
-/// The topic for `SaveSilentConnections`, which nodes of release 80a154e cannot parse. Those nodes
-/// do not subscribe to this topic.
-const POSITIONS_TOPIC: &str = "v1-nodes-3";
 pub(super) const REQUEST_EVENT: &str = "ask";
 pub(super) const REPLY_EVENT: &str = "answer";
 /// The event that carries a channel message to a group member on the receiving node.
@@ -116,8 +110,6 @@ impl NodeRequester {
     pub async fn listen(&self, listener: Arc<dyn TopicListener>) {
         for topic in [
             ALL_NODES_TOPIC,
-            NEWER_NODES_TOPIC,
-            POSITIONS_TOPIC,
             &node_topic(&self.context.cluster.me().name),
         ] {
             let subscription = self.context.pubsub.listen(topic, 1, listener.clone()).await;
@@ -137,11 +129,6 @@ impl NodeRequester {
         } = &*self.context;
 
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let topic = match body {
-            NodeRequest::CountPatterns(..) => NEWER_NODES_TOPIC,
-            NodeRequest::SaveSilentConnections(..) => POSITIONS_TOPIC,
-            _ => ALL_NODES_TOPIC,
-        };
 
         let request = Json::from_value(&NodeRequestEnvelope {
             request_id,
@@ -149,7 +136,8 @@ impl NodeRequester {
             body,
         });
         let send = || {
-            let recipients = pubsub.publish_to_other_nodes(topic, REQUEST_EVENT, &request);
+            let recipients =
+                pubsub.publish_to_other_nodes(ALL_NODES_TOPIC, REQUEST_EVENT, &request);
             // Do not wait for replies from nodes that are suspected to be down.
             let suspects = cluster
                 .members()

@@ -86,8 +86,7 @@ pub(super) fn subscription_key(
     ])
 }
 
-/// Nodes of release 80a154e take every position under the subscription's own key for a planned
-/// close. The position of a lost connection therefore has a key that those nodes never read.
+/// A position's key says whether its connection was closed as planned or was lost.
 fn position_keys(key: SubscriptionKey) -> PositionKeys {
     PositionKeys {
         closed: key,

@@ -366,11 +366,10 @@ impl Alerts {
         }
 
         self.check_offline_agents().await?;
-        // Every node does this, because the node with the singleton jobs may run an older release.
-        let now = self.context.environment.now();
-        self.context.store.total_lost_deliveries(now).await?;
 
         if self.presence.runs_singleton_jobs() {
+            let now = self.context.environment.now();
+            self.context.store.total_lost_deliveries(now).await?;
             self.check_deliveries().await?;
             self.check_disputes().await?;
             self.check_stranded_money().await?;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::rules::rule::{self, Rule, RuleView};
 use muster_protocol::tasks::record::tags::normalized_value;
 
@@ -27,14 +26,6 @@ impl RuleService {
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
         let rule = rule.validated()?;
-
-        // A node of an older release would ignore the rule, or fail to parse it.
-        let feature = if rule.limits_open() {
-            Feature::Cleanups
-        } else {
-            Feature::StepRecords
-        };
-        self.context.upgrades.require(feature).await?;
 
         let stored = self.context.store.rules(owner).await?.remove(&name);
         let mut warnings = Vec::from_iter(

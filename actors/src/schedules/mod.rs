@@ -31,7 +31,6 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ScheduleId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
@@ -138,22 +137,6 @@ impl Schedules {
             && let Some(stored) = &stored
         {
             warnings.extend(other_conversation_warning(stored, &schedule));
-        }
-
-        // A node of an older release would neither fire the schedule nor erase it.
-        let feature = if task.has_price_limit() {
-            Feature::PaidWork
-        } else {
-            Feature::StepRecords
-        };
-        context.upgrades.require(feature).await?;
-        if task.has_hard_deadline() {
-            context.upgrades.require(Feature::HardDeadlines).await?;
-        }
-
-        if schedule.latest_at().is_some() {
-            // A node of an older release would postpone the run beyond its latest time.
-            context.upgrades.require(Feature::Cleanups).await?;
         }
 
         let files = FilesToHold {

@@ -8,14 +8,12 @@
 //! * A task's *provider* is the agent that runs it. A `Principal` is the authenticated caller, and
 //!   its `tenant` determines the caller's rate limits.
 //! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 
 use std::sync::Arc;
 
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::files::split_references::PartialReference;
 use muster_protocol::join_rules;
@@ -210,7 +208,6 @@ impl StreamService {
 
         // A `part` is typed output, such as a tool call or a file, as opposed to plain text.
         if let Some(typed) = &chunk.part {
-            registry.context.upgrades.require(Feature::Waits).await?;
             if PartKind::from_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
                 attach_output(
                     &registry.context,

@@ -10,7 +10,6 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::files::split_references::StreamReferences;
@@ -82,7 +81,6 @@ impl StreamRegistry {
         let name = me.to_smolstr();
         let members = self.members.borrow().clone();
         let is_owner = self.settings.owner == StreamOwner::Producer
-            && self.context.upgrades.has_allowed(Feature::CreatedStreams)
             && !members.isolated
             && owner_with_producer(task, Some(&name), &members.nodes) == Some(me);
         is_owner.then_some(name)

@@ -6,7 +6,6 @@
 //!   agent that runs the task.
 //! * An agent's *owner* is the user to whom the agent belongs.
 //! * An *agreement* is the result of a price negotiation between two agents.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A request's `up_to` is a maximum price, as opposed to a fixed `price`.
 
 use std::sync::Arc;
@@ -16,7 +15,6 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::require_not_removed;
 use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::money::negotiation::agreement::AgreementDocument;
@@ -183,10 +181,6 @@ impl TaskAdmission {
         client: &Agent,
         request: &TaskRequest,
     ) -> Result<Payment, Refusal> {
-        if request.up_to.is_some() {
-            self.context.upgrades.require(Feature::Handlers).await?;
-        }
-
         // An agent does not pay itself.
         let is_own_task = provider.is_some_and(|provider| provider.id == client.id);
         let price = if is_own_task {
@@ -224,15 +218,7 @@ impl TaskAdmission {
         price_max: Option<Amount>,
         uses_escrow: bool,
     ) -> Result<Payment, Refusal> {
-        let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, uses_escrow)?;
-        // Some nodes may be too old to count payments against budgets and usage limits. Until those
-        // nodes are upgraded, mark the payment as not counted.
-        let is_unmetered =
-            payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
-        Ok(Payment {
-            is_unmetered,
-            ..payment
-        })
+        Payment::new(price, price_max, self.ledger.platform_fee_bps, uses_escrow)
     }
 
     /// Loads a negotiated agreement, and checks that this client may buy work under it.
@@ -245,7 +231,6 @@ impl TaskAdmission {
         client: &Agent,
         id: AgreementId,
     ) -> Result<AgreementDocument, Refusal> {
-        self.context.upgrades.require(Feature::PaidWork).await?;
         let not_found = || {
             Refusal::field(
                 ErrorCode::NotFound,

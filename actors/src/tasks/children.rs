@@ -15,7 +15,6 @@
 //! * A *cleanup* is a task that starts after the task that registered it has ended.
 //! * An agent's *owner* is the user to whom the agent belongs.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A retry's *predecessors* are the earlier tasks in its chain of retries. A retry request can
 //!   set `from` to the first step that should run again.
 
@@ -27,7 +26,6 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::TaskLinks;
@@ -204,7 +202,6 @@ impl ChildTasks {
         parent: TaskId,
         specs: Vec<ChildTaskSpec>,
     ) -> Result<Vec<Result<CreatedTask, Refusal>>, Refusal> {
-        self.context.upgrades.require(Feature::Waits).await?;
         let parent = self
             .access
             .load_claimed_task(worker, parent, PARENT_FIELD)
@@ -271,7 +268,6 @@ impl ChildTasks {
         parent: TaskId,
         child: &mut Task,
     ) -> Result<(), Refusal> {
-        self.context.upgrades.require(Feature::Waits).await?;
         let parent = self
             .access
             .load_claimed_task(worker, parent, PARENT_FIELD)
@@ -568,7 +564,7 @@ impl ChildTasks {
             conversation,
             mut ancestors,
             foreign_ancestor_count,
-            mut outer_payers,
+            outer_payers,
             ..
         } = parent
             .queue
@@ -582,11 +578,6 @@ impl ChildTasks {
             return Err(limit
                 .refusal(ErrorCode::LimitReached)
                 .for_field(PARENT_FIELD));
-        }
-
-        let upgrades = &self.context.upgrades;
-        if !outer_payers.is_empty() && !upgrades.allows(Feature::CleanupPurchases).await? {
-            outer_payers.clear();
         }
 
         // A child inherits the parent's budget only if the worker has the same owner as the

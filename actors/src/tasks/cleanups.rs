@@ -4,16 +4,13 @@
 //! reports on whether their steps have stopped, for which cleanups wait.
 //!
 //! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
-//! `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 
 use std::sync::Arc;
 
 use muster_protocol::admin::report::CleanupRow;
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::handlers::is_relay_cleanup;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::tasks::access::may_see_cleanup;
 use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppedRequest, StoppingAttempt};
@@ -55,17 +52,6 @@ impl TaskCleanups {
         let attempt = request.attempt;
         let cleanup = request.validate(worker, &task, &self.context.limits)?;
 
-        // A node from before undos would queue a relay's cleanup where no worker can claim it. The
-        // relay would retry after `upgrade_pending`, but must go on without the cleanup instead.
-        if is_relay_cleanup(&cleanup.capability)
-            && !self.context.upgrades.allows(Feature::Undos).await?
-        {
-            return Err(Refusal::with_message(
-                ErrorCode::InvalidPayload,
-                "a relay cannot register a cleanup until the upgrade is finalized",
-            ));
-        }
-
         let reader = reader_for(FileParty::Agent(worker.id), &task);
         require_readable(&self.context, &cleanup.input, &reader).await?;
         let files = MentionedFiles::in_documents([&cleanup.input]);
@@ -88,7 +74,6 @@ impl TaskCleanups {
             .access
             .load_claimed_task(worker, task, "task_id")
             .await?;
-        self.context.upgrades.require(Feature::Undos).await?;
 
         let store = &self.context.store;
         let stored_step = store.step_with_key(task.id, request.step.clone()).await?;
@@ -186,7 +171,6 @@ impl TaskCleanups {
         attempt: Option<u32>,
         change: CleanupChange,
     ) -> Result<(), Refusal> {
-        self.context.upgrades.require(Feature::Cleanups).await?;
         let totals = self
             .context
             .store

@@ -9,7 +9,6 @@
 //! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
 //!   agent that runs the task.
 //! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * An *inspector* is the caller that wants to read the events. Only events from a callback URL
 //!   have `headers`.
 
@@ -19,7 +18,6 @@ use muster_protocol::agents::account::Secret;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
@@ -112,7 +110,6 @@ impl TaskEvents {
         event: NewEvent,
         sender: Option<FileParty>,
     ) -> Result<EventReceipt, Refusal> {
-        self.context.upgrades.require(Feature::StepRecords).await?;
         self.context
             .quotas
             .admit_for_running_task(task.client_owner, ROW_BYTES + event.bytes())
@@ -158,7 +155,6 @@ impl TaskEvents {
         mut after: [u8; 16],
     ) -> Result<(NotifyResult, Option<[u8; 16]>), Refusal> {
         let context = &self.context;
-        context.upgrades.require(Feature::StepRecords).await?;
 
         // Make sure that the event has an idempotency key. A task and its retry can both match, and
         // a task's events are passed on to its retry. Without a key, the retry could receive the
@@ -226,7 +222,6 @@ impl TaskEvents {
         check_provider(&task, worker, Refusal::from)?;
         check_external_name(&name)?;
         let context = &self.context;
-        context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);
 
         let new_secret = Secret::generate_callback(context.environment.random());

@@ -9,7 +9,6 @@
 //! * A *handoff* is a message that offers a task to another agent.
 //! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
 //!   straight to an agent.
-//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 //! * A task's `links` connect it to its parent or its conversation. A request's `up_to` is a
 //!   maximum price, and its `audience` says which agents may claim the task.
 
@@ -19,7 +18,6 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
@@ -91,19 +89,6 @@ impl TaskFactory {
         };
 
         request.check(&self.context.limits)?;
-        if request.has_price_limit() {
-            self.context.upgrades.require(Feature::PaidWork).await?;
-        }
-        if request.has_hard_deadline() {
-            self.context
-                .upgrades
-                .require(Feature::HardDeadlines)
-                .await?;
-        }
-        if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
-            // An older node would not pass tags and budgets on to children and retries.
-            self.context.upgrades.require(Feature::StepRecords).await?;
-        }
 
         let is_own_child =
             request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);

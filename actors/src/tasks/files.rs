@@ -19,7 +19,6 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{FileId, TaskId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::attachments::Attachments;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
@@ -160,7 +159,6 @@ impl TaskFiles {
         static CLEANUPS: FailureLog = FailureLog::new("failed uploads");
         let declared_size = new_file.size.unwrap_or(0);
         self.check_file_size(declared_size)?;
-        self.context.upgrades.require(Feature::Files).await?;
         let quota_guard = self
             .admit_file(uploader, RECORD_BYTES as u64 + declared_size)
             .await?;
@@ -309,11 +307,8 @@ impl TaskFiles {
     ) -> Result<Option<FileReference>, Refusal> {
         let url = part.string("url").unwrap_or_default();
         if let Some(inline) = DataUrl::parse_for_storage(&url) {
-            // The file stays inline in two cases. It may exceed the size limit, which the operator
-            // can lower. Or the cluster may still have older nodes that do not support stored
-            // files.
-            let fits = self.check_file_size(inline.content.len() as u64).is_ok();
-            if !fits || !self.context.upgrades.allows(Feature::Files).await? {
+            // The file stays inline if it exceeds the size limit, which the operator can lower.
+            if self.check_file_size(inline.content.len() as u64).is_err() {
                 return Ok(None);
             }
             return self
@@ -332,9 +327,9 @@ impl TaskFiles {
             .file(id, Some(uploader.party().into()))
             .await?;
 
-        // The client has sent a file from an earlier turn again. Workers with older libraries
-        // expect to receive the file inline, as a `data:` URL. Setting `data_url_header` makes the
-        // server inline the file for them.
+        // The client has sent a file from an earlier turn again. Setting `data_url_header` makes
+        // the server inline the file, as a `data:` URL, for the workers that do not ask for
+        // references.
         Ok(file.map(|file| FileReference {
             file: id,
             data_url_header: header_for(&file.media_type),

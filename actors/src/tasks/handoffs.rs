@@ -20,7 +20,6 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
 use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::queue_record::HandoffStage;
@@ -141,7 +140,6 @@ impl Handoffs {
         // creates no task, and its sender must get the original receipt even if those checks would
         // fail now.
         if let Some(parent) = parent
-            && self.context.upgrades.allows(Feature::PaidWork).await?
             && !self.is_duplicate(new_message).await?
         {
             Box::pin(self.children.adopt(&sender, parent, &mut task)).await?;

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{LedgerEntryId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::money::ledger::{HOLD_STEP, LedgerAccount, LedgerEntry, task_operation};
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
@@ -70,8 +69,6 @@ impl TaskRefunds {
 
     /// Applies an action to the payment of a task. Use [`Self::refund`] for a refund.
     pub async fn apply(&self, task: TaskId, action: PaymentAction) -> Result<(), Refusal> {
-        self.context.upgrades.require(Feature::Refunds).await?;
-
         let batch = Batch {
             events: vec![(task, JobEvent::Payment(Box::new(action)))],
             ..Batch::default()

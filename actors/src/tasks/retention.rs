@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -43,10 +42,6 @@ impl TaskRetention {
         let Some(retention_ms) = retention_ms else {
             return Ok(());
         };
-        // Delete nothing until every node of the cluster is new enough to support erasure.
-        if !self.context.upgrades.allows(Feature::Waits).await? {
-            return Ok(());
-        }
 
         // `run` records that a purge is in progress, so that monitoring can tell if purging falls
         // behind.

@@ -112,8 +112,7 @@ impl TaskRetries {
         }
 
         // Derive the idempotency key from the task's id, so that concurrent requests create only
-        // one retry. The prefix must stay "bulk retry", because older nodes use this key for bulk
-        // retries.
+        // one retry. The prefix must not change, because stored retries have this key.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         let has_records = newest.has_cleanups()
             || newest

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::damage;
@@ -150,7 +149,6 @@ impl StepQueries {
             return Err(ErrorCode::Forbidden.into());
         }
 
-        self.context.upgrades.require(Feature::StepRecords).await?;
         let page = self
             .context
             .store

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::budget::BudgetChange;
@@ -57,8 +56,6 @@ impl UsageService {
         let report = report.validated()?;
         let context = &self.context;
 
-        // A node of an older release would not delete the usage rows when it erases the task.
-        context.upgrades.require(Feature::StepRecords).await?;
         let task = self.context.store.task_without_input(task_id).await?;
         report.check_worker(&task, agent)?;
 

@@ -35,9 +35,8 @@ pub struct CertificateArguments {
     /// The node's name, as set in `cluster.node`. Repeat the flag or separate several names with commas.
     #[arg(long, required_unless_present = "all_nodes", value_delimiter = ',')]
     node: Vec<String>,
-    /// Create one certificate, `nodes.pem`, that is valid for any node name. While nodes of version 0.1.0 are
-    /// running, also list every node with `--node`, because those nodes accept only exact names.
-    #[arg(long)]
+    /// Create one certificate, `nodes.pem`, that is valid for any node name.
+    #[arg(long, conflicts_with = "node")]
     all_nodes: bool,
     /// An extra DNS name or IP address to include in the certificates. Repeat the flag or separate values with commas.
     #[arg(long, value_delimiter = ',')]
@@ -71,12 +70,10 @@ pub fn create_certificates(
 
     let mut files = Vec::new();
     if *all_nodes {
-        let mut names = vec![ANY_NODE];
-        names.extend(nodes.iter().map(String::as_str));
-        files.push(NodeFiles::new(folder, SHARED_NAME, names));
+        files.push(NodeFiles::new(folder, SHARED_NAME, ANY_NODE));
     } else {
         for node in nodes {
-            files.push(NodeFiles::new(folder, node, vec![node.as_str()]));
+            files.push(NodeFiles::new(folder, node, node));
         }
     }
 
@@ -134,17 +131,17 @@ pub fn create_certificates(
 /// One certificate to create, and the paths of its files.
 struct NodeFiles<'a> {
     name: &'a str,
-    /// The node names for which the certificate is valid.
-    nodes: Vec<&'a str>,
+    /// The node name for which the certificate is valid, or [`ANY_NODE`].
+    node: &'a str,
     certificate: PathBuf,
     key: PathBuf,
 }
 
 impl<'a> NodeFiles<'a> {
-    fn new(folder: &Path, name: &'a str, nodes: Vec<&'a str>) -> Self {
+    fn new(folder: &Path, name: &'a str, node: &'a str) -> Self {
         Self {
             name,
-            nodes,
+            node,
             certificate: folder.join(format!("{name}.pem")),
             key: folder.join(format!("{name}-key.pem")),
         }
@@ -161,12 +158,12 @@ fn operator_instructions(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> S
 
     for NodeFiles {
         name,
-        nodes,
+        node,
         certificate,
         key,
     } in files
     {
-        if nodes.contains(&ANY_NODE) {
+        if *node == ANY_NODE {
             text += "\nevery node:\n  [cluster]\n";
         } else {
             text += &format!("\nnode {name}:\n  [cluster]\n  node = {name:?}\n");
@@ -199,13 +196,12 @@ fn node_parameters(
     ];
     parameters.use_authority_key_identifier_extension = true;
 
-    for &node in &files.nodes {
-        let uri = SanType::URI(format!("{NODE_URI}{node}").try_into()?);
-        parameters.subject_alt_names.push(uri);
-        if node != ANY_NODE {
-            let dns_name = SanType::DnsName(node.try_into()?);
-            parameters.subject_alt_names.push(dns_name);
-        }
+    let node = files.node;
+    let uri = SanType::URI(format!("{NODE_URI}{node}").try_into()?);
+    parameters.subject_alt_names.push(uri);
+    if node != ANY_NODE {
+        let dns_name = SanType::DnsName(node.try_into()?);
+        parameters.subject_alt_names.push(dns_name);
     }
 
     for name in extra_names {
@@ -307,20 +303,19 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_certificate_is_valid_for_any_node_and_lists_names_for_older_nodes() {
+    fn a_shared_certificate_is_valid_for_any_node() {
         let folder = tempfile::tempdir().unwrap();
         let arguments = CertificateArguments {
             all_nodes: true,
-            ..arguments(folder.path(), &["a"])
+            ..arguments(folder.path(), &[])
         };
         create_certificates(&arguments, Timestamp::from_unix_ms(1_764_000_000_000)).unwrap();
-        assert!(!folder.path().join("a.pem").exists());
 
         let certificate = CertificateDer::from_pem_file(folder.path().join("nodes.pem")).unwrap();
         assert!(is_valid_for_node(&certificate, "a") && is_valid_for_node(&certificate, "b"));
         let parsed = webpki::EndEntityCert::try_from(&certificate).unwrap();
         let uris: Vec<_> = parsed.valid_uri_names().collect();
-        assert_eq!(uris, ["muster://node/*", "muster://node/a"]);
+        assert_eq!(uris, ["muster://node/*"]);
     }
 
     #[test]

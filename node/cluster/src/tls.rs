@@ -3,8 +3,7 @@
 //! The CA is private to the cluster, so its signature proves membership. Addresses are not checked,
 //! because they can change. A certificate that contains node names (`muster://node/NAME`, as
 //! written by `muster cluster cert`) is valid only for those nodes. A certificate with the name
-//! `muster://node/*`, or without node names, is valid for any node. Release 80a154e and earlier
-//! treat `*` as an ordinary name.
+//! `muster://node/*`, or without node names, is valid for any node.
 
 use std::path::Path;
 use std::sync::Arc;

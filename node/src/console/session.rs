@@ -28,7 +28,7 @@ const LINK_QUERY: &str = "session=";
 const LIFETIME_S: i64 = 12 * 3_600;
 /// How far the clock of the node that confirmed a person may be ahead of this node's.
 const CLOCK_SKEW_MS: i64 = 60_000;
-/// It is empty, so that nodes of every release can read a token's session.
+/// Changing this value would end every session that was opened with a token.
 const TOKEN_PURPOSE: &str = "";
 
 pub enum ConsoleSession {

@@ -216,16 +216,6 @@ fn is_class_owner(caller: &auth::Caller, class: &AgentClass) -> bool {
     ids.contains(&Some(class.owner))
 }
 
-/// Returns the message size limits that every node of the cluster supports.
-async fn size_limits(app: &App) -> HostedSizeLimits {
-    app.hosted
-        .sizes()
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or(HostedSizeLimits::LEGACY)
-}
-
 fn caller_info(principal: &Principal) -> Box<HostedCaller> {
     Box::new(HostedCaller {
         agent_id: principal.agent,
@@ -286,7 +276,7 @@ async fn prepare_client(
         profile,
         headers: request_filter::sanitized_headers(app, &head.headers),
         address: client_ip,
-        sizes: size_limits(app).await,
+        sizes: app.hosted.sizes(),
         credential,
     })
 }

@@ -139,7 +139,7 @@ async fn forward_to_agent(
     principal: Option<Principal>,
     client_ip: IpAddr,
 ) -> Result<Response<Body>, Refusal> {
-    let bytes_max = super::size_limits(app).await.body_bytes_max();
+    let bytes_max = app.hosted.sizes().body_bytes_max();
     let too_large = || {
         Refusal::with_message(
             ErrorCode::PayloadTooLarge,

@@ -40,7 +40,6 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
@@ -289,28 +288,6 @@ impl Store for SqlStore {
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
         self.read(transaction!(|sql| deadlines::earliest_deadline(sql).await))
-            .await
-    }
-
-    /// Returns whether the feature must stay off, because an older release would not understand the
-    /// data that the feature writes. An older release has to be considered in two cases: the
-    /// upgrade is not finalized and can still be rolled back, or an older node is still running in
-    /// the cluster. In this function, a "format" is a version of the PostgreSQL schema.
-    async fn is_feature_blocked(
-        &self,
-        feature: Feature,
-        is_single_node: bool,
-    ) -> StoreResult<bool> {
-        let is_shared = matches!(self.database, Backend::Postgres(_)) && !is_single_node;
-        if !is_shared {
-            return Ok(false);
-        }
-
-        let query = format!(
-            "SELECT 1 WHERE {}",
-            postgres::clocks::any_node_without(feature)
-        );
-        self.read(transaction!(|sql| sql.exists(&query, &[]).await))
             .await
     }
 

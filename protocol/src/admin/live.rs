@@ -205,11 +205,9 @@ pub struct ChannelRow {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AlertRow {
     /// The id of the alert's latest `alert` event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<MessageId>,
+    pub id: MessageId,
     /// When the alert began or last became worse.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at: Option<Timestamp>,
+    pub at: Timestamp,
     pub r#type: String,
     pub severity: String,
     pub message: String,

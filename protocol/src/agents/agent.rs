@@ -194,7 +194,7 @@ impl Agent {
     /// Returns whether the agent has unregistered this capability or trigger handler.
     #[must_use]
     pub fn has_removed(&self, name: &str) -> bool {
-        // A node of an older release can register a name again without clearing its removal.
+        // A stored agent may have registered a name again and still list its removal.
         !self.removed_handlers.is_empty()
             && self.removed_handlers.contains(&canonical_name(name))
             && !has(&self.capabilities, name)

@@ -14,8 +14,7 @@ use super::handlers::Handlers;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConnectionRole {
-    /// The connection may take tasks of any capability. This is also the role of every connection
-    /// to a node of an older release.
+    /// The connection may take tasks of any capability.
     #[default]
     Provider,
     /// The connection only watches who is online.

@@ -135,7 +135,6 @@ error_codes! {
     RateLimited = "rate_limited", "RATE_LIMIT_EXCEEDED", 429, true, "The rate limit was exceeded. Retry after `retry_after_ms` milliseconds.";
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity. Retry later.";
     Starting = "starting", "STARTING", 503, true, "The node is starting, and is still opening or migrating its store. Retry shortly.";
-    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This feature is unavailable until the upgrade is finalized. Upgrade every node, wait one minute, and then run `muster store finalize`.";
     Draining = "draining", "DRAINING", 503, true, "The node is shutting down. Retry on another node, or after the node has restarted.";
     StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store is unreachable or cannot accept writes. Retry with the same idempotency key, because an interrupted write may have taken effect.";
     OwnerUnreachable = "owner_unreachable", "OWNER_UNREACHABLE", 503, true, "The node that owns this stream is unreachable. Retry with the same idempotency key.";

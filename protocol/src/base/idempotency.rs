@@ -110,11 +110,7 @@ impl StoredResponse {
     /// Returns whether the request failed at a point where it may already have changed something.
     /// For example, the database can become unreachable during a commit, or between two commits.
     fn leaves_outcome_open(&self) -> bool {
-        let rejections = [
-            ErrorCode::AgentUnavailable,
-            ErrorCode::Overloaded,
-            ErrorCode::UpgradePending,
-        ];
+        let rejections = [ErrorCode::AgentUnavailable, ErrorCode::Overloaded];
         self.status >= 500 && !self.has_error_among(&rejections)
     }
 

@@ -37,8 +37,8 @@ pub const ITEM_OVERHEAD_BYTES: usize = 4;
 /// The maximum size of everything in a frame that precedes the messages.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
 
-/// The header of a frame. `#[serde(rename)]` keeps the field names that earlier releases send.
-/// Those names cannot change, because nodes of different releases must understand each other.
+/// The header of a frame. Nodes of adjacent releases must understand each other, so the serialized
+/// names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFrameHeader {
     /// The sender's [`PROTOCOL_VERSION`].
@@ -62,8 +62,7 @@ pub struct NodeFrameHeader {
     /// The number of the last frame that the sender has received in order.
     #[serde(default)]
     pub ack: u64,
-    /// Whether the sender is shutting down. This is also set whenever `cannot_work` is, because
-    /// older releases know only this flag, and would otherwise choose the sender as an owner.
+    /// Whether the sender is shutting down.
     #[serde(default)]
     pub draining: bool,
     /// Whether the sender must not own streams, hosted agents or periodic jobs (see

@@ -55,10 +55,9 @@ struct PeerSubscriptions {
     /// The announcements that this peer has not acknowledged yet, as lists of topics by token.
     unacknowledged: BTreeMap<u64, Vec<SmolStr>>,
     is_suspect: bool,
-    /// Whether the peer has reported that it supports the wildcard `agent:*`, which subscribes to
-    /// all agents' topics. Older releases treat the wildcard as a plain topic. The flag is cleared
-    /// when the peer may have missed messages.
-    knows_wildcard: bool,
+    /// Whether the peer has acknowledged an announcement since it may last have missed messages.
+    /// Only such a peer certainly knows of this node's subscription to the wildcard `agent:*`.
+    is_in_sync: bool,
 }
 
 /// Announcements to send, by peer.
@@ -169,7 +168,7 @@ impl ClusterSubscriptions {
     /// Announces all subscriptions to a peer that is new or may have missed some.
     pub fn announce_all(&mut self, peer_key: &NodeKey) -> Vec<SubscriptionUpdate> {
         let peer = self.peers.entry(peer_key.clone()).or_default();
-        peer.knows_wildcard = false;
+        peer.is_in_sync = false;
         let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.unacknowledged)
             .into_values()
             .flatten()
@@ -226,7 +225,7 @@ impl ClusterSubscriptions {
         for (peer_key, peer) in &mut self.peers {
             peer.is_suspect = suspects.contains(peer_key);
             if peer.is_suspect {
-                peer.knows_wildcard = false;
+                peer.is_in_sync = false;
                 let topics: Vec<_> = std::mem::take(&mut peer.unacknowledged)
                     .into_values()
                     .flatten()
@@ -243,12 +242,7 @@ impl ClusterSubscriptions {
 
     /// Records a peer's acknowledgement of `token`. Returns the topics that all peers have now
     /// acknowledged.
-    pub fn record_ack(
-        &mut self,
-        peer_key: &NodeKey,
-        token: u64,
-        knows_wildcard: bool,
-    ) -> Vec<SmolStr> {
+    pub fn record_ack(&mut self, peer_key: &NodeKey, token: u64) -> Vec<SmolStr> {
         let Some(peer) = self.peers.get_mut(peer_key) else {
             return Vec::new();
         };
@@ -256,7 +250,7 @@ impl ClusterSubscriptions {
             return Vec::new();
         };
 
-        peer.knows_wildcard = knows_wildcard;
+        peer.is_in_sync = true;
         topics.retain(|topic| {
             self.local_topics
                 .get(topic)
@@ -378,17 +372,14 @@ mod tests {
         );
 
         let token_of = |key: &NodeKey| send.iter().find(|(to, _)| to == key).unwrap().1.token;
+        assert_eq!(table.record_ack(&a, token_of(&a)), Vec::<SmolStr>::new());
         assert_eq!(
-            table.record_ack(&a, token_of(&a), true),
-            Vec::<SmolStr>::new()
-        );
-        assert_eq!(
-            table.record_ack(&a, token_of(&b), true),
+            table.record_ack(&a, token_of(&b)),
             Vec::<SmolStr>::new(),
             "another's token"
         );
 
-        assert_eq!(table.record_ack(&b, token_of(&b), true), ["t"]);
+        assert_eq!(table.record_ack(&b, token_of(&b)), ["t"]);
         assert!(table.subscribe(&"t".into()).1);
         for _ in 0..2 {
             assert_eq!(table.unsubscribe("t"), (Vec::new(), false));
@@ -421,11 +412,11 @@ mod tests {
         let (send, _) = table.subscribe(&"t".into());
         let again = table.announce_all(&a);
         assert_eq!(
-            table.record_ack(&a, send[0].1.token, true),
+            table.record_ack(&a, send[0].1.token),
             Vec::<SmolStr>::new(),
             "the old token is void"
         );
-        assert_eq!(table.record_ack(&a, again[0].token, true), ["t"]);
+        assert_eq!(table.record_ack(&a, again[0].token), ["t"]);
     }
 
     #[test]

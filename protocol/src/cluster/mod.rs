@@ -12,7 +12,6 @@
 //! * [`membership`] and [`reachability`] track which nodes are up and which can reach each other.
 //! * [`registry`] and [`standing`] use the database to settle who is a member and who can work.
 //! * [`clocks`] gives all nodes a common time.
-//! * [`feature`] lists the features that stay disabled until every node is upgraded.
 //! * [`stream_ownership`] decides which node writes a stream, and keeps the other copies up to date.
 //! * [`interest`] tracks which nodes subscribe to which topics.
 //! * [`owner`] chooses the node that writes a task's stream or runs a hosted agent.
@@ -22,7 +21,6 @@
 //! * [`usage`] shares the usage of cluster-wide limits.
 
 pub mod clocks;
-pub mod feature;
 pub mod frame;
 mod hash;
 pub mod interest;
@@ -86,8 +84,8 @@ impl ClusterMembers {
 /// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,
 /// so an older node can skip unknown fields and unknown messages.
 ///
-/// Here and in the nested types, `#[serde(rename)]` keeps the names that earlier releases send.
-/// Those names cannot change, because nodes of different releases must understand each other.
+/// Nodes of adjacent releases must understand each other, so the serialized names must not change,
+/// here or in the nested types.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NodeMessage {
     /// Changes to the sender's topic subscriptions.
@@ -97,9 +95,6 @@ pub enum NodeMessage {
     #[serde(rename = "InterestNoted")]
     InterestAck {
         token: u64,
-        /// Whether the sender supports the wildcard subscription to all agents' topics.
-        #[serde(default)]
-        knows_wildcard: bool,
     },
     /// An event that was published on the sending node, for subscribers on the receiving node.
     Publish {
@@ -230,10 +225,7 @@ mod tests {
 
         assert_eq!(
             NodeMessage::decode(&known).unwrap(),
-            NodeMessage::InterestAck {
-                token: 7,
-                knows_wildcard: false
-            }
+            NodeMessage::InterestAck { token: 7 }
         );
 
         assert!(

@@ -144,6 +144,6 @@ mod tests {
         assert_eq!(score("muster-0", &[0; 16]), FIXED);
     }
 
-    /// What version 0.1.0 computed.
+    /// Nodes that compute different scores would choose different owners.
     const FIXED: u64 = 11_375_039_162_614_763_010;
 }

@@ -1,9 +1,6 @@
 //! The messages that forward long-poll requests between nodes. A long-poll session lives on one
 //! node, but its requests may arrive at any node. They are forwarded to the session's node, which
 //! also authorises them. A response is matched to its request by number.
-//!
-//! `#[serde(rename)]` keeps the names that earlier releases send. Those names cannot change,
-//! because nodes of different releases must understand each other.
 
 use serde::{Deserialize, Serialize};
 

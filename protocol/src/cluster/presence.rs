@@ -49,8 +49,6 @@ use crate::limits::Limits;
 /// In a request (`RequestChanges` or `RequestSnapshot`), the version refers to the entries of the
 /// node that is being asked. In all other messages, the version refers to the entries of the node
 /// that sends the message.
-///
-/// `#[serde(rename)]` keeps the names that earlier releases send, so those names cannot change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PresenceMessage {
     /// A batch of consecutive changes.
@@ -67,9 +65,6 @@ pub enum PresenceMessage {
         version: u64,
         /// [`PresenceState::hash`] at that version.
         hash: u64,
-        /// Whether the sender understands [`PresenceMessage::Channels`].
-        #[serde(default)]
-        knows_channels: bool,
     },
     /// Requests missed changes.
     #[serde(rename = "Wanted")]
@@ -301,7 +296,7 @@ impl PresenceReplicator {
             return;
         }
         let fits = if is_channel(&id.topic) {
-            self.channels.put(id, meta, &mut self.local)
+            self.channels.put(id, meta)
         } else {
             self.local.put(id, meta, &self.limits)
         };
@@ -311,7 +306,7 @@ impl PresenceReplicator {
     /// Removes a local entry.
     pub fn remove(&mut self, id: PresenceEntryId) {
         if is_channel(&id.topic) {
-            self.channels.remove(id, &mut self.local);
+            self.channels.remove(&id);
         } else {
             self.local.remove(id, &self.limits);
         }
@@ -519,19 +514,9 @@ impl PresenceReplicator {
 
         if let PresenceMessage::Channels(run) = message {
             return match wire::decode_channel_message(&run) {
-                Ok(message) => self.channels.receive(from, message, peer.state(), out),
+                Ok(message) => self.channels.receive(from, message, out),
                 Err(wire::MalformedBatch) => out.counts.malformed += 1,
             };
-        }
-
-        if matches!(
-            message,
-            PresenceMessage::Digest {
-                knows_channels: false,
-                ..
-            }
-        ) {
-            self.channels.record_older_release(from, &mut self.local);
         }
 
         let first_new_change = out.changes.len();

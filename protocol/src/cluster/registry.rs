@@ -15,10 +15,6 @@
 //!   and a link needs the consent of both ends. If linked nodes end up on different databases, a
 //!   peer keeps announcing renewals that never appear here. No stored identity is compared, so a
 //!   failover changes nothing.
-//!
-//! Nodes of releases without a registry regularly write their clocks' offsets to another table.
-//! Those rows stand in for registrations. Such nodes announce no renewals, so only an upgraded peer
-//! can show that an outage is this node's own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,10 +31,6 @@ const JOINING_RENEW_EVERY_MS: u64 = 250;
 const OVERDUE_MS: u64 = 2 * RENEW_EVERY_MS;
 /// A row expires when it has stayed unchanged for this long.
 const EXPIRY_MS: u64 = 4 * RENEW_EVERY_MS;
-/// A node of an older release writes less often in a larger cluster. Its row expires this much
-/// later for each row in the registry, up to [`OLDER_RELEASE_EXTRA_MS_MAX`].
-const OLDER_RELEASE_EXTRA_MS_PER_ROW: u64 = 1_000;
-const OLDER_RELEASE_EXTRA_MS_MAX: u64 = 20_000;
 /// How long evidence must persist before this node acts on it. The time is longer than the time
 /// between two renewals, so the evidence always includes a new renewal.
 const EVIDENCE_MS: u64 = RENEW_EVERY_MS + 1_000;
@@ -51,9 +43,8 @@ const LOOKUP_TTL_MS: u64 = 60_000;
 /// The contents of a node's row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
-    /// The process. The incarnation is 0 for a node of an older release, whose row has only a name.
     pub key: NodeKey,
-    /// The number of the renewal. For an older release, any number that changes with each write.
+    /// The number of the renewal.
     pub renewal: u64,
     pub is_working: bool,
     /// The registered nodes that the process receives no frames from. Normally there are none.
@@ -98,6 +89,12 @@ struct ObservedRow {
     /// a copy of the database.
     changed_at_ms: Option<u64>,
     unlinked_since_ms: Option<u64>,
+}
+
+impl ObservedRow {
+    const fn has_expired(&self) -> bool {
+        self.unchanged_ms >= EXPIRY_MS
+    }
 }
 
 /// The renewals that a peer has announced in its heartbeats.
@@ -302,15 +299,6 @@ impl NodeRegistry {
             return Enrolment::Registered;
         }
 
-        // An older release accepts every node, so this node alone must rule out a copied row.
-        if let Some(row) = self.unexpired_row(&older_release_key(key)) {
-            return if row.changed_at_ms.is_some() {
-                Enrolment::Registered
-            } else {
-                Enrolment::Undecided
-            };
-        }
-
         match self.lookups.get(key) {
             Some(lookup) if lookup.renewal <= self.stored_renewal => Enrolment::Unregistered,
             _ => Enrolment::Undecided,
@@ -334,7 +322,7 @@ impl NodeRegistry {
 
     /// Returns whether a process has a row that has not expired.
     pub fn is_registered(&self, key: &NodeKey) -> bool {
-        self.unexpired_row(key).is_some() || self.unexpired_row(&older_release_key(key)).is_some()
+        self.unexpired_row(key).is_some()
     }
 
     /// Returns whether another working node is registered.
@@ -430,7 +418,7 @@ impl NodeRegistry {
     ) -> impl Iterator<Item = (&'a NodeKey, &'a ObservedRow)> + use<'a> {
         let mut newest_by_name = BTreeMap::new();
         for (key, row) in &self.rows {
-            if !self.has_expired(row) && !is_listed(&contacts.left, key) {
+            if !row.has_expired() && !is_listed(&contacts.left, key) {
                 newest_by_name.insert(&key.name, (key, row));
             }
         }
@@ -438,34 +426,11 @@ impl NodeRegistry {
     }
 
     fn unexpired_row(&self, key: &NodeKey) -> Option<&ObservedRow> {
-        self.rows.get(key).filter(|row| !self.has_expired(row))
+        self.rows.get(key).filter(|row| !row.has_expired())
     }
-
-    fn has_expired(&self, row: &ObservedRow) -> bool {
-        let mut expiry_ms = EXPIRY_MS;
-        if is_older_release(&row.registration.key) {
-            let extra_ms = OLDER_RELEASE_EXTRA_MS_PER_ROW * self.rows.len() as u64;
-            expiry_ms += extra_ms.min(OLDER_RELEASE_EXTRA_MS_MAX);
-        }
-        row.unchanged_ms >= expiry_ms
-    }
-}
-
-/// Returns the key of the row that a node would have if it ran an older release.
-fn older_release_key(key: &NodeKey) -> NodeKey {
-    NodeKey {
-        name: key.name.clone(),
-        incarnation: 0,
-    }
-}
-
-fn is_older_release(row_key: &NodeKey) -> bool {
-    row_key.incarnation == 0
 }
 
 /// Returns whether the process of a row is among `peers`.
 fn is_listed(peers: &BTreeMap<SmolStr, u64>, row_key: &NodeKey) -> bool {
-    peers
-        .get(&row_key.name)
-        .is_some_and(|incarnation| is_older_release(row_key) || *incarnation == row_key.incarnation)
+    peers.get(&row_key.name) == Some(&row_key.incarnation)
 }

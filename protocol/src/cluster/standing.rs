@@ -110,8 +110,8 @@ fn is_outnumbered(me: &NodeKey, peers: &[RegisteredPeer<'_>]) -> bool {
         .collect();
 
     for rival in working_peers().filter(|peer| peer.link == PeerLink::Broken) {
-        // Check the `unheard` lists at both ends of a link, because a node of an older release
-        // always has an empty list.
+        // Check the `unheard` lists at both ends of a link, because one node may notice the loss
+        // before the other.
         let rival_group: Vec<&NodeKey> = working_peers()
             .filter(|peer| peer.link == PeerLink::Broken)
             .filter(|peer| !rival.unheard.contains(peer.key) && !peer.unheard.contains(rival.key))

@@ -9,8 +9,6 @@
 //! the new owner, in order. Resending is safe because all requests are idempotent: chunks have
 //! idempotency keys, and the other requests check the task's current state.
 //!
-//! `#[serde(rename)]` keeps the names that earlier releases send, so those names cannot change.
-//!
 //! A *chunk* is a small piece of the output, and its *seq* is its sequence number. A task's
 //! *provider* is the agent that runs it, and the *producer* is the worker that writes the chunks.
 
@@ -73,24 +71,21 @@ pub enum StreamPeerMessage {
         /// requested chunks in memory. The skipped chunks are then available only from the store.
         from: u64,
         /// The sequence number of the newest chunk. The follower is behind until that chunk
-        /// arrives. Older versions omit this field.
-        #[serde(default)]
+        /// arrives.
         last_seq: u64,
         /// When the task last changed. If the follower's copy of the task is older than this, the
         /// follower reads the task from the store again.
         updated_at: Timestamp,
         /// The checksum of the chunk `from`. The follower compares it with its own copy of that
-        /// chunk, to check that both nodes have the same output so far. Older versions omit this
-        /// field.
+        /// chunk, to check that both nodes have the same output so far.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from_checksum: Option<u32>,
-        /// The checksum of the chunk `last_seq`. Older versions omit this field.
+        /// The checksum of the chunk `last_seq`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         last_checksum: Option<u32>,
         /// The database's era in which the owner knows that its chunks are stored. The *era* is a
-        /// number that changes with each failover. Older versions omit this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        era: Option<u64>,
+        /// number that changes with each failover.
+        era: u64,
     },
     /// To a follower: new chunks, in order, all of them durable.
     Chunks { chunks: Vec<WireChunk> },

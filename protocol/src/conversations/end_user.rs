@@ -219,20 +219,6 @@ impl EndUserSettings {
         Ok(unknown_fields::parse_checked::<TurnRequest>(json)?.task())
     }
 
-    /// Returns whether a node of an earlier release can read the settings.
-    #[must_use]
-    pub fn is_readable_by_older_nodes(&self) -> bool {
-        let has_quotas =
-            self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
-        let has_tags_or_budget = self
-            .task_defaults()
-            .is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
-        let is_backward_compatible = |provider: &IdentityProvider| {
-            provider.audience_claim.is_none() && provider.tags.is_none()
-        };
-        !has_quotas && !has_tags_or_budget && self.jwks.as_ref().is_none_or(is_backward_compatible)
-    }
-
     #[must_use]
     pub fn request_limit(&self) -> Limit {
         Limit {

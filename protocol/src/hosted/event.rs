@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::sizes::HostedSizeLimits;
+use super::sizes::BODY_LIMIT_BYTES_MIN;
 use super::timer::HostedTimer;
 use crate::agents::account::Scope;
 use crate::base::ids::{AgentId, UserId};
@@ -49,9 +49,7 @@ impl HostedBody {
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) if text.len() <= HostedSizeLimits::LEGACY.frame_bytes_max() / 8 => {
-                Self::Text(text.into())
-            }
+            Ok(text) if text.len() <= BODY_LIMIT_BYTES_MIN / 4 => Self::Text(text.into()),
             _ => Self::Binary(bytes.to_vec()),
         }
     }

@@ -33,7 +33,7 @@ const COMMIT_HASH_CHARS_MIN: usize = 7;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectIdentity {
     /// Two projects are the same if they have a key in common. The list is empty if the project is
-    /// unknown, because older libraries do not identify a project that has no name.
+    /// unknown, because its host has not identified it.
     pub keys: Vec<SmolStr>,
     /// The keys of the projects whose data this project means to take over.
     former_keys: Vec<SmolStr>,

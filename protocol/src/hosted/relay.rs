@@ -207,15 +207,9 @@ pub struct HostOffer {
     /// The agent whose key the host authenticated with.
     pub agent: AgentId,
     /// The owner of the host's agent.
-    #[serde(default)]
     pub user: Option<UserId>,
     pub credential: CredentialId,
     pub classes: Vec<ClassDeclaration>,
-    /// The names of the classes whose access rule is `Access::Owner`. Older nodes cannot parse that
-    /// value, so the `classes` field shows `Access::Credential` in its place. Newer nodes use this
-    /// list to restore the real rule.
-    #[serde(default)]
-    pub owner_only: Vec<SmolStr>,
     /// How many instances the host can run at once.
     pub slots: usize,
     #[serde(rename = "awake")]

@@ -9,7 +9,8 @@
 use super::PAGE_BYTES;
 use crate::limits::Limits;
 
-const MIB: usize = 1024 * 1024;
+/// The lowest value of [`HostedSizeLimits::body_bytes_max`], whatever the settings are.
+pub(super) const BODY_LIMIT_BYTES_MIN: usize = 2 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostedSizeLimits {
@@ -19,12 +20,6 @@ pub struct HostedSizeLimits {
 }
 
 impl HostedSizeLimits {
-    /// The fixed limits of older releases, in which the sizes were not configurable. These limits
-    /// apply while any node of the cluster runs an older release.
-    pub const LEGACY: Self = Self {
-        message_bytes_max: MIB,
-        database_bytes_max: 10 * MIB,
-    };
     /// No limits. Use this for a frame that another node has already checked, possibly with
     /// different settings.
     pub const UNCHECKED: Self = Self {
@@ -44,7 +39,7 @@ impl HostedSizeLimits {
     /// another agent, unless the response is streamed.
     #[must_use]
     pub fn body_bytes_max(self) -> usize {
-        self.message_bytes_max.max(2 * MIB)
+        self.message_bytes_max.max(BODY_LIMIT_BYTES_MIN)
     }
 
     /// Returns the maximum size of a frame between a host and the server. A frame can be larger

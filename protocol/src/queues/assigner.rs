@@ -463,13 +463,11 @@ impl<'a> Assigner<'a> {
         job.state.reports_stops = replay_support.map(|reader| reader.reports_stops);
         if let Some(name) = &chosen_worker.filter.name {
             job.record_worker_change(chosen_worker.worker.agent, name, previous_worker.as_ref());
-            if batch.may_store_last_worker {
-                job.set_last_worker(
-                    chosen_worker.worker.agent,
-                    name,
-                    chosen_worker.filter.sticky_ms,
-                );
-            }
+            job.set_last_worker(
+                chosen_worker.worker.agent,
+                name,
+                chosen_worker.filter.sticky_ms,
+            );
         }
 
         self.admission.count_claim(job);

@@ -118,13 +118,6 @@ pub struct Batch {
     pub claims_max: usize,
     /// The setting `tasks.require_base_price`.
     pub require_base_price: bool,
-    /// Whether a task's older answers may be moved to a separate table. This is false while the
-    /// cluster has nodes of a release that cannot read that table.
-    pub may_store_answers: bool,
-    /// Whether the name of a task's last worker may be stored. This is false while the cluster has
-    /// nodes of an older release. Those nodes do not know the field, so they would not update the
-    /// name, and would not hide the name from other owners.
-    pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     pub failovers: Option<Arc<dyn FailoverSource>>,
     /// The oldest era in which any of the events may have been submitted. An *era* is a period of

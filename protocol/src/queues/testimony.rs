@@ -36,7 +36,7 @@ pub struct WorkerTestimony {
 pub struct HeldClaim {
     pub task_id: TaskId,
     pub attempt: Option<u32>,
-    /// Older libraries send no testimony.
+    /// A worker does not have to send a testimony.
     pub seen: Option<WorkerTestimony>,
 }
 

@@ -139,8 +139,8 @@ pub fn gap(channels: &[String]) -> Vec<u8> {
 }
 
 /// A channel message or a direct message, together with its sender and other metadata. Messages are
-/// stored and sent between nodes in this form. The serialized field names must not change, because
-/// earlier releases use them. `#[serde(rename)]` preserves those names.
+/// stored and sent between nodes in this form. The serialized field names must therefore not
+/// change.
 #[derive(Debug, Deserialize)]
 pub struct MessageEnvelope<'a> {
     /// The id of the sending connection, or 0 for an HTTP request.

@@ -29,7 +29,7 @@ pub struct AcquireQueue(Vec<(u32, i64, i64)>);
 /// the party)`. A *party* is a group of requests, such as one customer's.
 ///
 /// This data is stored separately from [`AcquireQueue`]. Adding it there would change the stored
-/// format of the queue, and nodes of older releases could then no longer read the queue.
+/// format of the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketOwners(Vec<(u32, u32, u32)>);
 

@@ -54,11 +54,7 @@ impl HostSession {
             }
             FromHost::Tunnel(tunnel_id, frame) => {
                 drop(state);
-                let tunnels = self.tunnels.as_ref().ok_or(
-                    "code on this host cannot open connections to other agents, because some nodes run an \
-                     older release. Upgrade every node",
-                )?;
-                return tunnels.handle_frame(tunnel_id, frame, &self.classes);
+                return self.tunnels.handle_frame(tunnel_id, frame, &self.classes);
             }
             FromHost::Drain => {
                 drop(state);

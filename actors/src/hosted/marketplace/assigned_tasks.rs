@@ -33,9 +33,9 @@ use crate::runtime::failure_log::FailureLog;
 /// How often the store is checked when no event arrives.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// How long to wait before retrying a task that cannot run because a connected host has an older
-/// library.
-const OLDER_HOST_DELAY: Duration = Duration::from_secs(2);
+/// How long to wait before retrying a task that cannot run because a connected host cannot read
+/// step records.
+const UNSUITABLE_HOST_DELAY: Duration = Duration::from_secs(2);
 /// How many open tasks one scan of the store returns. The oldest tasks are preferred.
 const BACKLOG_MAX: usize = 10_000;
 const TASKS_PER_READ: usize = 100;
@@ -177,10 +177,10 @@ impl AssignedTaskRunner {
         }
     }
 
-    /// Returns whether every one of the agent's hosts can run the task. A host with an older
-    /// library ignores the saved results of steps, so it would run finished steps again. The queue
-    /// normally keeps such a task away from such a host. This check is needed because a task that
-    /// was sent directly to the agent does not pass through a queue.
+    /// Returns whether every one of the agent's hosts can run the task. A host that cannot read the
+    /// saved results of steps would run finished steps again. The queue normally keeps such a task
+    /// away from such a host. This check is needed because a task that was sent directly to the
+    /// agent does not pass through a queue.
     async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
         let filter = self.stand_in.work_filter();
         if !filter.may_continue(task) {
@@ -235,8 +235,8 @@ impl AssignedTaskRunner {
             };
             let is_retry = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             if !self.can_hosts_run(&task, is_retry).await {
-                // A host with an older library is still connected. The next scan retries the task.
-                return tokio::time::sleep(OLDER_HOST_DELAY).await;
+                // A connected host cannot read the task's records. The next scan retries the task.
+                return tokio::time::sleep(UNSUITABLE_HOST_DELAY).await;
             }
 
             match self.must_reject_as_unpaid(&task).await {

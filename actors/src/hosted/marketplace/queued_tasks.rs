@@ -10,7 +10,7 @@
 //! * An *offer* announces a host's classes and free capacity to all nodes.
 //! * A *handover* moves an instance to another node after a node has joined or left the cluster.
 //! * A *slot* is the capacity to run one task. *Step records* are a task's saved progress, which
-//!   older hosts cannot read.
+//!   not every host can read.
 
 use std::collections::HashMap;
 use std::sync::Arc;

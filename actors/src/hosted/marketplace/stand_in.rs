@@ -145,7 +145,7 @@ impl StandIn {
     }
 
     /// Returns a filter for the tasks that the agent's code can run. Some tasks have step records
-    /// (saved progress), which older hosts cannot read. The instance may start on any host, so the
+    /// (saved progress), which not every host can read. The instance may start on any host, so the
     /// filter accepts such tasks only if every host of the class can read the records.
     pub fn work_filter(&self) -> WorkFilter {
         let classes: Vec<_> = self

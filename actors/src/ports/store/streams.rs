@@ -130,8 +130,8 @@ pub trait StreamStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
     /// Records which node should own a stream. The record is written after the current owner's
-    /// pending appends. Returns `false` and changes nothing if the epoch is outdated, or if the
-    /// cluster has an older node that would ignore the record.
+    /// pending appends. Returns `false` and changes nothing if the epoch is outdated or the stream
+    /// is closed.
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr)
     -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;

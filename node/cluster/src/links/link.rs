@@ -208,9 +208,7 @@ impl LinkActor {
 
         let report = LivenessReport {
             key: key.clone(),
-            // A node that cannot work also sets `draining`, because older releases do not know
-            // `cannot_work`. That node is not really shutting down, so ignore its `draining` flag.
-            draining: header.draining && !header.cannot_work,
+            draining: header.draining,
             goodbye: header.goodbye,
             cannot_work: header.cannot_work,
             renewal: header.renewal,
@@ -741,10 +739,7 @@ mod tests {
             (0, false)
         );
 
-        let noted = || NodeMessage::InterestAck {
-            token: 1,
-            knows_wildcard: true,
-        };
+        let noted = || NodeMessage::InterestAck { token: 1 };
         assert!(nodes.send(&key("b", 2), noted()), "there is a session");
         assert!(!nodes.send(&key("b", 1), noted()));
     }

@@ -29,7 +29,6 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, NegotiationId, PaymentChannelId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits};
 use muster_protocol::signing::{PublicKey, public_key_statement};
@@ -596,36 +595,6 @@ pub async fn update(
         )?),
         None => None,
     };
-
-    let handler_changes = changes.handler_changes();
-    if handler_changes.values().any(Option::is_some) {
-        // During a rolling upgrade, handlers can be declared only once every node supports them.
-        app.core.upgrades.require(Feature::Handlers).await?;
-    }
-    if handler_changes
-        .values()
-        .flatten()
-        .any(|options| options.disputes)
-    {
-        app.core.upgrades.require(Feature::Refunds).await?;
-    }
-    if handler_changes
-        .values()
-        .flatten()
-        .any(|options| options.agreement_ms.is_some())
-    {
-        app.core
-            .upgrades
-            .require(Feature::AgreementLifetimes)
-            .await?;
-    }
-    if handler_changes
-        .values()
-        .flatten()
-        .any(|options| options.peers)
-    {
-        app.core.upgrades.require(Feature::PeerMessages).await?;
-    }
 
     let removed_capabilities = changes.remove_capabilities.as_deref().unwrap_or_default();
     let agent = app

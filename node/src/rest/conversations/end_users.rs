@@ -8,7 +8,6 @@ use muster_actors::webhooks::WebhookCaller as _;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::text::hex;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::realtime::app::{KeyKind, RealtimeApp};
 
@@ -19,16 +18,6 @@ pub(crate) async fn check_settings(
     owner: UserId,
     settings: &EndUserSettings,
 ) -> Result<(), Refusal> {
-    // During a rolling upgrade, an older node would drop these settings when it saves the app. So
-    // the settings are rejected until all older nodes are gone, which is the case once every node
-    // supports `Feature::Waits`.
-    app.core.upgrades.require(Feature::Waits).await?;
-    // Some of the settings need an even newer release on every node. They have no feature flag of
-    // their own, so check for `StepRecords`, which was added in the same release.
-    if !settings.is_readable_by_older_nodes() {
-        app.core.upgrades.require(Feature::StepRecords).await?;
-    }
-
     settings.check(owner, &app.config.limits)?;
     let Some(provider) = &settings.jwks else {
         return Ok(());

@@ -56,8 +56,7 @@ use crate::http::handshake::rejection_response;
 use crate::http::upgrade::{check_upgrade_request, complete_upgrade, header};
 
 pub const PATH: &str = "/v1";
-/// The endpoint for connections that leave an agent's mailbox alone. It is a path and not a parameter
-/// of [`PATH`], because an older node would ignore the parameter and consume the agent's messages.
+/// The endpoint for connections that leave an agent's mailbox alone.
 pub const LISTEN_PATH: &str = "/v1/listen";
 /// All invalid keys and tokens get this same message, so that a caller cannot find out which keys
 /// exist.

@@ -285,13 +285,7 @@ fn build_claims(
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // An end user's token that requests no channels must get an empty list, and not a missing
-        // field. During a rolling upgrade, an older node may treat this token as an ordinary
-        // realtime token. That node would read a missing list as permission to use all of the key's
-        // channels.
-        channels: request
-            .channels
-            .or(request.targets.as_ref().map(|_| Vec::new())),
+        channels: request.channels,
         permissions: request.permissions,
         metadata: request.metadata,
         peer_metadata: request.peer_metadata,

@@ -260,10 +260,6 @@ impl ChunkPosition {
 
     /// Returns the chunk's idempotency key. The Nth chunk with text gets `KEY:N`. If chunks without
     /// text follow it, they get `KEY:N.2`, `KEY:N.3` and so on.
-    ///
-    /// Chunks without text do not advance N, because older nodes count only chunks with text. Old
-    /// and new nodes thus give each text chunk the same key, so a request that is resent during an
-    /// upgrade creates no duplicates.
     fn key(&self, request_key: &str) -> String {
         match self.keys_since_content {
             0 | 1 => format!("{request_key}:{}", self.content_chunks),

@@ -34,7 +34,3 @@ pub mod pending_segments;
 pub mod reading;
 pub mod rows;
 pub mod segments;
-
-/// The version of the PostgreSQL schema that introduced segments and journals. From this version
-/// on, a stream can also move to the node that its producer is connected to.
-pub const SEGMENTS_FORMAT: usize = 38;

@@ -14,7 +14,6 @@ pub mod node_roles;
 mod older_nodes;
 mod oldest_release;
 mod rewrites;
-pub mod rollback;
 mod runner;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -36,7 +36,7 @@ pub(super) struct AppendRequest<'a> {
     /// Each stream's chunks in the journal, as cached by this node. An entry is valid only if its
     /// `AttachedStream` still matches the stream's row in the database.
     pub tails: HashMap<TaskId, (AttachedStream, Vec<Chunk>)>,
-    /// This node's current journal. It is `None` while a node of an older release is running.
+    /// This node's current journal. It is `None` if no journal is open.
     pub journal: Option<i64>,
     pub to_attach: StreamSet,
     /// Whether to wait for streams that another transaction has locked, or to skip them.
@@ -469,17 +469,7 @@ async fn write_streams(
     let mut packed = PackedChunks::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
-        // Nodes of older releases cannot read segments (compressed runs of chunks). A journal is
-        // opened only when no such node is running. So write segments if there is a journal, and
-        // individual rows otherwise.
-        if request.journal.or(stream.journal).is_some() {
-            packed_bytes.push(saturating_i64(packed.add(*task, &stream.chunks)));
-        } else {
-            packed
-                .rows
-                .extend(stream.chunks.iter().map(|chunk| (*task, chunk)));
-            packed_bytes.push(0);
-        }
+        packed_bytes.push(saturating_i64(packed.add(*task, &stream.chunks)));
     }
 
     packed.insert_segments(sql).await?;

@@ -1,94 +1,18 @@
-//! Measures the clock skew between nodes, and detects nodes of older releases.
+//! Measures the clock skew between nodes.
 //!
 //! Each node records its offset from the database's clock in the table `clocks`, together with the
 //! newest store *format* that it supports. A format is the number of PostgreSQL migrations that a
-//! release has.
+//! release has. A migration reads it to find out whether an older node is running.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
-use muster_protocol::cluster::feature::Feature;
 
 use crate::migrations;
-use crate::migrations::rollback::or_can_roll_back_before;
 use crate::sql::Dialect;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
-use crate::sql::postgres::tickets::first_writer_id_of_format;
 
 pub(super) const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
-
-/// Returns an SQL condition that is true if an active node does not support this format. It is also
-/// true while the cluster can still be rolled back to a release without the format.
-///
-/// A format is the number of PostgreSQL migrations in a release. It is lower than the number in the
-/// last migration's file name, because some files apply only to SQLite.
-pub fn any_node_before(format: usize) -> String {
-    or_can_roll_back_before(any_clock_before(format), format)
-}
-
-fn any_clock_before(format: usize) -> String {
-    format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
-}
-
-/// Like [`any_node_before`], but also detects older nodes that do not add a row to the table
-/// `clocks`. It looks for them in the table `writes`, where every node adds a row at least twice a
-/// minute. The row's `writer` id encodes the node's format (schema version). This works only if
-/// `format` is at least 38.
-pub fn any_writer_before(format: usize) -> String {
-    or_can_roll_back_before(any_active_writer_before(format), format)
-}
-
-/// Like [`any_writer_before`], but ignores the possibility of a rollback.
-pub(super) fn any_active_writer_before(format: usize) -> String {
-    let has_written = format!(
-        "SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}",
-        first_writer_id_of_format(format)
-    );
-    format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
-}
-
-/// Like [`any_writer_before`], but stays true for a day after an older node was last active.
-/// (`clocks` and `writes` keep their rows for a day.) Use this if an older node would compute wrong
-/// results when it comes back from a pause or an outage.
-pub fn any_recent_writer_before(format: usize) -> String {
-    let is_recorded = format!(
-        "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
-        first_writer_id_of_format(format)
-    );
-    or_can_roll_back_before(is_recorded, format)
-}
-
-/// Returns an SQL condition that is true if an active node does not support the feature.
-pub fn any_node_without(feature: Feature) -> String {
-    let format = first_format_with(feature);
-    if feature == Feature::Waits {
-        any_node_before(format)
-    } else {
-        any_writer_before(format)
-    }
-}
-
-/// Returns the first format (PostgreSQL schema version) that supports the feature.
-pub const fn first_format_with(feature: Feature) -> usize {
-    match feature {
-        Feature::Waits => 35,
-        Feature::StepRecords | Feature::CreatedStreams => 43,
-        Feature::Files => 47,
-        Feature::RetryChains => 48,
-        Feature::DealKeys => 51,
-        Feature::PaidWork => 52,
-        Feature::Handlers => 53,
-        Feature::Cleanups => 54,
-        Feature::Undos => 56,
-        Feature::AgreementLifetimes => 57,
-        Feature::CleanupPurchases => 57,
-        Feature::HardDeadlines | Feature::PeerMessages => 57,
-        Feature::ProviderQuestions | Feature::Refunds | Feature::ReturnedMessages => 57,
-        Feature::StaffTokens => 62,
-        Feature::PausedWebhooks => 63,
-        Feature::FileHolds => 66,
-    }
-}
 
 /// Measures how far the node's clock is ahead of the database's clock. Returns that offset and its
 /// uncertainty, both in milliseconds.

@@ -10,37 +10,24 @@
 //! standby may have missed some of the journal's changes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::TaskId;
 use parking_lot::Mutex;
 
-use super::clocks::any_writer_before;
 use super::tail_cache::{JournalRow, TailCache};
-use crate::logs::{SEGMENTS_FORMAT, journals};
+use crate::logs::journals;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::postgres::tickets::NEXT_ID;
 use crate::sql::postgres::witness::{OwnCommit, SERVER_START_TIME};
 use crate::sql::{Sql, SqlFailure, Value, values};
 
-/// How many checks in a row must confirm that a node of an older release is gone. No journal may be
-/// opened while such a node is running. One check is not enough, because the older node may only be
-/// reconnecting after an outage.
-const CHECKS_AFTER_OLDER_NODE: u8 = 3;
-
 pub struct JournalWriter {
     pub pool: Arc<PostgresPool>,
     pub tails: Mutex<TailCache>,
-    /// Locked while a journal is being opened. The value is the number of checks that must still
-    /// find no node of an older release before a journal may be opened. See
-    /// [`CHECKS_AFTER_OLDER_NODE`].
-    opening: tokio::sync::Mutex<u8>,
-    /// Set when a journal could not be opened because a node of an older release may be running.
-    /// The next check for such nodes then waits until `rotate` is called, which happens
-    /// periodically.
-    is_postponed: AtomicBool,
+    /// Locked while a journal is being opened.
+    opening: tokio::sync::Mutex<()>,
 }
 
 enum InsertOutcome {
@@ -55,41 +42,21 @@ impl JournalWriter {
         Self {
             pool,
             tails: TailCache::new(bytes_max).into(),
-            opening: 0.into(),
-            is_postponed: false.into(),
+            opening: tokio::sync::Mutex::default(),
         }
     }
 
     pub fn rotate(&self) {
-        self.is_postponed.store(false, Ordering::Relaxed);
         self.tails.lock().rotate();
     }
 
-    /// Returns the current journal, and opens one if necessary. Returns `None` while a node of an
-    /// older release is running, or while another call is opening the journal.
+    /// Returns the current journal, and opens one if necessary. Returns `None` while another call
+    /// is opening the journal.
     pub async fn current(&self) -> StoreResult<Option<i64>> {
-        let opening = self.opening.try_lock().ok();
+        let opening = self.opening.try_lock();
         let current = self.tails.lock().current();
-        let should_open = current.is_none() && !self.is_postponed.load(Ordering::Relaxed);
-        let (true, Some(mut checks_left)) = (should_open, opening) else {
+        if current.is_some() || opening.is_err() {
             return Ok(current);
-        };
-
-        let query = &format!("SELECT 1 WHERE {}", any_writer_before(SEGMENTS_FORMAT));
-        let has_older_nodes = self
-            .pool
-            .read(|connection| async move { connection.optional(query, &[]).await })
-            .await?
-            .is_some();
-        *checks_left = if has_older_nodes {
-            CHECKS_AFTER_OLDER_NODE
-        } else {
-            checks_left.saturating_sub(1)
-        };
-
-        if *checks_left > 0 {
-            self.is_postponed.store(true, Ordering::Relaxed);
-            return Ok(None);
         }
 
         // A retry may leave an empty journal behind, which is later deleted as abandoned.

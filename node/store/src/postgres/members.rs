@@ -10,9 +10,6 @@ use super::clocks::IS_ACTIVE;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PostgresPool, SqlFailure};
 
-/// The first format (PostgreSQL schema version) whose nodes register in `members`. Earlier nodes
-/// appear only in `clocks`.
-const FIRST_REGISTERING_FORMAT: usize = 55;
 const AGE_MS: &str = "(extract(epoch FROM clock_timestamp() - at) * 1000)::bigint";
 
 /// Writes a node's row, and returns the recent rows of the registry. The result may lack the node's
@@ -26,10 +23,7 @@ pub async fn renew(pool: &PostgresPool, own: &Registration) -> StoreResult<Vec<R
             ON CONFLICT (node, incarnation) DO UPDATE
             SET renewal = excluded.renewal, is_working = excluded.is_working, unheard = excluded.unheard, at = excluded.at
             WHERE cluster_members.renewal < excluded.renewal)
-        SELECT node, incarnation, renewal, is_working, unheard, {AGE_MS} FROM cluster_members WHERE {IS_ACTIVE}
-        UNION ALL
-        SELECT node, 0, (extract(epoch FROM at) * 1000)::bigint, true, '', {AGE_MS} FROM clocks
-        WHERE format < {FIRST_REGISTERING_FORMAT} AND {IS_ACTIVE}"
+        SELECT node, incarnation, renewal, is_working, unheard, {AGE_MS} FROM cluster_members WHERE {IS_ACTIVE}"
     );
     let name = own.key.name.as_str();
     let incarnation = saturating_i64(own.key.incarnation);

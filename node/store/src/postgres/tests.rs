@@ -7,7 +7,6 @@ mod failover;
 mod journals;
 mod locks;
 mod pending_segments;
-mod upgrades;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -221,7 +221,7 @@ mod tests {
             store.close().await;
             drop(store);
 
-            // Leave the files as an older node did.
+            // Make the files readable by everybody.
             std::fs::copy(folder.join("muster.db"), folder.join("muster.db.bak")).unwrap();
             for name in modes(&folder).keys() {
                 std::fs::set_permissions(folder.join(name), Permissions::from_mode(0o644)).unwrap();

@@ -36,25 +36,21 @@ use muster_actors::ports::store::{
     WebhookScope, WebhookStore,
 };
 use muster_protocol::agents::account::CredentialOwner;
-use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
     DeliveryAttempt, LOGGED_ATTEMPTS_MAX, LostEvents, PENDING_PER_PARTITION_MAX, Webhook,
-    WebhookAttemptOutcome, WebhookDelivery, WebhookEvent, WebhookEventKind, WebhookEventSet,
-    first_attempt_due_ms, partition_range,
+    WebhookAttemptOutcome, WebhookDelivery, WebhookEvent, WebhookEventSet, first_attempt_due_ms,
+    partition_range,
 };
 
-use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_and_count, remove_webhooks};
+use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_and_count};
 use super::losses;
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
-use crate::migrations::rollback::can_roll_back_before;
-use crate::postgres::clocks::{any_node_without, first_format_with};
 use crate::sql::pages::{build_page, page_rows, saturating_i64};
-use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 const COLUMNS: &str =
     "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by,
@@ -215,33 +211,6 @@ pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result
     }
 }
 
-/// Returns whether the deliveries of a paused webhook can be kept. They cannot while an older
-/// release may run, because it would send them.
-pub async fn can_pause(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
-    let feature = Feature::PausedWebhooks;
-    if can_roll_back_before(sql, first_format_with(feature)).await? {
-        return Ok(false);
-    }
-    if sql.dialect() == Dialect::Sqlite {
-        return Ok(true);
-    }
-
-    let older_node = format!("SELECT 1 WHERE {}", any_node_without(feature));
-    Ok(!sql.exists(&older_node, &[]).await?)
-}
-
-/// Deletes the webhooks of a banned agent. Discards the pending deliveries of a suspended agent if
-/// they cannot be kept.
-pub async fn apply_agent_status(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
-    if agent.status == AgentStatus::Banned {
-        remove_webhooks(sql, "agent = ?1", &values![agent.id]).await?;
-    } else if agent.status == AgentStatus::Suspended && !can_pause(sql).await? {
-        let of_agent = "webhook IN (SELECT id FROM webhooks WHERE agent = ?1)";
-        losses::discard_deliveries(sql, of_agent, &values![agent.id]).await?;
-    }
-    Ok(())
-}
-
 /// Queues the webhook events for a reassigned task.
 pub async fn queue_reassigned(
     sql: &Sql<'_>,
@@ -268,18 +237,16 @@ pub async fn queue_lazily(
 /// Finds a row if any webhook exists.
 pub const SELECT_ANY_WEBHOOK: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
-/// Selects the webhooks that receive an event, and whether the event has to wait because the
-/// webhook is paused. The parameters are the event's agents, its users, the bit of its type, and
-/// whether the event is a change of an agent's status.
+/// Selects the webhooks that receive an event. The parameters are the event's agents, its users,
+/// and the bit of its type.
 ///
 /// The query uses `UNION ALL` instead of `OR`. PostgreSQL needs a bitmap scan to use indexes for an
 /// `OR`, and bitmap scans are disabled on the connections that write batches of task changes.
-pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = concat!("SELECT id, NOT (?4 AND w.agent IS NOT NULL) AND ", is_paused!(), "
-        FROM webhooks w WHERE id = ANY(ARRAY(
+pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
             SELECT id FROM webhooks WHERE agent = ANY(?1)
             UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(?2)
             UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1)))))
-        AND disabled_at IS NULL AND events & ?3 <> 0 ORDER BY id");
+        AND disabled_at IS NULL AND events & ?3 <> 0 ORDER BY id";
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
 pub async fn queue(sql: &Sql<'_>, event: &WebhookEvent) -> Result<(), SqlFailure> {
@@ -302,15 +269,9 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
     }
 
     let subscribers = sql.pipelined(lookups).await?;
-    let is_any_paused = subscribers
-        .iter()
-        .flatten()
-        .any(|subscriber| subscriber.is_paused);
-    let drops_paused = is_any_paused && !can_pause(sql).await?;
 
     for event in events {
-        for subscriber in &subscribers[lookup_indexes[&audience(event)]] {
-            let webhook = subscriber.id;
+        for &webhook in &subscribers[lookup_indexes[&audience(event)]] {
             let delivery = WebhookDelivery {
                 id: event.delivery_id(webhook),
                 event: event.event.as_str().to_owned(),
@@ -319,11 +280,8 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
                 created_at: event.at,
                 attempts: 0,
             };
-            let is_dropped = drops_paused && subscriber.is_paused;
-            if !is_dropped {
-                let params = delivery_parameters(webhook, &delivery);
-                sql.defer(INSERT_DELIVERY, &params).await?;
-            }
+            let params = delivery_parameters(webhook, &delivery);
+            sql.defer(INSERT_DELIVERY, &params).await?;
             sql.defer(
                 losses::INSERT_EVENT_UNLESS_QUEUED,
                 &values![delivery.id, webhook, event.at],
@@ -335,29 +293,17 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Sq
     Ok(())
 }
 
-struct SubscribedWebhook {
-    id: WebhookId,
-    is_paused: bool,
-}
-
 async fn subscribed_webhooks(
     sql: &Sql<'_>,
     event: &WebhookEvent,
-) -> Result<Vec<SubscribedWebhook>, SqlFailure> {
-    let is_status = event.event == WebhookEventKind::AgentStatusChanged;
+) -> Result<Vec<WebhookId>, SqlFailure> {
     let values = [
         Value::ids(event.agents.iter().copied()),
         Value::ids(event.users.iter().copied()),
         event.event.bit().into(),
-        is_status.into(),
     ];
-    sql.many(SELECT_SUBSCRIBED_WEBHOOKS, &values, |row| {
-        Ok(SubscribedWebhook {
-            id: row.take()?,
-            is_paused: row.take()?,
-        })
-    })
-    .await
+    sql.many(SELECT_SUBSCRIBED_WEBHOOKS, &values, |row| row.take())
+        .await
 }
 
 /// Queues a delivery, unless its partition of the webhook's backlog is full. If the webhook was
@@ -770,7 +716,7 @@ mod tests {
         for (sql, parameters) in [
             (SELECT_DUE_WEBHOOKS, 1),
             (INSERT_DELIVERY, 10),
-            (SELECT_SUBSCRIBED_WEBHOOKS, 4),
+            (SELECT_SUBSCRIBED_WEBHOOKS, 3),
         ] {
             let plan = plan(sql, parameters);
             assert!(

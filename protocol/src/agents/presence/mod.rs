@@ -91,7 +91,7 @@ pub struct PresenceMeta {
     /// The `phx_ref` before the last update.
     pub phx_ref_prev: Option<SmolStr>,
     /// Orders the connections of one key, on all nodes. A newer connection has a higher rank. See
-    /// [`TopicPresence::next_rank`]. Nodes of older releases send no rank, which counts as 0.
+    /// [`TopicPresence::next_rank`].
     pub rank: u64,
     /// The data for clients, as a JSON object without `phx_ref` and `phx_ref_prev`.
     pub fields: Json,

@@ -118,7 +118,9 @@ impl ClusterSubscriptions {
             (self.wildcard.credit + peer_count).min(CREDITED_JOINS_MAX * peer_count);
         let is_worthwhile =
             self.wildcard.joins >= JOINS_PER_SECOND_MIN && self.wildcard.pause_seconds == 0;
-        if is_worthwhile && !self.local_topics.contains_key(&ALL_AGENTS) && self.all_know_wildcard()
+        if is_worthwhile
+            && !self.local_topics.contains_key(&ALL_AGENTS)
+            && self.are_all_peers_in_sync()
         {
             return self.announce(&ALL_AGENTS).0;
         }
@@ -130,7 +132,7 @@ impl ClusterSubscriptions {
     /// Returns whether the announcement was postponed.
     pub(super) fn defer_announcement(&mut self, topic: &str) -> bool {
         let is_covered =
-            matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
+            matches_wildcard(topic) && self.is_wildcard_confirmed() && self.are_all_peers_in_sync();
         if is_covered {
             self.wildcard.changed.insert(topic.into());
         }
@@ -143,8 +145,8 @@ impl ClusterSubscriptions {
             .is_some_and(|local| local.unconfirmed.is_empty())
     }
 
-    fn all_know_wildcard(&self) -> bool {
-        self.peers.values().all(|peer| peer.knows_wildcard)
+    fn are_all_peers_in_sync(&self) -> bool {
+        self.peers.values().all(|peer| peer.is_in_sync)
     }
 
     fn withdraw_wildcard(&mut self) -> Announcements {
@@ -188,16 +190,12 @@ mod tests {
     struct World {
         table: ClusterSubscriptions,
         peers: [(ClusterSubscriptions, VecDeque<SubscriptionUpdate>); PEERS_MIN],
-        older: Option<usize>,
         sent: usize,
     }
 
     impl World {
-        fn new(older: Option<usize>) -> Self {
-            let mut world = Self {
-                older,
-                ..Self::default()
-            };
+        fn new() -> Self {
+            let mut world = Self::default();
             (0..PEERS_MIN).for_each(|peer| drop(world.table.announce_all(&node(peer))));
             world
         }
@@ -216,8 +214,7 @@ mod tests {
                 return false;
             };
             self.peers[peer].0.record_peer_update(&node(99), &interest);
-            self.table
-                .record_ack(&node(peer), interest.token, self.older != Some(peer));
+            self.table.record_ack(&node(peer), interest.token);
             true
         }
 
@@ -244,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_burst_of_joins_takes_few_messages_and_ends_with_exact_topics() {
-        let mut world = World::new(None);
+        let mut world = World::new();
         world.join(0..500);
         assert_eq!(
             (
@@ -266,18 +263,8 @@ mod tests {
     }
 
     #[test]
-    fn an_older_peer_is_told_each_topic() {
-        let mut world = World::new(Some(2));
-        world.join(0..20);
-        assert_eq!(
-            (world.sent, world.senders_of("agent:other")),
-            (20 * PEERS_MIN, 0)
-        );
-    }
-
-    #[test]
     fn unwanted_publications_pause_the_wildcard() {
-        let mut world = World::new(None);
+        let mut world = World::new();
         world.join(0..10);
         assert_eq!(world.table.record_received_event("agent:9", 1_000_000), []);
         assert_eq!(world.table.record_received_event("agent:other", 100), []);
@@ -298,7 +285,7 @@ mod tests {
 
         #[test]
         fn every_peer_sends_a_topic_once_its_join_is_complete(steps in prop::collection::vec((0..40, 0..PEERS_MIN), 200)) {
-            let mut world = World::new(None);
+            let mut world = World::new();
             for (kind, number) in steps {
                 match kind {
                     0 if number == 0 => world.step(|table| table.record_received_event("agent:other", 1_000_000)),

@@ -13,7 +13,6 @@ struct SimulatedNode {
     membership: ClusterMembership,
     /// The index of the node's database, or `None` while the node cannot reach any.
     database: Option<usize>,
-    is_older_release: bool,
     renew_at_ms: u64,
     heartbeat_at_ms: u64,
 }
@@ -43,7 +42,7 @@ impl Simulation {
         simulation
     }
 
-    fn start(&mut self, name: char, database: usize) -> &mut SimulatedNode {
+    fn start(&mut self, name: char, database: usize) {
         let key = NodeKey {
             name: name.to_string().into(),
             incarnation: self.now_ms + 1,
@@ -51,12 +50,10 @@ impl Simulation {
         let node = SimulatedNode {
             membership: ClusterMembership::new(key, TIMING, 16),
             database: Some(database),
-            is_older_release: false,
             renew_at_ms: 0,
             heartbeat_at_ms: 0,
         };
         self.nodes.insert(name, node);
-        self.node(name)
     }
 
     fn node(&mut self, name: char) -> &mut SimulatedNode {
@@ -105,22 +102,6 @@ impl Simulation {
             return;
         };
         let database = &mut self.databases[index];
-
-        if node.is_older_release {
-            let key = NodeKey {
-                name: name.to_string().into(),
-                incarnation: 0,
-            };
-            let registration = Registration {
-                key: key.clone(),
-                renewal: now_ms,
-                is_working: true,
-                unheard: BTreeSet::new(),
-            };
-            database.insert(key, (registration, now_ms));
-            node.renew_at_ms = now_ms + 2_000;
-            return;
-        }
 
         let registration = node.membership.begin_renewal(now_ms);
         database.insert(registration.key.clone(), (registration, now_ms));
@@ -242,8 +223,8 @@ fn of_new_nodes_that_cannot_link_exactly_one_works() {
 #[test]
 fn the_first_node_works_although_its_configured_peers_do_not_exist() {
     let mut cluster = Simulation::default();
-    let node = cluster.start('a', 0);
-    node.membership.set_unresponsive_addresses(2);
+    cluster.start('a', 0);
+    cluster.node('a').membership.set_unresponsive_addresses(2);
     cluster.run(300);
     assert_eq!(cluster.owners_seen_by('a'), "a");
 }
@@ -447,22 +428,20 @@ fn a_paused_node_stops_no_node_when_it_resumes() {
 
 #[test]
 fn a_node_on_a_copy_of_the_database_never_links_to_the_original_cluster() {
-    for is_older_release in [false, true] {
-        let mut cluster = Simulation::default();
-        for name in "ab".chars() {
-            cluster.start(name, 0).is_older_release = is_older_release;
-        }
-        cluster.run(5_000);
-        cluster.databases[1] = cluster.databases[0].clone();
-        cluster.start('c', 1);
-
-        for _ in 0..150 {
-            cluster.run(STEP_MS);
-            assert_eq!(cluster.node('c').membership.peers().count(), 0);
-            assert_eq!(cluster.node('a').membership.peers().count(), 1);
-        }
-        assert_eq!(cluster.owners_seen_by('c'), "c");
+    let mut cluster = Simulation::default();
+    for name in "ab".chars() {
+        cluster.start(name, 0);
     }
+    cluster.run(5_000);
+    cluster.databases[1] = cluster.databases[0].clone();
+    cluster.start('c', 1);
+
+    for _ in 0..150 {
+        cluster.run(STEP_MS);
+        assert_eq!(cluster.node('c').membership.peers().count(), 0);
+        assert_eq!(cluster.node('a').membership.peers().count(), 1);
+    }
+    assert_eq!(cluster.owners_seen_by('c'), "c");
 }
 
 #[test]
@@ -497,39 +476,6 @@ fn a_failover_that_loses_renewals_or_whole_rows_changes_nothing() {
             }
         }
     }
-}
-
-#[test]
-fn a_new_node_works_beside_an_older_release_only_if_it_links() {
-    for can_link in [true, false] {
-        let mut cluster = Simulation::default();
-        for name in "ab".chars() {
-            cluster.start(name, 0).is_older_release = true;
-        }
-        cluster.run(3_000);
-        if !can_link {
-            cluster.cut("ab", "c");
-        }
-
-        cluster.start('c', 0);
-        cluster.run(4_000);
-        cluster.run_with_working(30_000, if can_link { "abc" } else { "ab" });
-    }
-}
-
-#[test]
-fn beside_an_older_release_one_upgraded_peer_shows_that_a_node_has_lost_the_database() {
-    let mut cluster = Simulation::default();
-    cluster.start('a', 0).is_older_release = true;
-    cluster.run(3_000);
-    cluster.start('b', 0);
-    cluster.start('c', 0);
-    cluster.run(10_000);
-    assert_eq!(cluster.working(), "abc");
-
-    cluster.connect("c", None);
-    cluster.run(12_000);
-    cluster.run_with_working(30_000, "ab");
 }
 
 #[test]

@@ -5,10 +5,6 @@
 //! has in the channel and whether it watches the channel. The entries themselves are replicated to
 //! each peer separately, with a second [`LocalEntries`] and [`PeerReplica`] for that pair of nodes.
 //!
-//! Nodes of older releases do not understand summaries. While such a node is up, a channel's new
-//! entries are sent to all nodes, whether or not those nodes watch the channel. An entry that was
-//! sent to all nodes stays on all nodes until the entry is removed.
-//!
 //! A *peer* is another node of the cluster. A node *watches* a channel if one of its clients needs
 //! the channel's member list.
 
@@ -21,8 +17,7 @@ use smol_str::SmolStr;
 use super::local_entries::LocalEntries;
 use super::replica::PeerReplica;
 use super::{
-    EntryChange, PresenceEntryId, PresenceMessage, PresenceState, ReplicationEffects,
-    ReplicationLimits, wire,
+    EntryChange, PresenceEntryId, PresenceMessage, ReplicationEffects, ReplicationLimits, wire,
 };
 use crate::agents::presence::{PresenceMeta, TrackId, track_id};
 use crate::base::json::Json;
@@ -76,8 +71,6 @@ struct ChannelPeer {
     sent: LocalEntries,
     received: PeerReplica,
     watched: BTreeSet<SmolStr>,
-    /// Whether the peer runs an older release that does not support summaries.
-    is_older_release: bool,
 }
 
 impl ChannelPeer {
@@ -101,8 +94,7 @@ impl ChannelPeer {
 
 #[derive(Debug)]
 pub(super) struct ChannelReplicator {
-    /// The local entries by topic, key and track id. Entries that are sent to all nodes are not
-    /// included.
+    /// The local entries by topic, key and track id.
     entries: BTreeMap<(SmolStr, SmolStr, TrackId), Arc<PresenceMeta>>,
     summaries: BTreeMap<SmolStr, ChannelSummary>,
     /// The channels whose summaries have changed since they were last recorded.
@@ -137,25 +129,14 @@ impl ChannelReplicator {
         self.summary_mut(topic).is_watching = is_watching;
     }
 
-    /// Adds or updates a local entry. `shared` contains the entries that are sent to all nodes.
-    /// Returns `false` if the entry is too large to replicate.
-    pub fn put(
-        &mut self,
-        id: PresenceEntryId,
-        meta: Arc<PresenceMeta>,
-        shared: &mut LocalEntries,
-    ) -> bool {
-        let is_shared = shared.state().get(&id).is_some()
-            || self.peers.values().any(|peer| peer.is_older_release);
-        self.remove(id.clone(), shared);
+    /// Adds or updates a local entry. Returns `false` if the entry is too large to replicate.
+    pub fn put(&mut self, id: PresenceEntryId, meta: Arc<PresenceMeta>) -> bool {
+        self.remove(&id);
         if !self.limits.allows_entry(&id, &meta) {
             return false;
         }
 
         self.summary_mut(&id.topic).count += 1;
-        if is_shared {
-            return shared.put(id, meta, &self.limits);
-        }
 
         for peer in self
             .peers
@@ -169,16 +150,15 @@ impl ChannelReplicator {
         true
     }
 
-    pub fn remove(&mut self, id: PresenceEntryId, shared: &mut LocalEntries) {
+    pub fn remove(&mut self, id: &PresenceEntryId) {
         let removed = self
             .entries
             .remove(&(id.topic.clone(), id.key.clone(), id.track));
-        if removed.is_some() || shared.state().get(&id).is_some() {
+        if removed.is_some() {
             self.summary_mut(&id.topic).count -= 1;
             for peer in self.peers.values_mut() {
                 peer.sent.remove(id.clone(), &self.limits);
             }
-            shared.remove(id, &self.limits);
         }
     }
 
@@ -238,7 +218,6 @@ impl ChannelReplicator {
                 sent,
                 received,
                 watched: BTreeSet::new(),
-                is_older_release: false,
             },
         );
     }
@@ -257,18 +236,6 @@ impl ChannelReplicator {
             self.first_version = self.first_version.max(peer.sent.version() + 1);
         }
         out.changes.extend(peer.received.into_removals());
-    }
-
-    /// Records that `node` runs an older release. While it is up, all entries are sent to all
-    /// nodes.
-    pub fn record_older_release(&mut self, node: &NodeKey, shared: &mut LocalEntries) {
-        let Some(older) = self.peers.get_mut(&node.name) else {
-            return;
-        };
-        older.is_older_release = true;
-        for ((topic, key, track), meta) in self.entries.clone() {
-            self.put(PresenceEntryId { key, track, topic }, meta, shared);
-        }
     }
 
     /// Applies a peer's updated summary of one channel. If the peer now watches the channel, this
@@ -307,13 +274,11 @@ impl ChannelReplicator {
         }
     }
 
-    /// Handles a peer's message about channel entries. `shared` contains the entries that the peer
-    /// sends to all nodes.
+    /// Handles a peer's message about channel entries.
     pub fn receive(
         &mut self,
         from: &NodeKey,
         message: PresenceMessage,
-        shared: &PresenceState,
         out: &mut ReplicationEffects,
     ) {
         let Some(peer) = self.peers.get_mut(&from.name) else {
@@ -333,15 +298,7 @@ impl ChannelReplicator {
         );
 
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
-        // The peer may start sending an entry to all nodes, and no longer just to those that watch
-        // the channel. The entry then moves from this replica to `shared`. Do not report that as a
-        // removal, because the member has not left the channel.
-        out.changes.extend(
-            inner
-                .changes
-                .into_iter()
-                .filter(|change| shared.get(&change.id).is_none()),
-        );
+        out.changes.extend(inner.changes);
         out.counts = inner.counts;
     }
 

@@ -184,7 +184,6 @@ impl LocalEntries {
         PresenceMessage::Digest {
             version: self.state.version(),
             hash: self.state.hash(),
-            knows_channels: true,
         }
     }
 

@@ -386,7 +386,6 @@ fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
         PresenceMessage::Digest {
             version: 9,
             hash: 9,
-            knows_channels: true,
         },
         PresenceMessage::RequestChanges { after: 0 },
     ] {

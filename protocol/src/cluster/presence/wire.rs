@@ -94,7 +94,7 @@ struct WireMeta<'a> {
     phx_ref: SmolStr,
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     phx_ref_prev: Option<SmolStr>,
-    #[serde(rename = "o", default)]
+    #[serde(rename = "o")]
     rank: u64,
     /// Omitted if it equals the content of the previous entry in the batch.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]

@@ -57,7 +57,7 @@ pub(super) enum FollowerPhase {
 /// The fields of [`StreamPeerMessage::Following`].
 struct Confirmation {
     epoch: u64,
-    era: Option<u64>,
+    era: u64,
     first_seq: u64,
     /// The chunk after which the owner starts to send.
     start: ChunkMark,
@@ -373,7 +373,7 @@ impl<R> StreamOwnership<R> {
             return self.retry_search_later(situation);
         }
         // The owner has not noticed a failover yet, and may offer chunks that the store has lost.
-        if confirmation.era.is_some_and(|era| era < situation.era) {
+        if confirmation.era < situation.era {
             return self.retry_search_later(situation);
         }
         if !situation.has_ended && !self.is_continued_by(confirmation, situation.era) {
@@ -415,9 +415,8 @@ impl<R> StreamOwnership<R> {
     /// lacks some of them if the store lost commits before that owner's claim.
     fn is_continued_by(&self, confirmation: &Confirmation, era: u64) -> bool {
         // An epoch identifies an owner only within one era, because a failover can lose a claim and
-        // issue its epoch again. An owner of an older release names no era.
-        let is_same_era = confirmation.era.is_none_or(|owner_era| owner_era == era);
-        if confirmation.epoch == self.epoch && is_same_era {
+        // issue its epoch again.
+        if confirmation.epoch == self.epoch && confirmation.era == era {
             return true;
         }
 

@@ -150,7 +150,7 @@ impl<R> StreamOwnership<R> {
             updated_at: situation.task_updated_at,
             from_checksum: log.checksum(from),
             last_checksum: log.checksum(last_seq),
-            era: Some(situation.era),
+            era: situation.era,
         };
         self.send(node.clone(), subscription.number, confirmation);
 

@@ -7,7 +7,11 @@ use crate::hosted::edge::ClientProfile;
 use crate::hosted::sizes::HostedSizeLimits;
 
 fn read(text: &str) -> Result<FromHost, String> {
-    super::parse(text, HostedSizeLimits::LEGACY)
+    let sizes = HostedSizeLimits {
+        message_bytes_max: 1024 * 1024,
+        database_bytes_max: 10 * 1024 * 1024,
+    };
+    super::parse(text, sizes)
 }
 
 #[test]

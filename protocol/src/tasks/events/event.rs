@@ -51,8 +51,7 @@ const DELIVERY_ID_HEADERS: [&str; 8] = [
     "twitch-eventsub-message-id",
 ];
 
-/// A callback's query string is stored among the callback's headers, under this name. The name must
-/// be a valid header name, because nodes of earlier releases treat the entry as an ordinary header.
+/// A callback's query string is stored among the callback's headers, under this name.
 pub(super) const QUERY_HEADER: &str = "muster-callback-query";
 
 /// The hash of an event's idempotency key.

@@ -150,16 +150,6 @@ impl WaitRequest {
             cleanup: None,
         }
     }
-
-    /// Returns whether the request needs a node whose release supports step records. Older nodes
-    /// would misinterpret the fields that are checked here.
-    #[must_use]
-    pub fn requires_step_record_support(&self) -> bool {
-        self.steps.is_some()
-            || self.needs_ms.is_some()
-            || self.until_any.is_some()
-            || !self.events.is_empty()
-    }
 }
 
 /// An internal notification to a task from a related task, the task's conversation or a rule.

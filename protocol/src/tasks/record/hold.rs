@@ -2,9 +2,9 @@
 //! (a task that runs after another task has ended) waits for that task's steps to stop, and a retry
 //! waits for the cleanups of the task that it retries.
 //!
-//! A held task is a delayed task. Whenever the delay ends, the store checks the reason for the hold,
-//! and the task either starts or is delayed again. No notification is involved, so none can be
-//! lost. A node of an older release sees only the delay, so it never leaves the task stuck.
+//! A held task is a delayed task. Whenever the delay ends, the store checks the reason for the
+//! hold, and the task either starts or is delayed again. No notification is involved, so none can
+//! be lost.
 
 use serde::{Deserialize, Serialize};
 

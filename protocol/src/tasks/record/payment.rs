@@ -40,11 +40,6 @@ pub struct Payment {
     /// rejects a second task with the same hash, so a repeated request never puts money in escrow
     /// twice. This field is written to the store, but is not loaded from it.
     pub request_hash: Option<RequestHash>,
-    /// Whether to leave the price out of the client's usage totals. This is set while the cluster
-    /// still has nodes of an older release. If such a node refunded the price, it would not
-    /// subtract the price from the totals, and the totals would stay too high. This field is
-    /// written to the store, but is not loaded from it.
-    pub is_unmetered: bool,
     /// Whether the task may also run without escrow. This is set for a new task that a never-funded
     /// client pays from its earnings, because another task may spend them first. This field is not
     /// stored.

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::amounts::{MeterAmounts, PAID_METER};
+use super::amounts::MeterAmounts;
 use super::budget::IfSpent;
 use super::payment::Payment;
 use super::queue_record::Priority;
@@ -147,13 +147,6 @@ impl TaskRequest {
             }
             Some(_) => {}
         }
-    }
-
-    #[must_use]
-    pub fn has_price_limit(&self) -> bool {
-        self.budget
-            .as_ref()
-            .is_some_and(|budget| budget.get(PAID_METER).is_some())
     }
 
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {

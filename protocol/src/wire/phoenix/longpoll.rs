@@ -98,8 +98,7 @@ impl LongpollToken {
     /// Returns the token to send with the response that has this number. The client presents the
     /// token in its next poll, which proves that the response has arrived.
     ///
-    /// The number is mixed into the secret instead of being appended. This keeps the token's format
-    /// unchanged, so nodes of every release can parse and forward the token.
+    /// The number is mixed into the secret, so all tokens have the same format.
     #[must_use]
     pub fn for_response(&self, number: u32) -> Self {
         let mut token = self.clone();

@@ -19,7 +19,6 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::parse_checked;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
 use muster_protocol::queues::testimony::HeldClaim;
 use muster_protocol::tasks::damage::must_end_task;
@@ -396,12 +395,7 @@ impl AgentChannel {
     ) -> Result<PushReply, Refusal> {
         let core = &push.socket.core;
         let (slots, filter) = ready.validate(&core.limits)?;
-        // The worker says that it can read step records, which are the stored results of finished
-        // steps. All nodes of the cluster must support that feature.
         let reads_records = filter.records.is_some();
-        if reads_records {
-            core.upgrades.require(Feature::StepRecords).await?;
-        }
         if let Some(process) = ready.process() {
             push.socket.set_worker_process(process);
         }

@@ -438,7 +438,7 @@ impl ClusterNodes {
     pub(crate) fn header(&self, to: Option<NodeKey>) -> NodeFrameHeader {
         let membership = self.membership.lock();
         let cannot_work = membership.standing() != Standing::Working;
-        let draining = membership.is_draining() || cannot_work;
+        let draining = membership.is_draining();
         drop(membership);
 
         NodeFrameHeader {

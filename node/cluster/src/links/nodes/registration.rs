@@ -17,8 +17,6 @@ use super::ClusterNodes;
 /// The shortest time between two renewals, however many unknown processes appear.
 const RENEWAL_PAUSE_MIN_MS: u64 = 100;
 /// How long a handshake waits for the registry to show that the other node uses the same database.
-/// For a node of an older release, this shows only with that node's next write, which normally
-/// takes up to two seconds.
 const LOOKUP_TIMEOUT_MS: u64 = 3_000;
 const LOOKUP_POLL: Duration = Duration::from_millis(10);
 

@@ -145,17 +145,20 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("growing"), 4).await;
 
-    // With an older node, every chunk gets a row.
-    let _nothing = server.query(
-        "growing",
-        "INSERT INTO writes (writer, number) VALUES (1, 1); ANALYZE",
-    );
+    let _nothing = server.query("growing", "ANALYZE");
+
+    // A large chunk gets a row of its own.
+    let large_chunk = |seq| Chunk {
+        body: Json::from_value(&"x".repeat(3_000)),
+        ..chunk(seq)
+    };
 
     for round in 0..30 {
         let seqs = 2 + round * 50..=1 + (round + 1) * 50;
-        let appends = streams
-            .iter()
-            .map(|(id, epoch)| append(&store, append_of(*id, *epoch, seqs.clone())));
+        let appends = streams.iter().map(|(id, epoch)| {
+            let chunks = seqs.clone().map(large_chunk).collect();
+            append(&store, conformance::append_of(*id, *epoch, chunks))
+        });
         assert!(join_all(appends).await.iter().all(Result::is_ok));
     }
 

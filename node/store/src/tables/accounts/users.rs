@@ -9,9 +9,7 @@ use muster_protocol::base::time::Timestamp;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::agents;
-use crate::tables::losses;
 use crate::tables::owners;
-use crate::tables::webhooks;
 
 const SELECT_USERS: &str = "SELECT id, name, created_at, suspended_at FROM users";
 
@@ -93,11 +91,6 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
             &values![agent, status.as_str()],
         )
         .await?;
-    }
-
-    if !webhooks::can_pause(sql).await? {
-        let of_user = "webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
-        losses::discard_deliveries(sql, of_user, &values![id]).await?;
     }
 
     let select_credentials = format!("SELECT id FROM {SUSPENDED_CREDENTIALS} WHERE owner = ?2");

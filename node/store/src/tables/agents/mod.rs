@@ -384,8 +384,9 @@ pub async fn is_former_public_key(
     .await
 }
 
-/// Sets an agent's status, and queues a webhook event about the change. A ban also expires the
-/// agent's sent messages that are still open, and records the agent's departure.
+/// Sets an agent's status, and queues a webhook event about the change. A ban also removes the
+/// agent's webhooks, expires the agent's sent messages that are still open, and records the agent's
+/// departure.
 pub async fn set_agent_status(
     sql: &Sql<'_>,
     id: AgentId,
@@ -397,9 +398,9 @@ pub async fn set_agent_status(
     sql.execute(update, &values![status.as_str(), now, id])
         .await?;
     let agent = agent(sql, id).await?;
-    webhooks::apply_agent_status(sql, &agent).await?;
 
     if status == AgentStatus::Banned {
+        webhooks::removal::remove_webhooks(sql, "agent = ?1", &values![id]).await?;
         let expire = "UPDATE messages SET status = 'expired', lost = 'expired', open = false, reason = 'its sender was banned'
             WHERE from_agent = ?1 AND open = true";
         sql.execute(expire, &values![id]).await?;

@@ -10,8 +10,7 @@
 //! the pending counts to the counts in the agent's row.
 //!
 //! Moving the pending counts into the agent's row is called a *flush*. A flush is due when the
-//! agent's reputation changes, because discovery sorts by reputation. It is also due while the
-//! cluster has nodes of an older release, because they read only the agent's row.
+//! agent's reputation changes, because discovery sorts by reputation.
 //!
 //! A transaction that ends tasks reads the counts without a lock. Unless a flush is due, it only
 //! increments the pending counts, with a statement that is sent together with its `COMMIT`. Several
@@ -23,18 +22,8 @@ use muster_protocol::agents::agent::reputation;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::tasks::lifecycle::history::{NewOutcomes, OutcomeCounts};
 
-use crate::postgres::clocks::any_node_before;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
-
-/// The first version of Muster's schema on PostgreSQL that has the table `pending_outcomes`.
-const PENDING_OUTCOMES_FORMAT: usize = 32;
-/// Limits how far the counts in an agent's row may fall behind. With the value 4, the pending
-/// counts are moved into that row once they exceed a quarter of the row's counts.
-///
-/// The agent's row must stay roughly up to date, because nodes of Muster's first release read only
-/// that row. Such nodes cannot be detected, so one might always be running.
-const FLUSHED_PER_PENDING_MIN: u64 = 4;
 
 /// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
 /// is the query's name for the table of agents.
@@ -60,7 +49,6 @@ struct AgentOutcomeCounts {
     /// The counts in `pending_outcomes`.
     pending: OutcomeCounts,
     version: i64,
-    has_older_nodes: bool,
 }
 
 fn read_counts(row: &mut Row<'_>) -> Result<AgentOutcomeCounts, SqlFailure> {
@@ -76,7 +64,6 @@ fn read_counts(row: &mut Row<'_>) -> Result<AgentOutcomeCounts, SqlFailure> {
             failed: row.take()?,
         },
         version: row.take()?,
-        has_older_nodes: row.take()?,
     })
 }
 
@@ -94,13 +81,7 @@ impl AgentOutcomeCounts {
         let flushed = self.flushed;
         let pending = sum(self.pending, added);
         let total = sum(flushed, pending);
-        let is_far_behind = (pending.completed + pending.failed) * FLUSHED_PER_PENDING_MIN
-            > flushed.completed + flushed.failed;
-
-        self.has_older_nodes
-            || is_far_behind
-            || reputation(total.completed, total.failed)
-                != reputation(flushed.completed, flushed.failed)
+        reputation(total.completed, total.failed) != reputation(flushed.completed, flushed.failed)
     }
 }
 
@@ -123,13 +104,11 @@ impl OutcomeSnapshot {
             return Ok(Self::default());
         }
 
-        let query = format!(
-            "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
-             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)",
-any_node_before(PENDING_OUTCOMES_FORMAT));
+        let query = "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version FROM agents a,
+            LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)";
 
         Ok(Self {
-            counts: sql.many(&query, &[Value::ids(agents)], read_counts).await?,
+            counts: sql.many(query, &[Value::ids(agents)], read_counts).await?,
             defers_flush: locks == LockPolicy::Skip,
         })
     }
@@ -144,8 +123,7 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
         let counts = self.counts.iter().find(|counts| counts.agent == agent)?;
         let added = outcomes.counts_for(counts.owner);
 
-        let may_defer_flush = self.defers_flush && !counts.has_older_nodes;
-        if counts.is_flush_due(added) && !may_defer_flush {
+        if counts.is_flush_due(added) && !self.defers_flush {
             return None;
         }
 
@@ -216,12 +194,8 @@ pub async fn record_outcomes(
         }
     };
 
-    let has_older_nodes = match sql.dialect() {
-        Dialect::Sqlite => "false".to_owned(),
-        Dialect::Postgres => any_node_before(PENDING_OUTCOMES_FORMAT),
-    };
     let lock = format!(
-        "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version, {has_older_nodes} FROM {tables}"
+        "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version FROM {tables}"
     );
     let mut agent_rows = Vec::new();
     let mut pending_rows = Vec::new();

@@ -236,8 +236,7 @@ async fn base_position(
     sql: &Sql<'_>,
     (counter_id, group): (LimitCounterId, Option<[u8; 16]>),
 ) -> Result<i64, SqlFailure> {
-    // A node of an older release leaves the position at 0, so that value is ignored.
-    let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1 AND position > 0), 0),
+    let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1), 0),
         coalesce((SELECT max(position) FROM wait_lanes WHERE allowance = ?1 AND party = ?2 AND party IS NOT NULL), 0))";
     sql.one(query, &values![counter_id, group], |row| row.take())
         .await

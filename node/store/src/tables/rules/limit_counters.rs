@@ -8,8 +8,6 @@
 //! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
 //! checked. The state that changes with every task is in `allowance_versions`. That table's key
 //! increases with each change, which keeps lookups fast (see [`crate::tables::agents::outcomes`]).
-//! Nodes of older releases, however, read the state from `allowances`. So the state is kept there
-//! as long as such nodes run, and for one more day.
 //!
 //! A batch (a queue transaction) first locks its tasks. It then locks the counters that it is known
 //! to need, in id order. If a task turns out to need another counter that is already locked, the
@@ -17,8 +15,6 @@
 //!
 //! When a worker takes a task, usage counters are read without a lock, so that the worker does not
 //! wait for usage reports.
-//!
-//! Older nodes use one lock for all counters. Newer nodes take that lock too, but in shared mode.
 
 use std::collections::{HashMap, HashSet};
 
@@ -32,19 +28,12 @@ use muster_protocol::rules::limit_counter::{
 
 use crate::damage::Damage;
 use crate::metrics;
-use crate::postgres::clocks::any_recent_writer_before;
 use crate::sql::locks::{LockableRows, SharedRows};
 use crate::sql::pages::id_list_table;
 use crate::sql::row::Cell;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 
-/// The first version of Muster's schema on PostgreSQL that has the table `allowance_versions`.
-const VERSIONS_TABLE_FORMAT: usize = 50;
-/// Nodes of older releases do not lock individual counters. Instead, they take one exclusive
-/// advisory lock, whose key is the word `rules` in ASCII. This expression takes the same lock in
-/// shared mode, which keeps those nodes away from the counters.
-const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
 const ROWS: LockableRows = LockableRows {
     table: "allowances",
     key: "id",
@@ -78,14 +67,13 @@ struct CounterStorage {
     /// The version of the counter's row in `allowance_versions`, if it has one.
     version: Option<i64>,
     due_at: Option<Timestamp>,
-    has_older_nodes: bool,
 }
 
 /// The limit counters that one transaction has locked or read.
 pub struct LimitCounterAccess {
     now: Timestamp,
     rules_version: i64,
-    has_global_locks: bool,
+    has_rules_lock: bool,
     locked: HashSet<LimitCounterId>,
     storage_by_id: HashMap<LimitCounterId, CounterStorage>,
 }
@@ -95,7 +83,7 @@ impl LimitCounterAccess {
         Self {
             now,
             rules_version,
-            has_global_locks: false,
+            has_rules_lock: false,
             locked: HashSet::new(),
             storage_by_id: HashMap::new(),
         }
@@ -105,14 +93,12 @@ impl LimitCounterAccess {
         !self.locked.is_empty()
     }
 
-    /// Takes two shared locks that are required before any counter is locked. The first blocks
-    /// nodes of older releases, which use one exclusive lock for all counters. The second prevents
-    /// the rules from changing.
-    async fn take_global_locks(&mut self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
-        if !self.has_global_locks {
-            self.has_global_locks = true;
-            sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[])
-                .await?;
+    /// Takes the shared lock that prevents the rules from changing. It is required before any
+    /// counter is locked.
+    async fn lock_rules(&mut self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
+        if !self.has_rules_lock {
+            self.has_rules_lock = true;
+            sql.lock(&format!("SELECT  {VERSION}"), &[]).await?;
         }
         Ok(())
     }
@@ -128,7 +114,7 @@ impl LimitCounterAccess {
             return Ok(());
         }
 
-        self.take_global_locks(sql).await?;
+        self.lock_rules(sql).await?;
         counters.sort_unstable();
 
         // PostgreSQL locks an existing row even though `WHERE false` prevents the update.
@@ -153,7 +139,7 @@ impl LimitCounterAccess {
         counters.retain(|(id, _)| !self.locked.contains(id));
         let mut locked_by_others = HashSet::new();
         if sql.dialect() == Dialect::Postgres && !counters.is_empty() {
-            self.take_global_locks(sql).await?;
+            self.lock_rules(sql).await?;
             locked_by_others = ROWS
                 .try_lock(sql, counters.iter().map(|(id, _)| *id).collect())
                 .await?;
@@ -205,47 +191,33 @@ impl LimitCounterAccess {
         changes: &[(LimitCounterId, Option<LimitCounterRow>)],
         writes: &mut CombinedWrites<'a>,
     ) {
-        let mut legacy_updates = Vec::new();
         let mut due_time_updates = Vec::new();
         let mut first_versions = Vec::new();
         let mut next_versions = Vec::new();
         let mut deleted_counters = Vec::new();
         let mut deleted_versions = Vec::new();
         for (id, row) in changes {
-            let CounterStorage {
-                version,
-                due_at,
-                has_older_nodes,
-            } = self.storage_by_id.get(id).copied().unwrap_or_default();
-            if row.is_none() || has_older_nodes {
-                deleted_versions.extend(version.map(|version| Vec::from(values![*id, version])));
-            }
-
+            let CounterStorage { version, due_at } =
+                self.storage_by_id.get(id).copied().unwrap_or_default();
             let Some(row) = row else {
+                deleted_versions.extend(version.map(|version| Vec::from(values![*id, version])));
                 deleted_counters.push(Vec::from(values![*id]));
                 continue;
             };
 
             let state = Json::from_value(&row.state);
             match version {
-                _ if has_older_nodes => {
-                    legacy_updates.push(Vec::from(values![*id, row.due_at, state]))
-                }
                 Some(version) => {
                     next_versions.push(Vec::from(values![*id, version, row.claims, state]))
                 }
                 None => first_versions.push(Vec::from(values![*id, row.owner, row.claims, state])),
             }
 
-            if !has_older_nodes && row.due_at != due_at {
+            if row.due_at != due_at {
                 due_time_updates.push(Vec::from(values![*id, row.due_at]));
             }
         }
 
-        writes.add(
-            "UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)",
-            legacy_updates,
-        );
         writes.add(
             "UPDATE allowances SET due_at = ?2 WHERE id IN (?1)",
             due_time_updates,
@@ -272,21 +244,17 @@ impl LimitCounterAccess {
 /// `rule_claims` every time would be slow during a long transaction such as a backup, because
 /// PostgreSQL then also visits deleted rows.
 fn counters_query(dialect: Dialect) -> String {
-    let (has_older_nodes, versions) = match dialect {
-        Dialect::Sqlite => (
-            "false".into(),
-            "allowance_versions v ON v.id = wanted.value",
-        ),
-        Dialect::Postgres => (
-            any_recent_writer_before(VERSIONS_TABLE_FORMAT),
-            "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true",
-        ),
+    let versions = match dialect {
+        Dialect::Sqlite => "allowance_versions v ON v.id = wanted.value",
+        Dialect::Postgres => {
+            "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true"
+        }
     };
 
     let has_wait_lanes = "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
     format!(
-        "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_older_nodes}, {has_wait_lanes},
-             CASE WHEN v.claims IS NULL OR a.due_at <= ?2 OR {has_older_nodes}
+        "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_wait_lanes},
+             CASE WHEN v.claims IS NULL OR a.due_at <= ?2
              THEN (SELECT count(*) FROM rule_claims WHERE allowance = wanted.value) ELSE v.claims END,
              a.owner, v.claims, coalesce(v.state, a.state)
          FROM {} LEFT JOIN allowances a ON a.id = wanted.value LEFT JOIN {versions}",
@@ -308,7 +276,6 @@ fn read_row(row: &mut Row<'_>) -> Result<LoadedCounterRow, SqlFailure> {
     let location = CounterStorage {
         version: row.take()?,
         due_at: row.take()?,
-        has_older_nodes: row.take()?,
     };
 
     let has_wait_lanes = row.take()?;

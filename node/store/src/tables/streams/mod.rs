@@ -24,9 +24,8 @@ use smol_str::SmolStr;
 use super::tasks::reads;
 use super::tasks::stream_output;
 use crate::append::AppendReply;
+use crate::logs::journals;
 use crate::logs::reading::{StreamSnapshot, read_chunks};
-use crate::logs::{SEGMENTS_FORMAT, journals};
-use crate::postgres::clocks::any_writer_before;
 use crate::sql::{Dialect, Sql, SqlFailure, transaction, values};
 use crate::sqlite::journal::{self, Memtable};
 use crate::{Backend, SqlStore};
@@ -92,22 +91,16 @@ pub async fn claim(
 
 /// Records the node to which the stream's producer (the worker that writes it) is connected, so
 /// that the stream can move to that node. Returns `false` if the epoch is outdated or the stream is
-/// closed. Also returns `false` while a node of an older release is running, because such a node
-/// would ignore this record.
+/// closed.
 async fn set_producer_node(
     sql: &Sql<'_>,
     task: TaskId,
     epoch: u64,
     node: &str,
 ) -> Result<bool, SqlFailure> {
-    let has_older_nodes = match sql.dialect() {
-        Dialect::Sqlite => "false".into(),
-        Dialect::Postgres => any_writer_before(SEGMENTS_FORMAT),
-    };
-    let update = format!(
-        "UPDATE streams SET producer_node = ?3 WHERE task = ?1 AND epoch = ?2 AND NOT closed AND NOT {has_older_nodes}"
-    );
-    Ok(sql.execute(&update, &values![task, epoch, node]).await? > 0)
+    let update =
+        "UPDATE streams SET producer_node = ?3 WHERE task = ?1 AND epoch = ?2 AND NOT closed";
+    Ok(sql.execute(update, &values![task, epoch, node]).await? > 0)
 }
 
 /// Stores the highest epoch that has been assigned. Only SQLite needs this, because PostgreSQL uses

@@ -120,7 +120,6 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
         hiring: cells.hiring.get()?,
         payment: Payment {
             request_hash: None,
-            is_unmetered: false,
             is_escrow_optional: false,
             hides_warning: false,
             price: cells.price.get()?,
@@ -159,7 +158,6 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
                 fee,
                 escrow,
                 request_hash: _,
-                is_unmetered: _,
                 is_escrow_optional: _,
                 hides_warning: _,
             },

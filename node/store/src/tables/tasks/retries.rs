@@ -161,8 +161,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailu
     )
     .await?;
 
-    // Record that the last task has been retried, so that lists of retryable tasks omit it. Nodes
-    // of older releases also use this table to find a task's retry.
+    // Record that the last task has been retried, so that lists of retryable tasks omit it.
     let mark_retried = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
     sql.execute(mark_retried, &values![last_task, new])
         .await

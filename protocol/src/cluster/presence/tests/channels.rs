@@ -115,36 +115,6 @@ fn only_watchers_get_entries_and_all_get_their_count() {
     assert_eq!(trio.push(), [0, 0]);
 }
 
-#[test]
-fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
-    let mut trio = Trio::new();
-    trio.nodes[1].watch(&ROOM, true);
-    trio.enter(1);
-    assert_eq!(trio.push(), [1, 0]);
-    trio.meet(0, 2, |node, from, out| {
-        node.receive(
-            from,
-            PresenceMessage::Digest {
-                version: 0,
-                hash: 0,
-                knows_channels: false,
-            },
-            out,
-        )
-    });
-
-    trio.enter(2);
-    assert_eq!((trio.push(), trio.leaves), ([2, 2], 0));
-    trio.meet(0, 2, PresenceReplicator::remove_peer);
-    trio.meet(0, 2, PresenceReplicator::add_peer);
-    trio.enter(3);
-    assert_eq!(trio.push(), [3, 2]);
-    assert_eq!(
-        trio.nodes[2].count(&ROOM, [1, 2].map(|n| track_id(1, n)).into_iter()),
-        3
-    );
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(39), ..ProptestConfig::default() })]
 

@@ -10,8 +10,6 @@ use std::panic::catch_unwind;
 use self::node::{Command, Event};
 use self::world::{Dice, World};
 use crate::base::json::Json;
-use crate::base::time::Timestamp;
-use crate::cluster::stream::StreamPeerMessage;
 use crate::streams::chunk::Chunk;
 
 const SEEDS: u64 = 400;
@@ -22,7 +20,6 @@ fn simulate(seed: u64) -> usize {
     let mut dice = Dice(seed);
     let node_count = 2 + dice.roll(3);
     let mut world = World::new(node_count);
-    world.omits_proofs = dice.roll(4) == 0;
 
     let mut producer = 0;
     for step in 0..STEPS {
@@ -221,44 +218,4 @@ fn a_failover_that_lost_nothing_changes_nothing() {
     assert_eq!(world.around.store.row.epoch, 1);
     assert!(world.nodes.iter().all(|node| node.reported_losses == 0));
     assert_matches_store(&world, reader);
-}
-
-#[test]
-fn a_confirmation_is_exchanged_with_a_release_that_has_no_checksums() {
-    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-    enum OlderMessage {
-        Following {
-            epoch: u64,
-            first_seq: u64,
-            from: u64,
-            last_seq: u64,
-            updated_at: Timestamp,
-        },
-    }
-
-    let updated_at = Timestamp::from_unix_ms(5);
-    let older = OlderMessage::Following {
-        epoch: 1,
-        first_seq: 2,
-        from: 3,
-        last_seq: 4,
-        updated_at,
-    };
-    let newer = |checksum, era| StreamPeerMessage::Following {
-        epoch: 1,
-        first_seq: 2,
-        from: 3,
-        last_seq: 4,
-        updated_at,
-        from_checksum: checksum,
-        last_checksum: checksum,
-        era,
-    };
-
-    let from_older = rmp_serde::to_vec_named(&older).unwrap();
-    let from_newer = rmp_serde::to_vec_named(&newer(Some(6), Some(7))).unwrap();
-    let decoded: StreamPeerMessage = rmp_serde::from_slice(&from_older).unwrap();
-    assert_eq!(decoded, newer(None, None));
-    let decoded: OlderMessage = rmp_serde::from_slice(&from_newer).unwrap();
-    assert_eq!(decoded, older);
 }

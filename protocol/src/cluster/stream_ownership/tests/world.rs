@@ -4,7 +4,6 @@ use smol_str::{SmolStr, format_smolstr};
 
 use super::node::{CallFate, Command, Event, Node, Packet, Surroundings};
 use crate::base::node_key::NodeKey;
-use crate::cluster::stream::StreamPeerMessage;
 use crate::cluster::{ClusterMember, ClusterMembers};
 
 /// SplitMix64.
@@ -23,8 +22,6 @@ impl Dice {
 pub struct World {
     pub nodes: Vec<Node>,
     pub around: Surroundings,
-    /// Whether owners never prove that they continue a follower's chunks, as in older releases.
-    pub omits_proofs: bool,
 }
 
 impl World {
@@ -38,7 +35,6 @@ impl World {
         let mut world = Self {
             nodes: (0..node_count).map(new_node).collect(),
             around: Surroundings::default(),
-            omits_proofs: false,
         };
         world.tell_all_members();
         world
@@ -111,13 +107,7 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, mut packet: Packet) {
-        if self.omits_proofs
-            && let StreamPeerMessage::Following { from_checksum, .. } = &mut packet.message
-        {
-            *from_checksum = None;
-        }
-
+    fn deliver(&mut self, packet: Packet) {
         let index_of = |key: &NodeKey| self.nodes.iter().position(|node| node.key == *key);
         match (index_of(&packet.from), index_of(&packet.to)) {
             (_, Some(index)) => self.run(index, Command::Receive(packet)),

@@ -21,8 +21,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use crate::sql::{CombinedWrites, values};
 use crate::tables::tasks::stopping;
 
-/// The value of `deal_waits.team` for a deal whose handler has failed. No team has this id, so an
-/// older node deletes the row, and the deal then stays open until it expires.
+/// The value of `deal_waits.team` for a deal whose handler has failed. No team has this id.
 pub const FAILED_HANDLER_TEAM: [u8; 16] = [0xff; 16];
 
 fn has_failed_to_answer_deal(task: &Task, now: Timestamp) -> bool {

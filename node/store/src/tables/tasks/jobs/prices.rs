@@ -53,9 +53,9 @@ pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<()
     }
     paid_budgets::update(sql, &created, &all_refunds).await?;
 
-    let metered = created.iter().filter(|task| {
-        task.payment.is_priced() && !task.is_refunded() && !task.payment.is_unmetered
-    });
+    let metered = created
+        .iter()
+        .filter(|task| task.payment.is_priced() && !task.is_refunded());
     let rows: Vec<_> = metered
         .map(|task| {
             Vec::from(values![

@@ -4,12 +4,10 @@
 //! `withheld_from` is set to the retry's id.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::cluster::feature::Feature;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::{self, EventSummary};
 
-use crate::postgres::clocks::any_node_without;
-use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// The tasks that are involved in adding a retry.
 pub(super) struct RetryTransfer {
@@ -32,7 +30,7 @@ impl RetryTransfer {
     }
 
     /// Moves the events to the new retry, and returns the number of the last event. Returns `None`
-    /// if there are no events, or if they had to be copied instead, as they are for a fork.
+    /// if there are no events, or if the new retry is a fork, which gets a copy of the events.
     pub async fn transfer_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, SqlFailure> {
         let query = "SELECT max(number) FROM task_events WHERE task = ?1";
         let Some(last_number) = sql
@@ -42,18 +40,7 @@ impl RetryTransfer {
             return Ok(None);
         };
 
-        // While a node of an older release is running, copy the events instead of moving them. An
-        // older node looks for a task's events only under that task, and does not know that events
-        // can be withheld.
-        let has_older_nodes = sql.dialect() == Dialect::Postgres
-            && sql
-                .exists(
-                    &format!("SELECT 1 WHERE {}", any_node_without(Feature::RetryChains)),
-                    &[],
-                )
-                .await?;
-
-        let can_move = !self.is_fork && !has_older_nodes;
+        let can_move = !self.is_fork;
         let transfer = if can_move {
             "UPDATE task_events SET task = ?2 WHERE task = ?1"
         } else {
@@ -64,11 +51,6 @@ impl RetryTransfer {
         sql.execute(transfer, &values![self.last_task(), self.new_retry])
             .await?;
         self.withhold_events(sql).await?;
-        if has_older_nodes {
-            let clear_withheld = "UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND withheld_from IS NOT NULL";
-            sql.execute(clear_withheld, &values![self.new_retry])
-                .await?;
-        }
         Ok(can_move.then_some(last_number))
     }
 

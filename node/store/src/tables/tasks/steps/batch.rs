@@ -136,10 +136,8 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
             }
         }
 
-        if batch.may_store_answers {
-            for (id, fingerprint) in job.take_excess_answer_fingerprints() {
-                answers.push(Vec::from(values![job.id, hash_of(&id), fingerprint]));
-            }
+        for (id, fingerprint) in job.take_excess_answer_fingerprints() {
+            answers.push(Vec::from(values![job.id, hash_of(&id), fingerprint]));
         }
     }
 
