@@ -22,26 +22,6 @@ onNodeWith({ finalCheck: assertSound })("paid work", SETTINGS, (world) => {
   }))
     test(name, async () => check(await Market.open([world.server], world.closers)));
 
-  test("a search goes by a price that an older release has changed", async () => {
-    const { server } = world;
-    const [changed, other] = [
-      await server.agent({ capabilities: ["etch"] }),
-      await server.agent({ capabilities: ["etch"] }),
-    ];
-    const setPrice = ({ key }, price) =>
-      server.ok("PUT", "/api/v1/agents/me", { key, body: { handlers: { etch: { price } } } });
-    await Promise.all([setPrice(changed, "9"), setPrice(other, "5")]);
-    await query(server, `UPDATE agents SET handlers = '{"etch":{"price":"2"}}' WHERE id = ${idIn(server, changed)}`);
-    const prices = async (filters) => {
-      const found = await server.ok("GET", `/api/v1/agents/discover?capability=etch&${filters}`, { key: other.key });
-      return found.map(({ price }) => price);
-    };
-    assert.deepEqual(
-      [await prices("sort_by=price"), await prices("max_price=3"), await prices("min_price=3")],
-      [["2", "5"], ["2"], ["5"]],
-    );
-  });
-
   test("stored handlers of an unknown form do not make an agent's work free", async () => {
     const { server } = world;
     const [buyer, seller] = [await server.agent(), await server.agent({ price: "0" })];

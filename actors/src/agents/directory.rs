@@ -25,9 +25,6 @@ use super::notifications::AgentNotifications;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 
-/// How many agents get their missing prices stored in one transaction.
-const PRICED_AGENTS_PER_WRITE: usize = 200;
-
 pub struct AgentDirectory {
     context: Arc<Context>,
     notifications: Arc<AgentNotifications>,
@@ -84,21 +81,6 @@ impl AgentDirectory {
             .store
             .find_agents(query, viewer, except, limit)
             .await
-    }
-
-    /// Stores the prices that an older release has left out of the search index. A search is correct
-    /// without them, but slower.
-    pub async fn store_missing_prices(&self) -> StoreResult<()> {
-        let store = &self.context.store;
-        let mut after = None;
-        loop {
-            after = store
-                .store_missing_prices(after, PRICED_AGENTS_PER_WRITE)
-                .await?;
-            if after.is_none() {
-                return Ok(());
-            }
-        }
     }
 
     pub async fn had_key(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {

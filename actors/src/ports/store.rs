@@ -491,13 +491,6 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Lists the active agents that have a capability and that everybody may see. If there are more
     /// than `limit`, those with the lowest reputations may be left out.
     async fn public_sellers(&self, capability: String, limit: usize) -> StoreResult<Vec<Seller>>;
-    /// Stores the prices by which searches rank, for up to `limit` agents after `after` whose prices
-    /// an older release has written. Returns the last of those agents, or `None` if there are none.
-    async fn store_missing_prices(
-        &self,
-        after: Option<AgentId>,
-        limit: usize,
-    ) -> StoreResult<Option<AgentId>>;
     /// Lists the capabilities of active public agents, each with its number of agents, most common
     /// first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;

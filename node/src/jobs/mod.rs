@@ -83,9 +83,6 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // crashed.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
-        // Adds the prices that an older release has written to the index by which agents are found.
-        job!("price index", EveryMs(60_000), |app| app.core.agents.store_missing_prices().await?)
-            .skipping(skips_unless_first_node),
         // Reports the open tasks whose agent has been absent for too long.
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
         // Stores which task notifications each agent and user has received, so that a client that

@@ -52,10 +52,9 @@ const TASK_JSON_COLUMNS: [JsonColumn; 20] = [
 ];
 
 /// The JSON columns that do not belong to a task, each with its table.
-const OTHER_JSON_COLUMNS: [(&str, &str); 16] = [
+const OTHER_JSON_COLUMNS: [(&str, &str); 15] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
-    ("allowances", "state"),
     ("allowance_versions", "state"),
     ("app_keys", "body"),
     ("apps", "body"),

@@ -173,6 +173,8 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     rewrite("schedule_holds", &rewrites::file_holds::OF_SCHEDULES),
     rewrite("task_holds", &rewrites::file_holds::OF_TASKS),
     stopping!("81_rewrite_marks"),
+    stopping!("82_single_layouts"),
+    rewrite("capability_index", &rewrites::capability_index::REWRITE),
     rewrite("cron_expressions", &rewrites::cron_expressions::REWRITE),
     rewrite("rule_time_zones", &rewrites::rule_time_zones::REWRITE),
 ];

@@ -133,3 +133,52 @@ fn hirings_of_before_have_the_state_of_their_task() {
         .unwrap();
     assert_eq!(status(), "cancelled", "whoever changes the task");
 }
+
+/// Migrates a store that had these rows before the migration `name`, and returns a query's results.
+fn texts_after_migration(name: &str, rows: &str, query: &str) -> Vec<String> {
+    let database = in_memory();
+    let sql = Sql::Sqlite(&database);
+    let all = store_steps(Dialect::Sqlite);
+    let position = all.iter().position(|step| step.migration.name == name);
+    ready(run(&sql, &all[..position.unwrap()])).unwrap();
+
+    database.lock().execute_batch(rows).unwrap();
+    ready(run(&sql, &all)).unwrap();
+    ready(sql.many(query, &[], |row| row.take())).unwrap()
+}
+
+#[test]
+fn a_limit_counter_keeps_its_newest_state_from_either_table() {
+    let rows = "INSERT INTO allowances (id, owner, state) VALUES (x'01', x'09', 'only'), (x'02', x'09', 'stale');
+        INSERT INTO allowance_versions (id, version, owner, claims, state) VALUES (x'02', 7, x'09', 3, 'newest')";
+    let query =
+        "SELECT state || ' ' || coalesce(claims, 'uncounted') FROM allowance_versions ORDER BY id";
+    assert_eq!(
+        texts_after_migration("82_single_layouts", rows, query),
+        ["only uncounted", "newest 3"]
+    );
+}
+
+#[test]
+fn every_capability_gets_its_folded_name_and_its_price() {
+    let rows = r#"WITH new (name, handlers, capabilities) AS (VALUES
+            ('damaged', '{', '["Draw"]'),
+            ('plain', NULL, '["Draw"]'),
+            ('priced', '{"ätzen": {"price": "2"}, "carve": {"metered": true}}', '["Ätzen", "Carve", "Draw"]'))
+        INSERT INTO agents (id, name, did, capabilities, handlers, pricing_model, base_price, protocol_versions,
+            metadata, status, reputation, created_at, updated_at)
+        SELECT randomblob(16), name, name, capabilities, handlers, 'fixed', 5, '[]', '{}', 'active', 0, 1, 1 FROM new;
+        INSERT INTO agent_capabilities (capability, agent) SELECT value, a.id FROM agents a, json_each(a.capabilities)"#;
+    let query = "SELECT name || ' ' || folded || ' ' || coalesce(price, 'unknown')
+        FROM agents JOIN agent_capabilities ON agent = id ORDER BY name, folded";
+    assert_eq!(
+        texts_after_migration("capability_index", rows, query),
+        [
+            "damaged draw unknown",
+            "plain draw 5",
+            "priced carve -1",
+            "priced draw 5",
+            "priced ätzen 2000000"
+        ]
+    );
+}

@@ -313,27 +313,6 @@ impl AccountStore for SqlStore {
         .await
     }
 
-    async fn store_missing_prices(
-        &self,
-        after: Option<AgentId>,
-        limit: usize,
-    ) -> StoreResult<Option<AgentId>> {
-        let ids = self
-            .read_list(transaction!(|sql| {
-                agents::search::agents_with_missing_prices(sql, after, limit).await
-            }))
-            .await?;
-        let Some(last_id) = ids.last().copied() else {
-            return Ok(None);
-        };
-
-        self.write(transaction!(
-            |sql| agents::search::store_prices(sql, &ids).await
-        ))
-        .await?;
-        Ok(Some(last_id))
-    }
-
     async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {
         self.read(transaction!(|sql| agents::served_capabilities(
             sql, &search

@@ -331,8 +331,7 @@ pub async fn capability_loads(
     sql: &Sql<'_>,
     limit: usize,
 ) -> Result<Vec<(String, BacklogCounts)>, SqlFailure> {
-    const OF_AGENTS: &str =
-        "SELECT coalesce(nullif(folded, ''), lower(capability)), 0::bigint, 0::bigint
+    const OF_AGENTS: &str = "SELECT folded, 0::bigint, 0::bigint
         FROM agent_capabilities JOIN agents ON agents.id = agent WHERE status = 'active'
         GROUP BY 1 ORDER BY count(owner) = 0, 1 LIMIT ?1";
     let from_tasks = format!(

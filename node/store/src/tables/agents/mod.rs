@@ -484,7 +484,7 @@ pub async fn served_capabilities(
 /// spellings of a capability count as one.
 pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u64)>, SqlFailure> {
     let list = "SELECT max(capability), count(DISTINCT agent) FROM agent_capabilities JOIN agents ON agents.id = agent
-        WHERE status = 'active' AND visible_to = 'everybody' GROUP BY coalesce(nullif(folded, ''), lower(capability))
+        WHERE status = 'active' AND visible_to = 'everybody' GROUP BY folded
         ORDER BY count(DISTINCT agent) DESC, max(capability) LIMIT ?1";
     sql.many(list, &values![limit], |row| Ok((row.take()?, row.take()?)))
         .await

@@ -45,8 +45,10 @@ pub const SHARED_ROWS: SharedRows = SharedRows {
     condition: "true",
 };
 
-/// An SQL expression for the newest state of the counter with the alias `a`.
-pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1), a.state)";
+/// An SQL expression for the newest state of the counter with the alias `a`. It is NULL if the
+/// counter has not been written yet.
+pub const STATE: &str =
+    "(SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1)";
 
 /// Parses a counter's state. A missing or corrupt state is replaced with an empty one, so counting
 /// starts again.
@@ -56,7 +58,7 @@ pub fn read_state(cell: Cell<'_>) -> LimitCounterState {
     }
 
     serde_json::from_slice(cell.bytes()).unwrap_or_else(|_| {
-        Damage::somewhere_in("allowances").report();
+        Damage::somewhere_in("allowance_versions").report();
         LimitCounterState::default()
     })
 }
@@ -118,13 +120,12 @@ impl LimitCounterAccess {
         counters.sort_unstable();
 
         // PostgreSQL locks an existing row even though `WHERE false` prevents the update.
-        let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
+        let lock = "INSERT INTO allowances (id, owner, due_at) VALUES (?1, ?2, ?3)
             ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
         let due_at = self.now.plus_ms(IDLE_RETENTION_MS);
-        let state = Json::from_value(&LimitCounterState::default());
         let rows: Vec<_> = counters
             .into_iter()
-            .map(|(id, owner)| Vec::from(values![id, owner, due_at, &state]))
+            .map(|(id, owner)| Vec::from(values![id, owner, due_at]))
             .collect();
         sql.defer_each(lock, &rows).await
     }
@@ -256,7 +257,7 @@ fn counters_query(dialect: Dialect) -> String {
         "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_wait_lanes},
              CASE WHEN v.claims IS NULL OR a.due_at <= ?2
              THEN (SELECT count(*) FROM rule_claims WHERE allowance = wanted.value) ELSE v.claims END,
-             a.owner, v.claims, coalesce(v.state, a.state)
+             a.owner, v.claims, v.state
          FROM {} LEFT JOIN allowances a ON a.id = wanted.value LEFT JOIN {versions}",
         id_list_table(dialect)
     )

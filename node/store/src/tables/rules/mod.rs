@@ -248,10 +248,9 @@ async fn save_rule_change(
     // make that counter due now. The special counter's id is the owner's id.
     let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
     if sql.execute(attach_lanes, &values![owner]).await? > 0 {
-        let state = Json::from_value(&LimitCounterState::default());
-        let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
+        let make_due = "INSERT INTO allowances (id, owner, due_at) VALUES (?1, ?1, ?2)
             ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
-        sql.defer(make_due, &values![owner, now, state]).await?;
+        sql.defer(make_due, &values![owner, now]).await?;
     }
 
     Ok(())

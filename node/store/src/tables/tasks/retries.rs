@@ -162,8 +162,8 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailu
     .await?;
 
     // Record that the last task has been retried, so that lists of retryable tasks omit it.
-    let mark_retried = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
-    sql.execute(mark_retried, &values![last_task, new])
+    let mark_retried = "INSERT INTO retried_tasks (task) VALUES (?1) ON CONFLICT (task) DO NOTHING";
+    sql.execute(mark_retried, &values![last_task])
         .await
         .map(drop)
 }
