@@ -117,6 +117,7 @@ test("the Python library gives the same lists", async () => {
 
 test("the Rust library gives the same lists", async (t) => {
   const url = await serve(t, (request, response) => {
+    if (request.url === "/api/v1/version") return response.end('{"data": {"version": "0.3.0"}}');
     const { turns } = ALL[/conversations\/(\d+)/.exec(request.url)[1]];
     response.writeHead(200, { "content-type": "application/json" }).end(JSON.stringify({ data: turns }));
   });

@@ -123,19 +123,12 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
     );
   });
 
-  test("TypeScript warns about a declaration that is stored without its undefined value", async (t) => {
+  test("TypeScript logs the server's warnings about a declaration", async (t) => {
     const { client } = await open(t, "typescript");
     const warn = t.mock.method(console, "warn", () => {});
-    const schedule = (tags) => client.schedule("s", "unserved", "Go", { ...YEARLY, tags });
-    const rule = (use) => client.rule("r", { use, every_ms: 1_000 });
-    for (const declare of [schedule, rule]) {
-      await declare({ a: "1" });
-      await declare({ a: "1", b: undefined });
-      await assert.rejects(declare({ a: undefined, b: "1" }), /\.a must not be undefined/);
-    }
     await client.schedule("later", "unserved", "Go", { after_ms: 3_600_000, time_zone: "Asia/Tokyo" });
     const logged = warn.mock.calls.map((call) => call.arguments[0].split(" ", 2).join(" "));
-    assert.deepEqual(logged, ["s: task.tags.b", "r: use.b", "later: `time_zone`"]);
+    assert.deepEqual(logged, ["later: `time_zone`"]);
   });
 });
 

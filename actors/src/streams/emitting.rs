@@ -207,16 +207,16 @@ impl StreamService {
         };
 
         // A `part` is typed output, such as a tool call or a file, as opposed to plain text.
-        if let Some(typed) = &chunk.part {
-            if PartKind::from_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
-                attach_output(
-                    &registry.context,
-                    principal.acting_agent()?,
-                    task,
-                    &typed.part,
-                )
-                .await?;
-            }
+        if let Some(typed) = &chunk.part
+            && PartKind::from_encoded(typed.part.as_bytes()) == Some(PartKind::File)
+        {
+            attach_output(
+                &registry.context,
+                principal.acting_agent()?,
+                task,
+                &typed.part,
+            )
+            .await?;
         }
 
         if let Some(writes) = chunk.steps() {

@@ -36,7 +36,6 @@ use muster_protocol::hosted::edge::ClientProfile;
 use muster_protocol::hosted::event::HostedCaller;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names::{self, InstanceKey};
-use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::wire::websocket::CloseCode;
 use percent_encoding::percent_decode_str;
 

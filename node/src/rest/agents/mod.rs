@@ -596,6 +596,7 @@ pub async fn update(
         None => None,
     };
 
+    let handler_changes = changes.handler_changes();
     let removed_capabilities = changes.remove_capabilities.as_deref().unwrap_or_default();
     let agent = app
         .core

@@ -297,7 +297,7 @@ impl Task {
 
         let mut earlier_task_ids: Vec<TaskId> = self.earlier_tasks().collect();
         let queue = queue.as_deref();
-        let first_task = queue.and_then(|queue| queue.first_task);
+        let first_task = self.first_task();
         if earlier_task_ids.last().copied() != first_task {
             earlier_task_ids.extend(first_task);
         }

@@ -9,10 +9,10 @@
 //! enforce foreign keys.
 
 pub mod answer_times;
+pub mod capability_index;
 pub mod cron_expressions;
 pub mod erasure_indexes;
 pub mod file_holds;
-pub mod capability_index;
 mod json_object;
 pub mod rule_time_zones;
 pub mod seller_errors;
