@@ -17,7 +17,7 @@ use smol_str::SmolStr;
 
 use crate::base::json::{Json, without_lone_surrogates};
 
-/// The prefix that the oldest clients use for state frames.
+/// The prefix that Cloudflare's oldest clients use for state frames.
 const LEGACY_STATE_PREFIX: &str = "cf_agent_state:";
 /// The default error for a rejected state update.
 pub const STATE_REJECTED: &str = "State update rejected";

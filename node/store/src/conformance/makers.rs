@@ -195,7 +195,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         of(1, Some(first.id)),
         of(2, Some(stolen.id)),
         of(3, Some(passing.id)),
-        // This webhook has no creating credential, like the webhooks that older releases stored.
+        // This webhook has no creating credential.
         of(4, None),
     ];
     for hook in [&kept, &gone, &old] {

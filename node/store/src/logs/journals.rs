@@ -49,8 +49,7 @@ pub struct AttachedStream {
 /// compressed with the stream's previous record as its dictionary. A stream can therefore be
 /// decoded without the records of other streams.
 ///
-/// The block contains the chunks, followed by a checksum. Older nodes neither write nor check the
-/// checksum.
+/// The block contains the chunks, followed by a checksum.
 #[derive(Default)]
 pub struct RecordCodec {
     dictionary: Vec<u8>,

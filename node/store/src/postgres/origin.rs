@@ -9,9 +9,9 @@
 //! | Failover, point-in-time recovery | stays | rises | stays |
 //! | `pg_upgrade` | stays | starts at 1 | changes |
 //!
-//! Older releases read and write the row too, so it must keep exactly four numbers. The remaining
-//! facts are in a [`Lineage`], which is stored with the record of the database's failovers. A
-//! *timeline* is PostgreSQL's number for one branch of the database's history.
+//! The row has four numbers. The remaining facts are in a [`Lineage`], which is stored with the
+//! record of the database's failovers. A *timeline* is PostgreSQL's number for one branch of the
+//! database's history.
 //!
 //! These facts can only suggest a restore, not prove it. The nodes that kept running can show that
 //! there was none, as [`super::history`] describes.
@@ -168,7 +168,7 @@ impl Origin {
             return Change::LooksRestored;
         }
 
-        // A node of an older release may have renewed the row already, but not the lineage.
+        // The row and the lineage are stored separately, so the row may be renewed already.
         let has_new_lineage = recorded.is_some_and(|recorded| {
             are_known_to_differ(recorded.timeline, current.timeline)
                 || are_known_to_differ(recorded.system_id, current.system_id)

@@ -1,6 +1,6 @@
 //! The queue record of a task, which contains the task's queue options and its history in the
-//! queue. The record is stored as one JSON column. The `#[serde(rename)]` attributes keep the names
-//! that earlier releases stored, which cannot change.
+//! queue. The record is stored as one JSON column. The `#[serde(rename)]` attributes give the names
+//! under which the fields are stored.
 //!
 //! * A *lane* is one queue. Its tasks need the same capability, and are open to the same workers.
 //! * A worker *claims* a task in order to run it.
@@ -186,7 +186,7 @@ pub struct QueueRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
     /// The task with which this chain of retries began. The lists of earlier tasks may have
-    /// forgotten that task. Earlier releases did not record this.
+    /// forgotten that task. Read it through [`super::Task::first_task`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_task: Option<TaskId>,
     /// Whether the task is waiting for the client's input.

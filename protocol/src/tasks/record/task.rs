@@ -511,6 +511,6 @@ impl Task {
     }
 }
 
-/// The placeholder provider of an unclaimed task. The agents table has a row with this id, so that
-/// nodes of older releases can read unclaimed tasks.
+/// The placeholder provider of an unclaimed task. The agents table has a row with this id, because
+/// every task refers to its provider.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);

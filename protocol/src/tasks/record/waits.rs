@@ -81,8 +81,8 @@ pub(crate) struct WaitForAny {
     pub wakes_on_steering: bool,
 }
 
-/// Everything that a task is waiting for. The `#[serde(rename)]` attributes keep the names that
-/// earlier releases stored, which cannot change.
+/// Everything that a task is waiting for. The `#[serde(rename)]` attributes give the names
+/// under which the fields are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskWaits {

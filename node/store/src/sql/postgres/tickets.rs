@@ -23,8 +23,8 @@ pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576):
 /// Returns the lowest writer id that a process with the given `format` can have.
 ///
 /// A writer id identifies a process. Its high bits hold the number of PostgreSQL migrations in the
-/// process's release, which is called the format. Older releases therefore have lower ids. Releases
-/// before format 38 left those bits zero.
+/// process's release, which is called the format. A migration can therefore reject the writes of
+/// all releases before it.
 #[must_use]
 pub const fn first_writer_id_of_format(format: usize) -> u64 {
     (format as u64) << 54
