@@ -261,7 +261,8 @@ test("a chat finds a wait for a budget that began before the page was loaded, an
   const client = {
     number: 1,
     open: async () => ({ events }),
-    json: async (path) => (path.includes("/turns") ? { data: [{ ...turn, is_waiting_for_budget: true }] } : [answer()]),
+    json: async (path) =>
+      path.includes("/turns") ? { data: [{ ...turn, is_waiting_for_budget: true }] } : { messages: [answer()] },
   };
 
   const catchUp = new CatchUp(client, "1/assistant/trip");
