@@ -55,6 +55,10 @@ async function failTasks() {
   ])
     await store.sql(`UPDATE tasks SET client = ${id(client)}, provider = ${id(worker)}, error = ${json(error)},
       client_owner = (SELECT owner FROM agents WHERE id = ${id(client)}), queue = ${queue} WHERE id = ${id(task)}`);
+
+  // This task is still open, and its last try has failed.
+  await store.sql(`UPDATE tasks SET queue = ${json(record)} WHERE id = ${id(files.turn)}`);
+  await store.sql(`UPDATE work SET state = ${json({ tries, last_error: WHOLE_ERROR })} WHERE id = ${id(files.turn)}`);
 }
 
 async function addWebhookRows() {
@@ -111,7 +115,9 @@ test("a seller's traceback moves out of the error that its buyer reads", async (
   assert.deepEqual(await column("error", failed.own), WHOLE_ERROR);
 
   assert.deepEqual((await column("queue", failed.sold)).private_error.error, WHOLE_ERROR);
-  for (const task of [failed.sold, failed.exhausted])
+  const jobState = JSON.parse(await store.sql(`SELECT state FROM work WHERE id = ${id(files.turn)}`));
+  assert.deepEqual(jobState.last_error, PUBLIC_ERROR);
+  for (const task of [failed.sold, failed.exhausted, files.turn])
     assert.equal((await column("queue", task)).private_error.seller.agent, failed.stranger.id);
 });
 

@@ -18,7 +18,9 @@ const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
 /** The version of release 0.2.0, on both databases. */
 const RELEASED_VERSION = 67;
 /** A write as a node of that release begins it. */
-const OLD_WRITE = `INSERT INTO writes (writer, number) SELECT ${RELEASED_VERSION}::bigint << 54, count(*) + 1 FROM writes`;
+const OLD_WRITE = `INSERT INTO writes (writer, number) SELECT ${RELEASED_VERSION}::bigint << 54, nextval('writers')`;
+const OLD_REGISTRATION = `INSERT INTO cluster_members (node, incarnation, renewal, is_working, unheard, at)
+  VALUES ('old', 1, 1, true, '', now())`;
 
 async function released(t) {
   const store = await ReleasedStore.of("339bff3");
@@ -106,11 +108,12 @@ if (ON_POSTGRES) {
     for (const name of ["serve", "migrate"])
       await assertRefused(store, [name], /older release is still active.*stop all nodes.*start the new nodes/);
     assert.deepEqual([await store.version(), await record()], [RELEASED_VERSION, recordBefore]);
-    await store.sql(OLD_WRITE);
+    await store.sql(`${OLD_WRITE}; ${OLD_REGISTRATION}`);
 
     node.kill();
     await store.migrate();
     await assert.rejects(store.sql(OLD_WRITE), /node_is_too_old/);
+    await assert.rejects(store.sql(OLD_REGISTRATION), /"format"/);
     assert.notEqual(await record(), recordBefore);
   });
 

@@ -3,7 +3,6 @@
 //! * [`settings`] defines the settings that select how the services behave.
 //! * [`quotas`] limits the bytes that each user stores.
 //! * `stranger_storage` limits the bytes that other owners make a user's handlers store.
-//! * [`upgrade_gate`] keeps new features off until every node supports them.
 //! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
 //! * [`history`] tells whether the database has failed over, and whether commits were lost.
 //! * `journal_clearing` removes erased content from the store's journals, the temporary rows that

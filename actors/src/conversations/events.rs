@@ -246,8 +246,7 @@ impl ConversationFollower {
                     version: self.version,
                     data: data.clone(),
                 });
-                // Also send an update event. Older browser clients ignore the reset event, but an
-                // update event makes them reload the conversation.
+                // Also send an update event, on which the React hooks reload the conversation.
                 self.missed.insert(self.version, MissedChange::Update(data));
                 return Ok(());
             }

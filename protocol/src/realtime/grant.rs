@@ -77,8 +77,8 @@ pub struct RealtimeTokenClaims {
     pub tags: Option<Json>,
 }
 
-/// Parses the `targets` claim. Any value other than a list of strings is ignored, because older
-/// tokens may use this name for something else and must keep working.
+/// Parses the `targets` claim. Any value other than a list of strings is ignored, because an app
+/// may use this name for a claim of its own.
 fn deserialize_targets<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {

@@ -33,8 +33,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// The stored state of a team. The `#[serde(rename)]` attributes keep the names that earlier
-/// releases stored.
+/// The stored state of a team. The `#[serde(rename)]` attributes give the stored names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Team {
     pub id: TeamId,

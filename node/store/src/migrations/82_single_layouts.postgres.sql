@@ -12,3 +12,10 @@ ALTER TABLE retried_tasks DROP COLUMN retry;
 
 DROP TRIGGER agents_forget_prices ON agents;
 DROP FUNCTION agents_forget_prices();
+
+ALTER TABLE clocks DROP COLUMN format;
+
+-- The newest version of the store that each node knows. It has no default, so that a node from before this column cannot
+-- register. Later migrations reject older nodes by its value.
+DELETE FROM cluster_members;
+ALTER TABLE cluster_members ADD COLUMN format bigint NOT NULL;

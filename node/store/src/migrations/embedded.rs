@@ -57,9 +57,9 @@ fn make_copy(folder: &Path) -> StoreResult<()> {
     );
     back_up(folder, &file, true).map_err(|error| {
         StoreError::Unavailable(format!(
-            "the store was not migrated, because it could not be copied first: {}. Free as much disk \
-             space as the store uses, and start again. Or save the store to another disk with `muster \
-             backup FILE`, and then run `muster migrate --no-copy`",
+            "the store was not migrated, because it could not be copied first: {}. If the disk is full, \
+             free more space than the store uses, and start again. Or copy the store's folder to another \
+             disk, and then run `muster migrate --no-copy`",
             error_message(error)
         ))
     })

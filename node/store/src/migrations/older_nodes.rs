@@ -54,13 +54,25 @@ impl OlderNodeWatch {
     }
 }
 
-/// Makes the database reject the writes of all nodes whose release lacks this version. Each write
-/// inserts a row into `writes`, whose writer id contains that release's version.
+/// Makes the database reject all nodes whose release lacks this version. They can then neither commit
+/// a transaction, which inserts its node's writer id into `writes`, nor register in the cluster.
 pub(super) async fn fence(sql: &Sql<'_>, version: usize) -> Result<(), SqlFailure> {
+    let first_writer = first_writer_id_of_format(version);
+    require(sql, "writes", &format!("writer >= {first_writer}")).await?;
+
+    // Nodes from before this column are kept out by the migration that adds it.
+    let columns = sql.columns("cluster_members").await?;
+    if columns.iter().any(|(name, _)| name == "format") {
+        require(sql, "cluster_members", &format!("format >= {version}")).await?;
+    }
+    Ok(())
+}
+
+/// Makes a table reject new rows that do not meet an SQL condition.
+async fn require(sql: &Sql<'_>, table: &str, condition: &str) -> Result<(), SqlFailure> {
     let statement = format!(
-        "ALTER TABLE writes DROP CONSTRAINT IF EXISTS node_is_too_old,
-            ADD CONSTRAINT node_is_too_old CHECK (writer >= {}) NOT VALID",
-        first_writer_id_of_format(version)
+        "ALTER TABLE {table} DROP CONSTRAINT IF EXISTS node_is_too_old,
+            ADD CONSTRAINT node_is_too_old CHECK ({condition}) NOT VALID"
     );
     sql.execute_batch(&statement).await
 }

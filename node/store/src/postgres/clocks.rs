@@ -1,15 +1,10 @@
 //! Measures the clock skew between nodes.
 //!
-//! Each node records its offset from the database's clock in the table `clocks`, together with the
-//! newest store *format* that it supports. A format is the number of PostgreSQL migrations that a
-//! release has. A migration reads it to find out whether an older node is running.
+//! Each node records its offset from the database's clock in the table `clocks`.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 
-use crate::migrations;
-use crate::sql::Dialect;
-use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
 
 pub(super) const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
@@ -44,13 +39,12 @@ pub async fn exchange_offsets(
 ) -> Result<ClockOffsets, SqlFailure> {
     let sql = format!(
         "WITH recorded AS (
-            INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
-            ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format
+            INSERT INTO clocks (node, ahead_ms, at) VALUES ($1, $2, clock_timestamp())
+            ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at
             RETURNING ahead_ms)
         SELECT ahead_ms FROM recorded UNION ALL SELECT ahead_ms FROM clocks WHERE node <> $1 AND {IS_ACTIVE}"
     );
-    let format = saturating_i64(migrations::newest_version(Dialect::Postgres));
-    let rows = connection.query(&sql, &[&node, &ahead_ms, &format]).await?;
+    let rows = connection.query(&sql, &[&node, &ahead_ms]).await?;
     let all_ahead_ms = rows
         .iter()
         .map(|row| row.try_get(0))

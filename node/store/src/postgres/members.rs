@@ -7,6 +7,8 @@ use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use tokio_postgres::Row;
 
 use super::clocks::IS_ACTIVE;
+use crate::migrations;
+use crate::sql::Dialect;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PostgresPool, SqlFailure};
 
@@ -15,11 +17,12 @@ const AGE_MS: &str = "(extract(epoch FROM clock_timestamp() - at) * 1000)::bigin
 /// Writes a node's row, and returns the recent rows of the registry. The result may lack the node's
 /// own row.
 pub async fn renew(pool: &PostgresPool, own: &Registration) -> StoreResult<Vec<RegistryRow>> {
+    let format = migrations::newest_version(Dialect::Postgres);
     // An attempt that timed out can still commit later, and must not replace a newer renewal.
     let statement = &format!(
         "WITH renewed AS (
-            INSERT INTO cluster_members (node, incarnation, renewal, is_working, unheard, at)
-            VALUES ($1, $2, $3, $4, $5, clock_timestamp())
+            INSERT INTO cluster_members (node, incarnation, renewal, is_working, unheard, format, at)
+            VALUES ($1, $2, $3, $4, $5, {format}, clock_timestamp())
             ON CONFLICT (node, incarnation) DO UPDATE
             SET renewal = excluded.renewal, is_working = excluded.is_working, unheard = excluded.unheard, at = excluded.at
             WHERE cluster_members.renewal < excluded.renewal)

@@ -2,8 +2,7 @@
 //! job's phase, its claim (one worker's exclusive right to run the job), its timeouts and its
 //! failed attempts.
 //!
-//! These types are stored as JSON. The `#[serde(rename)]` attributes keep the names that earlier
-//! releases stored, which cannot change.
+//! These types are stored as JSON. The `#[serde(rename)]` attributes give the stored names.
 //!
 //! A task's *provider* is the agent that runs it. A *turn* is a task that answers one chat message,
 //! and a *cleanup* is a task that runs after another task has ended. A *rule* is an owner's limit

@@ -7,8 +7,8 @@ use super::trigger::Stranger;
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::is_default;
 
-/// A task's relations to other tasks. The `#[serde(rename)]` attributes keep the names that earlier
-/// releases stored.
+/// A task's relations to other tasks. The `#[serde(rename)]` attributes give the stored
+/// names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskLinks {

@@ -14,7 +14,7 @@ pub const RESPONSES: Rewrite = Rewrite {
 };
 
 pub const DELIVERIES: Rewrite = Rewrite {
-    rows: "deliveries WHERE subject IS NULL",
+    rows: "deliveries",
     batch: |sql, after| Box::pin(index_deliveries(sql, after)),
 };
 
@@ -46,8 +46,9 @@ async fn index_responses(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
 }
 
 async fn index_deliveries(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
-    let ids = next_ids(sql, "deliveries", "subject IS NULL", after).await?;
-    let query = "SELECT id, webhook, data FROM deliveries WHERE id = ANY(?1)";
+    let ids = next_ids(sql, "deliveries", "true", after).await?;
+    // With `subject IS NULL`, SQLite would read all such rows by their index in each batch.
+    let query = "SELECT id, webhook, data FROM deliveries WHERE id = ANY(?1) AND coalesce(subject, id) = id";
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
         let webhook: [u8; 16] = row.take()?;

@@ -1,6 +1,9 @@
 //! Release 0.1.0 stored a seller's error whole, with the traceback that its buyer must not see. This
 //! leaves the public part in the task's error, and moves the whole error into the task's queue
 //! record. A task without such a record keeps only the public part.
+//!
+//! The last error of an open task is split too, because the task's error will quote it if the task
+//! runs out of tries or time.
 
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -14,24 +17,28 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 /// The provider of a task that no worker has.
 const NOBODY: AgentId = AgentId::from_bytes([0; 16]);
 
+const MAY_HAVE_ERROR: &str = "status IN ('failed', 'pending', 'in_progress')";
+
 pub const REWRITE: Rewrite = Rewrite {
-    rows: "tasks WHERE status = 'failed'",
+    rows: "tasks WHERE status IN ('failed', 'pending', 'in_progress')",
     batch: |sql, after| Box::pin(batch(sql, after)),
 };
 
-struct FailedTask {
+struct StoredTask {
     id: [u8; 16],
     client: AgentId,
     client_owner: Option<UserId>,
     provider: AgentId,
     error: Option<Json>,
     record: Option<JsonObject>,
+    /// The state of an open task's queue entry.
+    job_state: Option<JsonObject>,
 }
 
 #[derive(Serialize)]
-struct PrivateError<'a> {
+struct PrivateError {
     seller: Seller,
-    error: &'a Json,
+    error: Json,
 }
 
 #[derive(Serialize)]
@@ -40,21 +47,22 @@ struct Seller {
     owner: Option<UserId>,
 }
 
-fn read_task(row: &mut Row<'_>) -> Result<FailedTask, SqlFailure> {
-    Ok(FailedTask {
+fn read_task(row: &mut Row<'_>) -> Result<StoredTask, SqlFailure> {
+    Ok(StoredTask {
         id: row.take()?,
         client: row.take()?,
         client_owner: row.take()?,
         provider: row.take()?,
         error: serde_json::from_slice(row.cell()?.bytes()).ok(),
         record: JsonObject::parse(row.cell()?.bytes()),
+        job_state: JsonObject::parse(row.cell()?.bytes()),
     })
 }
 
 async fn batch(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
-    let ids = next_ids(sql, "tasks", "status = 'failed'", after).await?;
-    let query =
-        "SELECT id, client, client_owner, provider, error, queue FROM tasks WHERE id = ANY(?1)";
+    let ids = next_ids(sql, "tasks", MAY_HAVE_ERROR, after).await?;
+    let query = "SELECT t.id, t.client, t.client_owner, t.provider, t.error, t.queue, w.state
+        FROM tasks t LEFT JOIN work w ON w.id = t.id WHERE t.id = ANY(?1)";
     let parameters = [Value::Ids(ids.clone())];
     for task in sql.many(query, &parameters, read_task).await? {
         split_error(sql, task).await?;
@@ -62,31 +70,41 @@ async fn batch(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
     Ok(Batch::of_ids(&ids))
 }
 
-async fn split_error(sql: &Sql<'_>, task: FailedTask) -> Result<(), SqlFailure> {
-    let Some(error) = &task.error else {
+async fn split_error(sql: &Sql<'_>, task: StoredTask) -> Result<(), SqlFailure> {
+    let last_error = || task.job_state.as_ref()?.get("last_error");
+    let Some(error) = task.error.clone().or_else(last_error) else {
         return Ok(());
     };
-    let Some(public_error) = without_private_details(error) else {
+    let Some(public_error) = without_private_details(&error) else {
         return Ok(());
     };
-    let Some(seller) = find_seller(sql, &task, error).await? else {
+    let Some(seller) = find_seller(sql, &task, &error).await? else {
         return Ok(());
     };
 
-    let Some(mut record) = task.record else {
+    if task.error.is_some() {
         let update = "UPDATE tasks SET error = ?2 WHERE id = ?1";
-        return sql.defer(update, &values![task.id, public_error]).await;
-    };
-    record.set("private_error", &PrivateError { seller, error });
-    let update = "UPDATE tasks SET error = ?2, queue = ?3 WHERE id = ?1";
-    sql.defer(update, &values![task.id, public_error, record.to_json()])
-        .await
+        sql.defer(update, &values![task.id, public_error]).await?;
+    } else if let Some(mut state) = task.job_state {
+        state.set("last_error", &public_error);
+        let update = "UPDATE work SET state = ?2 WHERE id = ?1";
+        sql.defer(update, &values![task.id, state.to_json()])
+            .await?;
+    }
+
+    if let Some(mut record) = task.record {
+        record.set("private_error", &PrivateError { seller, error });
+        let update = "UPDATE tasks SET queue = ?2 WHERE id = ?1";
+        sql.defer(update, &values![task.id, record.to_json()])
+            .await?;
+    }
+    Ok(())
 }
 
 /// Returns the agent that has reported the error, unless it is on the client's side.
 async fn find_seller(
     sql: &Sql<'_>,
-    task: &FailedTask,
+    task: &StoredTask,
     error: &Json,
 ) -> Result<Option<Seller>, SqlFailure> {
     let Some(agent) = author_of(task, error).filter(|agent| *agent != task.client) else {
@@ -105,7 +123,7 @@ async fn find_seller(
 }
 
 /// Returns `None` if only the agents of the client's owner could claim the task.
-fn author_of(task: &FailedTask, error: &Json) -> Option<AgentId> {
+fn author_of(task: &StoredTask, error: &Json) -> Option<AgentId> {
     let provider = Some(task.provider).filter(|provider| *provider != NOBODY);
     let Some(record) = &task.record else {
         return provider;
@@ -115,29 +133,26 @@ fn author_of(task: &FailedTask, error: &Json) -> Option<AgentId> {
     if audience.is_some_and(|audience| audience.get::<Json>("owner").is_some()) {
         return None;
     }
+    if task.error.is_none() {
+        return last_failing_agent(task.job_state.as_ref()?);
+    }
+    // The error of a task that has run out of tries or time quotes the last reported error.
     if record.get("is_dead_letter") == Some(true) {
-        return last_failing_agent(error);
+        let details = JsonObject::parse(error.as_bytes())?.get("details")?;
+        return last_failing_agent(&details);
     }
     provider.or_else(|| record.get::<Vec<AgentId>>("workers")?.first().copied())
 }
 
-/// Returns the agent whose error is quoted in the error of a task that has run out of tries or time.
-fn last_failing_agent(error: &Json) -> Option<AgentId> {
-    #[derive(Deserialize)]
-    struct DeadLetter {
-        details: Details,
-    }
-    #[derive(Deserialize)]
-    struct Details {
-        tries: Vec<Try>,
-    }
+/// Returns the last agent in the list `tries` that has reported a failure.
+fn last_failing_agent(holder: &JsonObject) -> Option<AgentId> {
     #[derive(Deserialize)]
     struct Try {
         agent_id: AgentId,
         reason: String,
     }
 
-    let DeadLetter { details } = error.parse().ok()?;
-    let last_failure = details.tries.iter().rfind(|one| one.reason == "failed")?;
+    let tries: Vec<Try> = holder.get("tries")?;
+    let last_failure = tries.iter().rfind(|one| one.reason == "failed")?;
     Some(last_failure.agent_id)
 }
