@@ -53,7 +53,7 @@ def is_from_checkpoint(record: Record) -> bool:
 
 def is_ended_call(record: Record) -> bool:
     """Returns whether a call had ended in the checkpoint. Its record is still "waiting", but has an `order`."""
-    return record["kind"] == "call" and record["status"] == "waiting" and "order" in record
+    return record.get("kind") == "call" and record["status"] == "waiting" and "order" in record
 
 
 def records_with_checkpoint(stored: Sequence[Record], checkpoint: object, attempt: int, now: int) -> Records:
