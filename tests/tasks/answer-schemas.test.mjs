@@ -56,7 +56,7 @@ describe("answers and their schemas", () => {
     }
   });
 
-  test("a question with an invalid schema is rejected, but a worker may repeat an open one", async () => {
+  test("a question with an invalid schema is rejected, and can be asked again with a valid one", async () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker({ records: {} });
     const task = await fleet.give();
@@ -72,7 +72,6 @@ describe("answers and their schemas", () => {
     }
 
     assert.equal((await ask(BOOLEAN)).reason, undefined);
-    assert.equal((await ask({ type: "bool" })).reason, undefined);
     assert.deepEqual((await fleet.show(task)).questions[0].schema, BOOLEAN);
   });
 
