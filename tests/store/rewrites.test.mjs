@@ -31,7 +31,8 @@ async function mentionFiles() {
     await store.sql(`INSERT INTO task_events (task, number, name, at, body) VALUES (${id(task)}, 900, 'a', 1, ${body})`);
 
   [schedule] = await select("id", "schedules LIMIT 1");
-  const definition = json({ timing: { every_ms: 60_000 }, task: { input: { url: unheld.url } } });
+  const timing = { cron: { expression: "*/90 9 */2 * 1", time_zone: "UTC" } };
+  const definition = json({ timing, task: { input: { url: unheld.url } } });
   await store.sql(`UPDATE schedules SET definition = ${definition}`);
   await store.sql(`UPDATE schedules SET client = ${id(parties.client)} WHERE id = ${id(schedule)}`);
 }
@@ -94,6 +95,7 @@ before(async () => {
   await store.sql("DELETE FROM team_terms");
   await store.sql("UPDATE team_entries SET is_indexed = false");
   await store.sql("UPDATE server_parts SET answered_at = NULL");
+  await store.sql(`UPDATE rule_sets SET document = ${json({ daily: { every: "day", time_zone: "EST" } })}`);
   await store.migrate({ at: MIGRATED_AT });
 });
 after(() => store.remove());
@@ -142,4 +144,11 @@ test("every answer has a time, and no other part has one", async () => {
   const isAnswer = `part LIKE '{"type":"answer"%'`;
   assert.notEqual(await count(`server_parts WHERE ${isAnswer}`), 0);
   assert.equal(await count(`server_parts WHERE (${isAnswer}) = (answered_at IS NULL)`), 0);
+});
+
+test("schedules and rules get texts that mean today what the old ones meant", async () => {
+  const lacking = (table, column, text) => count(`${table} WHERE ${column} NOT LIKE '%${text}%'`);
+  assert.notEqual(await count("rule_sets"), 0);
+  assert.equal(await lacking("schedules", "definition", '"0 9 1-31/2 * 1"'), 0);
+  assert.equal(await lacking("rule_sets", "document", '"Etc/GMT+5"'), 0);
 });
