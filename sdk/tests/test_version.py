@@ -32,6 +32,7 @@ class Version(unittest.IsolatedAsyncioTestCase):
             await asyncio.sleep(0.01)
             status = remaining.pop(0) if request.url.path == "/api/v1/version" else 200
             bodies = {200: {"data": {}}, 400: rejection("library_too_old"), 503: rejection("starting")}
+            bodies[404] = rejection("route_not_found")
             return httpx.Response(status, json=bodies.get(status))
 
         patch = mock.patch.object(httpx.AsyncHTTPTransport, "handle_async_request", side_effect=respond)

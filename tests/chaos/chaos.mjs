@@ -18,7 +18,7 @@ const USAGE = `usage: scripts/chaos SCENARIO… [options]           scenarios by
   --network       auto (namespaces where they can be), or loopback
   --store         postgres, embedded (one node), or citus (at TEST_CITUS_URL, on loopback)
   --no-redis      without the way around a broken link; what is done to Redis is left out
-  --before BINARY nodes start as this one, of an older version; what is started again is ours (rolling: an upgrade)
+  --before BINARY nodes start as this one, of a release that can roll to ours; what is started again is ours
   --set NAME=VALUE  a setting of every node; may be given again
   --presence-ms N how long presence may be wrong with nothing broken (5000)
   --print         only prints the scenario

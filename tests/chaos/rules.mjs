@@ -1,5 +1,5 @@
 // `scripts/chaos rules`: workers and nodes are killed and paused, and PostgreSQL fails over, under tasks with rules.
-// With TEST_MUSTER_BEFORE, the binary of the last release, the nodes start as that and are upgraded one by one.
+// With TEST_MUSTER_BEFORE, the binary of a release that can roll to this one, the nodes start as that and are upgraded one by one.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";

@@ -132,10 +132,13 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
   });
 });
 
-test("a project's host skips a folder named .env, and reads Windows-1252", async (t) => {
+test("a project's host skips a folder named .env, and reads only UTF-8", async (t) => {
   const { home } = await Project.empty(t);
   t.mock.method(console, "log", () => {});
   await mkdir(home.file(".env"));
-  await writeFile(home.file(".env.local"), "PRICE=5 \x80\r\n", "latin1");
+  await writeFile(home.file(".env.local"), "PRICE=5 €\r\n");
   assert.deepEqual(readSecrets(home.folder), { PRICE: "5 €" });
+
+  await writeFile(home.file(".env.local"), "PRICE=5 \x80\r\n", "latin1");
+  assert.throws(() => readSecrets(home.folder), { code: "invalid_setting", message: /save it as UTF-8/ });
 });

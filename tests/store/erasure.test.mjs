@@ -13,7 +13,7 @@ import { assertSound, credit, money, openChannel } from "../harness/money.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { assertRefused, restAt } from "../harness/rest.mjs";
 import { PATIENCE_MS, until } from "../harness/server.mjs";
-import { dump, query } from "../harness/stored.mjs";
+import { dump } from "../harness/stored.mjs";
 
 describe("erasure", () => {
   const world = onQueues([WEBHOOKS_HERE]);

@@ -28,7 +28,9 @@ async function mentionFiles() {
   [other] = await select("id", `tasks WHERE status = 'pending' AND client <> ${id(parties.client)} LIMIT 1`);
   const body = store.bytes(json({ url: unheld.url, text: written.url }));
   for (const task of [turn, other])
-    await store.sql(`INSERT INTO task_events (task, number, name, at, body) VALUES (${id(task)}, 900, 'a', 1, ${body})`);
+    await store.sql(
+      `INSERT INTO task_events (task, number, name, at, body) VALUES (${id(task)}, 900, 'a', 1, ${body})`,
+    );
 
   [schedule] = await select("id", "schedules LIMIT 1");
   const timing = { cron: { expression: "*/90 9 */2 * 1", time_zone: "UTC" } };

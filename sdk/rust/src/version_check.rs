@@ -99,9 +99,11 @@ async fn ask(connector: Connector, request: Request<Bytes>) -> Outcome {
     let body = body.to_bytes();
 
     let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
+    // A 404 that is not Muster's may come from an ingress that has no node behind it yet.
+    let lacks_route = envelope["errors"][0]["details"]["reason"] == "route_not_found";
     match status {
         StatusCode::OK if envelope["data"]["version"].is_string() => Ok(()),
-        StatusCode::NOT_FOUND => Err(CheckFailure::NoRoute),
+        StatusCode::NOT_FOUND if lacks_route => Err(CheckFailure::NoRoute),
         _ => Err(CheckFailure::Rejected {
             status: status.as_u16(),
             body,

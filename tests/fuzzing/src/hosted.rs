@@ -8,6 +8,7 @@ use muster_protocol::hosted::names;
 use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::hosted::storage::InstanceStoreCommand;
 use muster_protocol::hosted::timer::HostedTimer;
+use muster_protocol::limits::Limits;
 use serde::de::IgnoredAny;
 
 /// What is read is passed on as JSON that says the same, and a timer that repeats moves on.
@@ -42,7 +43,7 @@ pub fn hosted(data: &[u8]) {
         Some(AgentClientFrame::Resume { .. }) | None => {}
     }
 
-    match frame::parse(text, HostedSizeLimits::LEGACY) {
+    match frame::parse(text, HostedSizeLimits::from_limits(&Limits::default())) {
         Ok(FromHost::Instance(_, InstanceFrame::State { value, .. })) => is_read_again(value),
         Ok(FromHost::Instance(
             _,

@@ -39,8 +39,19 @@ const IMAGE = file("image/png", PNG);
 const ended = (status, ...args) => ({ ...turn(...args), status });
 const HALF = "😀".repeat(16 * 1024);
 const [LONG, CUT] = [`${HALF}x${HALF}`, `${HALF} […] ${HALF}`];
+const PRICES = "Tea,5 £\n".repeat(200);
 
 export const EXAMPLES = [
+  {
+    title: "a tool's text file is read in the charset that the tool declares",
+    turns: [
+      turn("a", [
+        call("c"),
+        result("c", `data:text/csv; charset=Windows-1252;base64,${Buffer.from(PRICES, "latin1").toString("base64")}`),
+      ]),
+    ],
+    lists: { openai: [user("a"), calling("c"), tool("c", `[File (text/csv)]\n${PRICES}\n[End of file]`)] },
+  },
   {
     title: "the AI SDK gets an attachment's name",
     turns: [turn([{ ...IMAGE, name: "logo.png" }])],

@@ -38,6 +38,7 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 _TYPE_FIELDS = ("media_type", "mediaType", "mime_type", "mimeType")
 _CONTENT_FIELDS = ("data", "base64", "blob")
 # Matches base64 of at least 64 characters. A shorter string could just as well be a word or an id.
+_CHARSET = re.compile(r"""charset=["']?([\w-]+)""")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_=\r\n-]{64,}")
 
 # Anthropic allows 5 MiB of base64.
@@ -228,7 +229,11 @@ def _encoded_as_text(
 ) -> str | None:
     if not _BASE64.fullmatch(encoded):
         return None
-    file = File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type})
+    part: FilePart = {"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type}
+    # The server states no charset for a tool's output, so the tool's own declaration counts.
+    if declared := _CHARSET.search(media_type.lower()):
+        part["charset"] = declared[1]
+    file = File.of(part)
     text = file.as_text(decode=decode)
 
     is_left_out = text == file.note and file.is_meant_for_model

@@ -173,7 +173,11 @@ class Api:
         while True:
             try:
                 response = await http.get("/api/v1/version")
-                if response.status_code == 404:
+                # A 404 that is not Muster's may come from an ingress that has no node behind it yet.
+                if (
+                    response.status_code == 404
+                    and self.error_from_response(response).code == "route_not_found"
+                ):
                     raise InvalidRequest(
                         f"{self.url} is not a Muster server of version {VERSION} or newer: upgrade the server to "
                         f"{VERSION}, or correct MUSTER_URL.",

@@ -326,7 +326,14 @@ fn encoded_as_text(encoded: &str, media_type: &str) -> Option<Value> {
     if encoded.len() < BASE64_CHARS_MIN || !encoded.bytes().all(is_digit) {
         return None;
     }
-    let part = json!({ "url": format!("data:;base64,{encoded}"), "media_type": media_type });
+    // The server states no charset for a tool's output, so the tool's own declaration counts.
+    let lower_case_type = media_type.to_ascii_lowercase();
+    let charset = lower_case_type
+        .split(';')
+        .find_map(|parameter| parameter.trim().strip_prefix("charset="))
+        .map(|label| label.trim_matches(['"', '\'']));
+    let url = format!("data:;base64,{encoded}");
+    let part = json!({ "url": url, "media_type": media_type, "charset": charset });
     let file = HistoryFile::from_part(&part, false);
     let shown = file.to_text(usize::MAX);
     file.report_if_left_out(&shown);

@@ -207,7 +207,9 @@ function encodedAsText(
   const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
   if (!isBase64 || mediaType === undefined) return undefined;
 
-  const file = new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType });
+  // The server states no charset for a tool's output, so the tool's own declaration counts.
+  const charset = /charset=["']?([\w-]+)/.exec(mediaType.toLowerCase())?.[1];
+  const file = new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType, charset });
   const text = file.asText(format);
   if ((text === file.placeholder && file.isMeantForModel) || text.endsWith(CUT_FILE_NOTE)) onLeftOut?.();
   return text;

@@ -350,7 +350,8 @@ export class Api {
       await this.#exchange("/api/v1/version", { method: "GET", headers: VERSION_HEADER });
     } catch (error) {
       this.#versionCheck = undefined;
-      throw error instanceof NotFound ? versionUnknown(this.url) : error;
+      // A 404 that is not Muster's may come from an ingress that has no node behind it yet.
+      throw error instanceof NotFound && error.code === "route_not_found" ? versionUnknown(this.url) : error;
     }
   }
 
