@@ -8,4 +8,18 @@
 //   "`Task.pause`": ["the * library has no Task*pause* any more"],
 
 /** @type {Record<string, string[]>} */
-export const BREAKS = {};
+export const BREAKS = {
+  "`muster store finalize`": ["command store finalize is gone"],
+  "`drills.next_release`": ["setting drills.next_release is gone"],
+  "`upgrade_pending`": ["error upgrade_pending is gone"],
+  "`protocol_version_blocked`": ["error protocol_version_blocked is gone"],
+  "`deprecation`": ["POST /api/v1/messages* has no *deprecation* any more"],
+  "`Idempotency-Key`": [
+    "POST /api/v1/files takes no idempotency-key any more",
+    "POST /api/v1/files/{id}/url takes no idempotency-key any more",
+    "POST /api/v1/tasks/{id}/callbacks takes no idempotency-key any more",
+    "PUT /api/v1/tasks/{id}/state takes no idempotency-key any more",
+  ],
+  "`has_older_lists`": ["the Python library has no History.of(has_older_lists) any more"],
+  "`TaskLogger`": ["the Rust library has no worker::TaskLogger any more"],
+};
