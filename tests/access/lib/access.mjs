@@ -451,6 +451,7 @@ export const REQUESTS = {
   "GET /conversations/{name}/turns": onConversation(),
   "POST /conversations/{name}/turns": (cast) => ({ in: { name: randomUUID() }, body: turnOf(cast) }),
   "GET /errors.json": nothing,
+  "GET /version": nothing,
 
   "GET /hirings": listing("hiring"),
   "GET /hirings/{id}": onHiring(),

@@ -15,6 +15,6 @@ export const isVersionError = (error: unknown): error is MusterError =>
 export const versionUnknown = (url: string): MusterError =>
   new MusterError(
     `The server at ${url} does not report its version: upgrade the server to ${VERSION}, which is this library's ` +
-      "version, or check the URL.",
+      "version, or correct MUSTER_URL.",
     "server_too_old",
   );
