@@ -51,7 +51,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
 
-pub use self::migrations::embedded::SafetyCopy;
+pub use self::sqlite::upgrade::SafetyCopy;
 pub use self::tables::analytics::SqlAnalytics;
 
 /// The timeout of a health check. It is shorter than the timeout of an ordinary store call.

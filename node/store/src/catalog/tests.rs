@@ -35,6 +35,7 @@ fn known(others: &[&str]) -> BTreeSet<String> {
 /// Creates one in-memory database with the tables of both of the embedded store's files.
 fn embedded() -> SqliteConnection {
     let database = SqliteConnection::new(rusqlite::Connection::open_in_memory().unwrap());
+    crate::sqlite::configure(&database.lock()).unwrap();
     crate::migrations::migrate_sqlite(&database).unwrap();
     database
         .lock()

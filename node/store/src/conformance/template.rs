@@ -41,6 +41,7 @@ fn create(template: &Path) {
     let draft = tempfile::NamedTempFile::new_in(template.parent().unwrap()).unwrap();
     let connection = Connection::open(draft.path()).unwrap();
     vacuum::configure(&connection).unwrap();
+    crate::sqlite::configure(&connection).unwrap();
     migrations::migrate_sqlite(&SqliteConnection::new(connection)).unwrap();
     draft.persist(template).unwrap();
 }

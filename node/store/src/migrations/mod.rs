@@ -7,7 +7,6 @@
 //! SQLite and `bytea` in PostgreSQL, whose text type cannot contain U+0000. Ids are `BLOB` and
 //! `uuid`. Numbers and times are `INTEGER` and `bigint`.
 
-pub mod embedded;
 pub mod filter_indexes;
 mod list;
 pub mod node_roles;
@@ -104,6 +103,14 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
     }
 
     count
+}
+
+/// Returns whether a pending migration stops older nodes, and the store still admits them.
+pub async fn will_stop_older_nodes(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
+    let steps = store_steps(sql.dialect());
+    let current = stored_version(sql).await?;
+    let oldest = oldest_release::admit(sql, current, &steps).await?;
+    Ok(oldest_release::last_stopping_step(&steps, current, oldest).is_some())
 }
 
 /// Brings a store to the newest version.

@@ -1,6 +1,9 @@
-use super::embedded::without_table_checks;
+//! Tests the order of the migrations, and what they do to rows, on SQLite.
+
 use super::runner::run;
 use super::*;
+use crate::sqlite::configure;
+use crate::sqlite::upgrade::without_table_checks;
 
 /// Brings a database to the newest of all steps and one more.
 pub async fn migrate_beyond(sql: &Sql<'_>, next: &'static str) -> Result<(), SqlFailure> {
@@ -25,7 +28,9 @@ fn step_after(steps: &[Step], action: Action, stops_older_nodes: bool) -> Step {
 }
 
 fn in_memory() -> SqliteConnection {
-    SqliteConnection::new(Connection::open_in_memory().unwrap())
+    let connection = Connection::open_in_memory().unwrap();
+    configure(&connection).unwrap();
+    SqliteConnection::new(connection)
 }
 
 #[test]
@@ -79,8 +84,8 @@ fn what_was_released_has_the_versions_it_had() {
     released(Dialect::Postgres, 28, "work_groups_by_use");
     released(Dialect::Sqlite, 55, "CREATE TABLE cleanups");
     released(Dialect::Postgres, 54, "CREATE TABLE cleanups");
-    released(Dialect::Sqlite, 67, "app_losses");
-    released(Dialect::Postgres, 67, "app_losses");
+    released(Dialect::Sqlite, 67, "ALTER TABLE apps ADD COLUMN lost_at");
+    released(Dialect::Postgres, 67, "ALTER TABLE apps ADD COLUMN lost_at");
 }
 
 #[test]

@@ -10,6 +10,7 @@ pub mod inspect;
 pub mod journal;
 pub mod readers;
 pub mod streams;
+pub mod upgrade;
 pub mod vacuum;
 pub mod writer;
 
@@ -28,11 +29,11 @@ use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 
 use self::journal::{ChunkJournal, Memtable};
 use self::readers::ReaderPool;
+use self::upgrade::SafetyCopy;
 use self::writer::{QueuedWrite, SqliteWriter, WriteReplyCallback};
 use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
-use crate::migrations::embedded::{self, SafetyCopy};
 use crate::migrations::filter_indexes;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{
@@ -185,7 +186,7 @@ impl SqliteDatabase {
     /// were any pages to release. Also deletes the copy from before an upgrade once it has expired.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
         let folder = self.folder.clone();
-        tokio::task::spawn_blocking(move || embedded::delete_expired_copy(&folder))
+        tokio::task::spawn_blocking(move || upgrade::delete_expired_copy(&folder))
             .await
             .map_err(|_| StoreError::Unavailable("deleting a file crashed".into()))??;
 
@@ -244,7 +245,7 @@ fn connect_and_migrate(folder: &Path, safety_copy: SafetyCopy) -> StoreResult<Sq
     configure(&connection)?;
 
     let mut connection = SqliteConnection::new(connection);
-    embedded::migrate(&mut connection, folder, safety_copy)?;
+    upgrade::migrate(&mut connection, folder, safety_copy)?;
     Ok(connection)
 }
 
@@ -307,7 +308,7 @@ impl AnalyticsDatabase {
         configure(&connection)?;
 
         let mut connection = SqliteConnection::new(connection);
-        embedded::without_table_checks(&mut connection, migrations::migrate_analytics)?;
+        upgrade::without_table_checks(&mut connection, migrations::migrate_analytics)?;
         let readers = Arc::new(ReaderPool::open(&path, ANALYTICS_READERS)?);
         Ok(Self {
             writer: Arc::new(Mutex::new(Some(connection))),

@@ -412,6 +412,7 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
     #[derive(Serialize)]
     struct Content<'a> {
         r: &'a str,
+        o: u64,
         #[serde(skip_serializing_if = "Option::is_none")]
         c: Option<Fields<'a>>,
     }
@@ -437,7 +438,7 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         t,
         k,
         n,
-        m: Some(Content { r, c }),
+        m: Some(Content { r, o: 0, c }),
     };
 
     let long = "x".repeat(256);

@@ -9,6 +9,10 @@ use super::*;
 
 const ACCEPTED: (u16, &str) = (200, r#"{"data": {"version": "9.9.9"}}"#);
 const STARTING: (u16, &str) = (503, r#"{"errors": [{"code": "STARTING"}]}"#);
+const NO_ROUTE: (u16, &str) = (
+    404,
+    r#"{"errors": [{"details": {"reason": "route_not_found"}}]}"#,
+);
 const REJECTED: (u16, &str) = (400, r#"{"errors": [{"code": "LIBRARY_TOO_OLD"}]}"#);
 
 /// The head of each request that a server has received.
@@ -64,7 +68,7 @@ async fn concurrent_requests_share_a_check_and_only_a_success_is_remembered() {
 #[tokio::test]
 async fn a_mismatch_is_final_at_the_check_and_afterwards() {
     for (responses, expected) in [
-        (vec![(404, "")], SERVER_TOO_OLD),
+        (vec![NO_ROUTE], SERVER_TOO_OLD),
         (vec![REJECTED], LIBRARY_TOO_OLD),
         (vec![ACCEPTED, REJECTED], LIBRARY_TOO_OLD),
     ] {

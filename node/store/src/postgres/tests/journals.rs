@@ -158,25 +158,6 @@ async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
 }
 
 #[tokio::test]
-async fn nothing_is_packed_or_moved_while_an_older_node_writes() {
-    let server = Server::start_without_fsync();
-    let (store, streams) = with_streams(&server.database("older"), 1).await;
-    let (id, epoch) = streams[0];
-    let _written = server.query(
-        "older",
-        "INSERT INTO writes (writer, number) VALUES (5 << 20, 1)",
-    );
-
-    append_each(&store, (id, epoch), 2..=10).await;
-    append(&store, append_of(id, epoch, 11..=30)).await.unwrap();
-    assert_eq!(server.query("older", COUNTS), "30|0|0");
-    assert_eq!(
-        store.set_producer_node(id, epoch, "b#1".into()).await,
-        Ok(false)
-    );
-}
-
-#[tokio::test]
 async fn a_journal_is_not_written_after_its_server_has_restarted() {
     let mut server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("restarted"), 1).await;

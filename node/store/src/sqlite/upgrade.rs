@@ -10,11 +10,11 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
-use super::{migrate_sqlite, oldest_release, store_steps, stored_version};
+use super::backup::{back_up, error_message};
+use super::vacuum::{INCREMENTAL, truncate_log};
+use crate::migrations::{migrate_sqlite, will_stop_older_nodes};
 use crate::sql::sqlite::{SqliteConnection, sql_error};
-use crate::sql::{Dialect, Sql, SqlFailure, ready};
-use crate::sqlite::backup::{back_up, error_message};
-use crate::sqlite::vacuum::{INCREMENTAL, truncate_log};
+use crate::sql::{Sql, ready};
 
 const COPY_FILE: &str = "muster.db.before-upgrade";
 const COPY_LIFETIME: Duration = Duration::from_hours(7 * 24);
@@ -33,20 +33,14 @@ pub fn migrate(
     folder: &Path,
     safety_copy: SafetyCopy,
 ) -> StoreResult<()> {
-    if safety_copy == SafetyCopy::Make && ready(needs_copy(&Sql::Sqlite(database)))? {
+    // This is false once the migration has begun, so that the copy is never replaced by a
+    // half-migrated one after a crash.
+    let needs_copy = ready(will_stop_older_nodes(&Sql::Sqlite(database)))?;
+    if needs_copy && safety_copy == SafetyCopy::Make {
         make_copy(folder)?;
     }
     without_table_checks(database, migrate_sqlite)?;
     enable_incremental_vacuum(&database.lock(), folder)
-}
-
-/// Returns false once the migration has begun, so that the copy is never replaced by a half-migrated
-/// one after a crash.
-async fn needs_copy(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
-    let steps = store_steps(Dialect::Sqlite);
-    let current = stored_version(sql).await?;
-    let oldest = oldest_release::admit(sql, current, &steps).await?;
-    Ok(oldest_release::last_stopping_step(&steps, current, oldest).is_some())
 }
 
 fn make_copy(folder: &Path) -> StoreResult<()> {
