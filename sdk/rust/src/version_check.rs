@@ -44,7 +44,7 @@ type Outcome = Result<(), CheckFailure>;
 pub fn no_route_message(url: &str) -> String {
     format!(
         "{url} is older than this library, or is not a Muster server: upgrade the server to \
-         {VERSION}, or check the URL."
+         {VERSION}, or correct MUSTER_URL."
     )
 }
 

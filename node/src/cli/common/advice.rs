@@ -4,8 +4,9 @@ use muster_agents::http_client::{NOT_MUSTER, RequestError};
 
 pub fn advice_for_error(error: &RequestError) -> Option<&'static str> {
     Some(match error {
-        RequestError::Token | RequestError::DotSegment | RequestError::Incompatible { .. } => {
-            return None;
+        RequestError::Token | RequestError::DotSegment => return None,
+        RequestError::Incompatible { .. } => {
+            "Check that --url or MUSTER_URL is the address of the node that you mean, without a path."
         }
         RequestError::Address(_) => {
             "Set --url or MUSTER_URL to a URL such as http://127.0.0.1:4000. If the command \
