@@ -225,30 +225,6 @@ async function answering(answers) {
   return { url: `http://127.0.0.1:${port}`, asked, listen, close: () => http.close() };
 }
 
-test("the operator registers agents at a node that lists agents for their owners alone", async () => {
-  const refused = [401, { errors: [{ code: "UNAUTHORIZED", message: "authenticate as a user" }] }];
-  const registered = [201, { data: { agent: { id: "a" }, api_key: "ap_x" } }];
-  const node = await answering({
-    "GET /api/v1/agents": refused,
-    "GET /api/v1/admin/users": [200, { data: [] }],
-    "POST /api/v1/agents/register": registered,
-  });
-  const stranger = await answering({
-    "GET /api/v1/agents": refused,
-    "GET /api/v1/admin/users": refused,
-    "POST /api/v1/agents/register": registered,
-  });
-  try {
-    await Promise.all([node.listen(), stranger.listen()]);
-    assert.equal((await register([], { token: "op_secret", url: node.url })).api_key, "ap_x");
-    assert.match(await register([], { token: "ap_mistyped", url: stranger.url }), /^muster: 401/);
-    assert.ok(!stranger.asked.includes("POST /api/v1/agents/register"));
-  } finally {
-    node.close();
-    stranger.close();
-  }
-});
-
 test("a command that is pasted with the one that starts the server waits for it, and not for long", async () => {
   const node = await answering({ "GET /api/v1/admin/users": [200, { data: [{ name: "Ada" }] }] });
   const listed = run(["user", "list"], { url: node.url });

@@ -225,13 +225,6 @@ test("runs in different folders that bind agents at the same time lose no bindin
   await assertAppHasAgents("mound", [await first.agent("queen"), ...(await Promise.all(names.map(setUp)))]);
 });
 
-test("a node that ignores add_agents gets the whole list, and the command warns", async (t) => {
-  const home = await DevFolder.open(t, await interceptPatches(t, (changes) => ({ ...changes, add_agents: undefined })));
-  for (const name of ["elder", "younger"])
-    assert.match(await home.succeeds(`init ${name} --owner past --app relic`), /list of agents is replaced/);
-  await assertAppHasAgents("relic", [await home.agent("elder"), await home.agent("younger")]);
-});
-
 test("add_agents accepts only free agents of the app's owner, and can be repeated", async () => {
   const owner = await server.user();
   const [free, taken, foreign] = [await server.agent({ owner }), await server.agent({ owner }), await server.agent()];

@@ -11,7 +11,7 @@ export async function createStoreTemplate(file) {
   try {
     await server.kill();
     // Each node must generate its own signing key.
-    await query(server, "DELETE FROM meta");
+    await query(server, "DELETE FROM meta WHERE key <> 'oldest_release'");
     await query(server, `VACUUM INTO '${file.replaceAll("'", "''")}'`);
     await chmod(file, 0o600);
   } finally {

@@ -128,7 +128,7 @@ describe("spelling", () => {
     assert.match((await get("tasks?page=2")).error.message, /Its parameters are: .*cursor/);
     assert.equal((await get(`agents/${client.id}/credentials?limit=100`)).status, 200);
 
-    const body = { every_ms: 3_600_000, task: { capability: "none" } };
+    const body = { every_ms: 3_600_000, task: { capability: "none", provider_agent_id: provider.id } };
     await server.ok("PUT", "/api/v1/schedules/own", { key: client.key, body });
     const deleted = await server.request("DELETE", "/api/v1/schedules/own?user=bob", { key: client.key });
     assert.deepEqual([deleted.status, (await get("schedules/own")).status], [422, 200]);

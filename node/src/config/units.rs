@@ -5,7 +5,7 @@
 
 use muster_platform::error::ConfigError;
 use muster_protocol::base::duration;
-use toml::{Table, Value};
+use toml::Value;
 
 use super::{Config, value};
 
@@ -73,17 +73,26 @@ impl Config {
     /// # Errors
     /// Fails if TOML cannot express a value.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
-        let mut sections = Table::try_from(self)?;
-        for (section, settings) in &mut sections {
-            for (name, value) in settings.as_table_mut().into_iter().flatten() {
-                if let Value::Integer(ms) = *value
-                    && needs_unit(&format!("{section}.{name}"), ms)
-                {
-                    *value = Value::String(format!("{ms}ms"));
-                }
+        // The text is edited, because a `Table` would sort the settings by name.
+        let plain = toml::to_string_pretty(self)?;
+        let mut section = "";
+        let mut text = String::new();
+        for line in plain.lines() {
+            if let Some(header) = line.strip_prefix('[') {
+                section = header.trim_end_matches(']');
             }
+
+            if let Some((name, value)) = line.split_once(" = ")
+                && let Ok(ms) = value.parse()
+                && needs_unit(&format!("{section}.{name}"), ms)
+            {
+                text.push_str(&format!("{name} = \"{ms}ms\""));
+            } else {
+                text.push_str(line);
+            }
+            text.push('\n');
         }
-        toml::to_string_pretty(&sections)
+        Ok(text)
     }
 }
 
