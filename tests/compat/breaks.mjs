@@ -14,7 +14,7 @@ export const BREAKS = {
   "`upgrade_pending`": ["error upgrade_pending is gone"],
   "`protocol_version_blocked`": ["error protocol_version_blocked is gone"],
   "`deprecation`": ["POST /api/v1/messages* has no *deprecation* any more"],
-  "`Idempotency-Key`": [
+  "`idempotency-key`": [
     "POST /api/v1/files takes no idempotency-key any more",
     "POST /api/v1/files/{id}/url takes no idempotency-key any more",
     "POST /api/v1/tasks/{id}/callbacks takes no idempotency-key any more",
