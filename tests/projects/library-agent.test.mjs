@@ -121,7 +121,11 @@ describe("the library's Agent", () => {
   });
 
   test("classes that are public by default and options without effect are named", async () => {
-    for (const text of ["instances of Probe, Sleeper.", "hungScheduleTimeoutSeconds has no", "`jurisdiction` has no"])
+    for (const text of [
+      "instances of Probe, Scraper, Sleeper.",
+      "hungScheduleTimeoutSeconds has no",
+      "`jurisdiction` has no",
+    ])
       await world.logged(text);
   });
 

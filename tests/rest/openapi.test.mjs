@@ -459,7 +459,7 @@ describe("the OpenAPI document", () => {
     await v1("GET /webhooks/{id}", { ...as(agent), id });
     await v1("DELETE /webhooks/{id}", { ...as(agent), id });
     receiver.close();
-    for (const path of ["/live", "/startup", "/ready", "/healthz", "/readyz", "/metrics"])
+    for (const path of ["/live", "/startup", "/ready", "/healthz", "/readyz", "/metrics", "/api/v1/version"])
       await contract.call(`GET ${path}`);
     for (const path of ["openapi", "asyncapi", "errors"]) await contract.call(`GET /api/v1/${path}.json`);
     await v1("GET /admin/cluster", operator);

@@ -171,7 +171,7 @@ fn json_response(text: &Bytes) -> Response {
 /// The release of a node.
 #[derive(Serialize, ToSchema)]
 pub struct NodeVersion {
-    #[schema(example = "1.2.3")]
+    /// Such as `1.2.3`.
     version: &'static str,
 }
 
