@@ -28,6 +28,7 @@ pub struct ServerLimits {
     /// The maximum size of one message to a client. It is also the maximum size of an instance's
     /// state.
     pub message_bytes_max: usize,
+    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
     pub database_bytes_max: usize,
 }
 
