@@ -17,6 +17,9 @@ const WESTERN_DOMAIN: &[u8] = b"uk";
 /// How many non-ASCII bytes chardetng sees. With more, the pound signs of a long price list would
 /// add up to evidence for Shift JIS, and outweigh the hint.
 const GUESSED_BYTES_MAX: usize = 60;
+/// A damaged text counts as UTF-8 if it has more than this many valid non-ASCII characters for each
+/// invalid sequence.
+const VALID_PER_DAMAGED: usize = 2;
 
 fn charset_label(media_type: Option<&str>) -> Option<&str> {
     media_type?.split(';').skip(1).find_map(|parameter| {
@@ -53,6 +56,18 @@ fn is_valid(encoding: &'static Encoding, bytes: &[u8], is_complete: bool) -> boo
     result == DecoderResult::InputEmpty
 }
 
+/// Returns whether the bytes are UTF-8 with a few damaged characters. chardetng rules out an encoding
+/// at its first invalid byte, so it would garble all the other characters.
+fn is_damaged_utf8(bytes: &[u8]) -> bool {
+    let mut valid = 0;
+    let mut invalid = 0;
+    for chunk in bytes.utf8_chunks() {
+        valid += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
+        invalid += usize::from(!chunk.invalid().is_empty());
+    }
+    valid > invalid * VALID_PER_DAMAGED
+}
+
 fn sample_end(bytes: &[u8]) -> usize {
     Encoding::ascii_valid_up_to(bytes) + SAMPLE_BYTES
 }
@@ -64,8 +79,8 @@ pub fn is_decisive(beginning: &[u8]) -> bool {
 }
 
 /// Returns the encoding of the byte order mark, or else the declared encoding or UTF-8 if the text
-/// is valid in it, or else chardetng's guess. If `is_complete` is false, `bytes` is only the start
-/// of the text and may end in the middle of a character.
+/// is valid in it, or else chardetng's guess. UTF-8 may have a few damaged characters. If
+/// `is_complete` is false, `bytes` is only the start of the text and may end within a character.
 #[must_use]
 pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
@@ -77,6 +92,9 @@ pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'st
     let mut candidates = credible_encoding(media_type).into_iter().chain([UTF_8]);
     if let Some(encoding) = candidates.find(|&encoding| is_valid(encoding, sample, is_complete)) {
         return encoding;
+    }
+    if is_damaged_utf8(sample) {
+        return UTF_8;
     }
 
     guess(sample, is_complete)
@@ -131,6 +149,12 @@ mod tests {
         let media_type = Some("text/csv; charset=shift_jis");
         assert_eq!(detect(cut, media_type, false), SHIFT_JIS);
         assert_ne!(detect(cut, media_type, true), SHIFT_JIS);
+    }
+
+    #[test]
+    fn a_damaged_character_does_not_change_the_encoding_of_the_others() {
+        let damaged = [b"\xC3 ".as_slice(), "Größe in €".as_bytes()].concat();
+        assert_eq!(decode(&damaged, None), "\u{fffd} Größe in €");
     }
 
     #[test]
