@@ -7,6 +7,8 @@ import { scratch } from "./cli.mjs";
 import { freePort, until } from "./server.mjs";
 
 const NAME = "muster-files";
+/** SeaweedFS creates and removes folders with their objects, and can lose one meanwhile. This object pins the prefix's folder. */
+const PIN = "pin";
 const PORTS = ["master", "volume", "filer", "s3"].flatMap((part) => [`${part}.port`, `${part}.port.grpc`]);
 
 export class Bucket {
@@ -56,20 +58,30 @@ export class Bucket {
     this.settings = [`files.bucket=${NAME}`, `files.endpoint=${endpoint}`, "files.prefix=some prefix/"];
     // The filer shows the bucket as a folder, and needs no signature.
     this.url = `http://127.0.0.1:${ports["filer.port"]}/buckets/${NAME}`;
-    const isUp = async () =>
-      (await fetch(`${this.url}/other`, { method: "PUT", body: "x".repeat(2_000) })).ok && fetch(endpoint);
+    const isUp = async () => {
+      await fetch(`${this.url}/some prefix/${PIN}`, { method: "PUT", body: "x".repeat(2_000) });
+      return (await this.#list("")).includes(PIN) && fetch(endpoint);
+    };
     await until("SeaweedFS takes objects", () => isUp().catch(() => false), 120_000, 250);
   }
 
-  /** The names of Muster's objects, after their prefix. */
-  async objects(folder = "") {
+  /** The names in a folder below the prefix. */
+  async #list(folder) {
     const headers = { accept: "application/json" };
     const response = await fetch(`${this.url}/some prefix/${folder}?limit=100000`, { headers });
-    if (response.status === 404) return [];
-    const names = ((await response.json()).Entries ?? []).map(({ FullPath }) => FullPath.split("/").at(-1));
-    if (folder) return names.map((name) => folder + name);
-    const fileIds = names.filter((name) => name !== "muster-mark");
-    return (await Promise.all(fileIds.map((name) => this.objects(`${name}/`)))).flat();
+    // A file's folder goes with its last object.
+    if (folder && response.status === 404) return [];
+    if (!response.ok) throw new Error(`listing got ${response.status}:\n${this.logs.slice(-2_000)}`);
+    return ((await response.json()).Entries ?? []).map(({ FullPath }) => FullPath.split("/").at(-1));
+  }
+
+  /** The names of Muster's objects, after their prefix. */
+  async objects() {
+    const names = await this.#list("");
+    if (!names.includes(PIN)) throw new Error(`the listing is incomplete:\n${this.logs.slice(-2_000)}`);
+    const fileIds = names.filter((name) => name !== PIN && name !== "muster-mark");
+    const piecesOf = async (id) => (await this.#list(`${id}/`)).map((piece) => `${id}/${piece}`);
+    return (await Promise.all(fileIds.map(piecesOf))).flat();
   }
 
   async remove(object) {
