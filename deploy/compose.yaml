@@ -39,9 +39,6 @@ x-node-environment: &node-environment
   MUSTER_HTTP_ALLOW_PLAINTEXT: "true"
   MUSTER_HTTP_METRICS_LISTEN: 0.0.0.0:9090
   MUSTER_HTTP_TRUSTED_PROXIES: '["172.30.0.0/24"]'
-  # Registering an agent takes a user's token, and other owners must offer an agent's base_price in escrow.
-  MUSTER_ACCOUNTS_OPEN_REGISTRATION: "false"
-  MUSTER_TASKS_REQUIRE_BASE_PRICE: "true"
   # The load balancer asks each second, and believes the second no.
   MUSTER_DRAIN_UNREADY_MS: "4000"
   MUSTER_DRAIN_TIMEOUT_MS: "20000"

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { afterEach, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { sync } from "../harness/cluster.mjs";
+import { credit } from "../harness/money.mjs";
 import { sharedNode } from "../harness/node.mjs";
 import { collect, connect, join, phoenix, push, VERSIONS } from "../harness/phoenix.mjs";
 import { DISCOVERY, Roster } from "../harness/roster.mjs";
@@ -462,8 +463,11 @@ describe("agents:discovery", () => {
   /** Completes or fails so many tasks of an agent. A failed task without a price counts only for the agent's `owner`. */
   async function record(agent, completed, failed, owner) {
     const client = await server.agent({ owner });
+    const { base_price: price } = await server.ok("GET", "/api/v1/agents/me", { key: agent.key });
+    const body = { provider_agent_id: agent.id, capability: "code", price };
+    await credit(server, client, "1000");
     for (let n = 0; n < completed + failed; n++) {
-      const task = await server.task(client, agent);
+      const task = await server.ok("POST", "/api/v1/tasks", { key: client.key, body });
       if (n < completed)
         await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: agent.key, body: { output: n } });
       else await server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: agent.key, body: { reason: "no" } });

@@ -36,7 +36,7 @@ const list = ({ node, client }, query = "") =>
   node.request("GET", `/api/v1/conversations${query}`, { key: client.key });
 
 describe("conversations", () => {
-  const world = onQueues(["ledger.required=true"]);
+  const world = onQueues();
 
   test("the manual's REST worker answers three turns, each as one text part", async (t) => {
     const [fleet, home] = [await world.fleet(), await scratch()];
@@ -322,7 +322,7 @@ describe("conversations", () => {
       assertRefused(await chat.trySend("a", more), 422, "VALIDATION_ERROR", { field });
     }
     assertRefused(await new Chat(fleet, "a%20b").trySend("a"), 422, "VALIDATION_ERROR", { field: "name" });
-    assert.equal((await chat.trySend("a", { price: "1" })).error.code, "INSUFFICIENT_BALANCE");
+    assert.equal((await chat.trySend("a", { price: "1", audience: "anybody" })).error.code, "INSUFFICIENT_BALANCE");
     assert.deepEqual([(await list(fleet)).data, await fleet.ok(fleet.client, "GET")], [[], []]);
     await chat.send("a", { key: "k" });
     assert.equal((await chat.trySend("b", { key: "k" })).error.details.reason, "idempotency_mismatch");

@@ -103,18 +103,6 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.equal(task.chunks().length, count + 1);
   });
 
-  test("a strict agent runs an unpaid task only for its own owner", async (t) => {
-    const own = await World.ofTest(t);
-    await own.host("strict-provider.mjs");
-    const colleague = await customerOf(own);
-    const stranger = await customerOf({ ...own, owner: await own.server.user() });
-    const order = { provider_agent_id: own.agent.id, capability: "code", price: "1" };
-
-    const rejected = await stranger.outcome(await stranger.ask("POST", "/tasks", order), "failed");
-    await colleague.outcome(await colleague.ask("POST", "/tasks", order), "completed");
-    assert.deepEqual([rejected.error.details.warning, runsOf(rejected, [own.hosting])], ["price_unpaid", 0]);
-  });
-
   test("a strict agent does not repeat the steps of a reassigned task, unless the task is retried", async (t) => {
     const own = await World.ofTest(t);
     await own.host("strict-provider.mjs");
@@ -148,25 +136,23 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await becomes(() => task.stream.names().at(-1), "stream.error");
   });
 
-  test("a seller is warned when another owner reads the text of an uncaught exception", async () => {
+  test("another owner does not read the text of an uncaught exception", async () => {
     const { server, agent } = world;
     const buyer = await server.agent({ owner: await server.user() });
-    async function warningsOf({ id }) {
-      const read = () => server.ok("GET", `/api/v1/tasks/${id}`, { key: agent.key });
-      await becomes(async () => (await read()).status, "failed");
-      return ((await read()).warnings ?? []).map(({ code }) => code);
-    }
-
-    for (const how of ["fail", "failInStep"]) {
-      assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how })), ["error_text_shared"], how);
-    }
     const body = { capability: "code", audience: "anybody", tries_max: 1, input: { how: "fail" } };
-    const queued = await server.ok("POST", "/api/v1/tasks", { key: buyer.key, body });
-    await world.logged(`task ${queued.id}`);
-    assert.deepEqual(await warningsOf(queued), ["error_text_shared"]);
+    const tasks = [
+      await server.task(buyer, agent, { how: "fail" }),
+      await server.task(buyer, agent, { how: "failInStep" }),
+      await server.ok("POST", "/api/v1/tasks", { key: buyer.key, body }),
+    ];
 
-    assert.deepEqual(await warningsOf(await server.task(buyer, agent, { how: "refuse" })), []);
-    assert.deepEqual(await warningsOf(await customer.order({ how: "fail" })), []);
+    for (const { id } of tasks) {
+      const readAs = ({ key }) => server.ok("GET", `/api/v1/tasks/${id}`, { key });
+      await becomes(async () => (await readAs(buyer)).status, "failed");
+      const [own, foreign] = [await readAs(agent), await readAs(buyer)];
+      assert.equal(foreign.error.message, "The provider could not complete the task.");
+      assert.ok(!JSON.stringify(foreign).includes(own.error.message), own.error.message);
+    }
   });
 
   test("cancelling a task aborts its signal", async () => {

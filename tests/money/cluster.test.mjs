@@ -10,7 +10,7 @@ import { DEPARTURE_CASES } from "./lib/departure-cases.mjs";
 import { ESCROW_CASES } from "./lib/escrow-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
-import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
+import { PAID_WORK_CASES } from "./lib/paid-work-cases.mjs";
 import { PRICE_CASES } from "./lib/price-cases.mjs";
 import { REFUND_CASES } from "./lib/refund-cases.mjs";
 
@@ -138,7 +138,7 @@ describe("money on two nodes", () => {
 });
 
 describe("paid work on three nodes", () => {
-  const world = onCluster({ balancer: false, set: SETTINGS });
+  const world = onCluster({ balancer: false });
 
   for (const [name, check] of Object.entries({
     ...PAID_WORK_CASES,

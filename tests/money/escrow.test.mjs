@@ -1,10 +1,9 @@
-// Money in escrow always has a way out, and a price is paid or visibly unpaid. cluster.test.mjs runs the cases on several nodes.
+// Money in escrow always has a way out, and a price between owners is in escrow. cluster.test.mjs runs the cases on several nodes.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cookieOf, submit } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
-import { appFor, Chat } from "../harness/conversations.mjs";
 import { assertSound, money, strandEscrow } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
@@ -24,15 +23,6 @@ onNodeWith({ finalCheck: assertSound })("escrow", SETTINGS, (world) => {
 
   for (const [name, check] of Object.entries(ESCROW_CASES)) test(name, async () => check(await open()));
 
-  test("an end user does not see that a price is unpaid", async () => {
-    const { buyers } = await open();
-    const app = await appFor(buyers);
-    const turn = await new Chat(buyers).send("hello", { price: "1", external_client: "ada" });
-    const shown = await world.ok("POST", `/tasks/${turn.id}/cancel`, app.user("ada"), {});
-    assert.equal((await buyers.show(turn)).warnings[0].code, "price_unpaid");
-    assert.deepEqual([shown.id, shown.warnings], [turn.id, undefined]);
-  });
-
   test("the buyer is refunded if an older release has erased the seller during the review", async () => {
     const { server } = world;
     const market = await open();
@@ -47,6 +37,7 @@ onNodeWith({ finalCheck: assertSound })("escrow", SETTINGS, (world) => {
   test("stranded money raises an alert, and the operator releases it by command or in the console", async () => {
     const { server, operator } = world;
     const market = await open();
+    await market.ok(market.seller, "PUT /agents/me", { default_price: "0" });
     const [first, second] = [await order(market, { price: "4" }), await order(market, { price: "3" })];
     for (const task of [first, second]) await strandEscrow(server, task);
 
@@ -85,6 +76,7 @@ onNodeWith({ finalCheck: assertSound })("escrow", SETTINGS, (world) => {
   test("retention keeps a task until its review is over", async () => {
     const { server } = world;
     const market = await open();
+    await market.ok(market.seller, "PUT /agents/me", { default_price: "0" });
     const [paid, inReview] = [
       await order(market, { price: "1" }),
       await order(market, { price: "4", review_ms: DAY_MS }),

@@ -480,6 +480,36 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
     assertRefused(await world.ask("GET", `/tasks/${UNKNOWN_ID}/payments`, client), 404, "NOT_FOUND");
   });
 
+  test("a client that was never funded cannot hire another owner, nor offer less than its default price", async () => {
+    const { client, provider } = await world.company({ has: null });
+    const unfunded = await world.hire(client, provider);
+    assertRefused(unfunded, 422, "INSUFFICIENT_BALANCE");
+    assert.match(unfunded.error.message, /ledger\.required = false/);
+
+    await credit(world.server, client, "3");
+    assertRefused(await world.hire(client, provider, { price: "2" }), 422, "INVALID_AMOUNT", { field: "price" });
+    assert.equal((await world.hire(client, provider)).data.task.escrow, "held");
+  });
+});
+
+onLedgerNode("a marketplace that settles elsewhere", ["ledger.required=false"], (world) => {
+  test("simultaneous orders spend a client's earnings once, and the others run without escrow", async () => {
+    const { client, provider, stranger } = await world.company({ price: "6" });
+    const { task } = (await world.hire(client, provider)).data;
+    await world.ok("PUT", `/tasks/${task.id}/complete`, provider, {});
+
+    const order = { provider_agent_id: stranger.id, capability: "code", price: "2" };
+    const ways = [
+      () => world.ok("POST", "/tasks", provider, order),
+      async () => (await world.hire(provider, stranger, { price: "2" })).data.task,
+      (n) => world.ok("POST", `/conversations/c${n}/turns`, provider, { ...order, message: "hello" }),
+    ];
+    const orders = await Promise.all(range(1, 9).map((n) => ways[n % 3](n)));
+    const stored = await Promise.all(orders.map(({ id }) => world.ok("GET", `/tasks/${id}`, provider)));
+    assert.deepEqual(stored.map(({ escrow }) => escrow).sort(), [...Array(3).fill("held"), ...Array(6).fill("none")]);
+    assert.deepEqual(await money(world.server, provider), ["0", "6"]);
+  });
+
   test("a client that never had an account settles elsewhere; one that has, pays", async () => {
     const { client, provider } = await world.company({ has: null });
     const first = (await world.hire(client, provider)).data.task;
@@ -496,9 +526,7 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
       "nothing was held, nothing is paid",
     );
   });
-});
 
-onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
   test("others' payments and strangers' attempts open no account for an agent", async () => {
     const { server } = world;
     const { client, owner, provider, stranger } = await world.company({ price: "3" });
@@ -558,16 +586,6 @@ onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
     assert.equal((await world.hire(client, provider)).data.task.escrow, "held");
     assertRefused(await world.hire(client, provider), 422, "INSUFFICIENT_BALANCE");
     assert.deepEqual(await money(server, client), ["0", "3"]);
-  });
-});
-
-onLedgerNode("a ledger that everybody needs", ["ledger.required=true"], (world) => {
-  test("where the ledger is required, whoever has no account cannot hire for a price", async () => {
-    const { client, provider } = await world.company({ has: null });
-    assertRefused(await world.hire(client, provider), 422, "INSUFFICIENT_BALANCE");
-    assert.equal((await world.hire(client, provider, { price: "0" })).data.task.escrow, "none", "for nothing it can");
-    await credit(world.server, client, "3");
-    assert.equal((await world.hire(client, provider)).data.task.escrow, "held");
   });
 });
 

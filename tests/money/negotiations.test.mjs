@@ -69,7 +69,8 @@ const reasonOf = (answer) => {
   return answer.response.reason;
 };
 
-onNegotiationsNode("negotiations", [], (world) => {
+// Some of these agents negotiate about a task that they have submitted without a price.
+onNegotiationsNode("negotiations", ["ledger.required=false"], (world) => {
   test("its two agents join and are told all that a signer needs; for everybody else it does not exist", async () => {
     const owner = await world.server.user("Owner");
     const [client, provider] = await world.pair({ owner });
@@ -748,51 +749,24 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.equal(shown.public_keys[provider.id], signer.publicKey);
   });
 
-  test("replacing a key says so if it cannot list all negotiations that use the old key", async () => {
+  test("after a key is replaced, neither agent can go on with a negotiation that has begun", async () => {
     const [client, provider] = await world.pair();
+    const [first, second] = [await world.open(client, provider, "80"), await world.open(client, provider, "80")];
     const later = new Signer();
-    const signature = provider.signer.sign(
-      `muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`,
-    );
-    const change = { public_key: later.publicKey, signature };
-    async function replaceKey() {
-      const replaced = await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, change);
-      return [replaced.negotiations_with_old_key.length, replaced.old_key_lists_incomplete];
+    const signature = client.signer.sign(`muster-sig-v1\nagent.public_key\n${client.id}\n${later.raw.toString("hex")}`);
+    await world.ok("PUT", `/agents/${client.id}/public_key`, client, { public_key: later.publicKey, signature });
+
+    for (const [{ id }, move, who, body] of [
+      [first, "counter", client, offer(first.id, client, 2, "100")],
+      [second, "accept", provider, accept(second.id, provider, "80", ["80", null])],
+    ]) {
+      const answer = await world.ask("POST", `/negotiations/${id}/${move}`, who, body);
+      assert.match(answer.error.message, /replaced its signing key/);
+      assert.equal((await world.ok("GET", `/negotiations/${id}`, provider)).status, "rejected");
     }
 
-    const ids = [];
-    for (let count = 0; count < 101; count += 1) ids.push((await world.open(client, provider, "80")).id);
-    assert.deepEqual(await replaceKey(), [100, true]);
-    await world.ok("POST", `/negotiations/${ids[0]}/reject`, provider, {});
-    assert.deepEqual(await replaceKey(), [100, undefined]);
-  });
-
-  test("a key that an agent gets later does not count in a negotiation that has begun", async () => {
-    const [client, provider] = await world.pair();
-    const { id } = await world.open(client, provider, "80");
-    const later = new Signer();
-    const signature = provider.signer.sign(
-      `muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`,
-    );
-    const change = { public_key: later.publicKey, signature };
-    const replaced = await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, change);
-    assert.deepEqual(replaced.negotiations_with_old_key, [id]);
-    const renewed = { ...provider, signer: later };
-    assertRefused(
-      await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, renewed, 1, "100")),
-      422,
-      "VALIDATION_ERROR",
-      { reason: "invalid_signature" },
-    );
-    assert.equal(
-      (await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"))).round,
-      2,
-    );
-    const next = await world.open(client, provider, "80");
-    assert.equal(
-      (await world.ok("POST", `/negotiations/${next.id}/counter`, provider, offer(next.id, renewed, 1, "100"))).round,
-      2,
-    );
+    const { id } = await world.open({ ...client, signer: later }, provider, "80");
+    await world.ok("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "80", ["80", null]));
   });
 
   test("revoked keys, ended sessions and credentials that may not write move nothing", async () => {

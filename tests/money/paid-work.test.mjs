@@ -10,10 +10,10 @@ import { idIn, query } from "../harness/stored.mjs";
 import { DEPARTURE_CASES } from "./lib/departure-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
-import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
+import { PAID_WORK_CASES } from "./lib/paid-work-cases.mjs";
 import { PRICE_CASES } from "./lib/price-cases.mjs";
 
-onNodeWith({ finalCheck: assertSound })("paid work", SETTINGS, (world) => {
+onNodeWith({ finalCheck: assertSound })("paid work", [], (world) => {
   for (const [name, check] of Object.entries({
     ...PAID_WORK_CASES,
     ...HANDLER_CASES,
@@ -35,6 +35,7 @@ const STRICT = ["ledger.platform_fee_bps=2500", "limits.mailbox_messages_max=2",
 onNodeWith({ finalCheck: assertSound })("with a fee and a small mailbox", STRICT, (world) => {
   test("small charges do not avoid the fee", async () => {
     const market = await Market.open([world.server], world.closers);
+    await market.ok(market.seller, "PUT /agents/me", { handlers: { [market.sellers.capability]: { metered: true } } });
     const worker = await market.sellers.worker({ agent: market.seller });
     await market.buy(await market.plan(), null, { up_to: "1" });
     const claim = await worker.next();

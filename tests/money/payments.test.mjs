@@ -510,33 +510,24 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     assert.deepEqual(state(await pair.show()), ["open", 1, "10", "10"]);
   });
 
-  test("a key that was replaced since still signs in a channel that was opened with it, and the new one does not", async () => {
+  test("a replaced key signs nothing more, not even its pending transfer, and the new key takes over", async () => {
     const pair = await openChannel(world.server);
     const [one, other] = await pair.join(world.connections);
+    const stolen = await pair.transfer(pair.a, "9");
+    assert.equal((await one.ask("propose_transfer", stolen.propose)).refused, undefined);
+
     const fresh = new Signer();
-    const change = [
-      "muster-sig-v1",
-      "agent.public_key",
-      pair.a.id,
-      Buffer.from(fresh.publicKey, "base64").toString("hex"),
-    ].join("\n");
-    const replaced = await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, {
+    const change = `muster-sig-v1\nagent.public_key\n${pair.a.id}\n${fresh.raw.toString("hex")}`;
+    await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, {
       key: pair.a.key,
       body: { public_key: fresh.publicKey, signature: pair.a.signer.sign(change) },
     });
-    assert.deepEqual(replaced.channels_with_old_key, [pair.id]);
-    const unchanged = await world.server.ok("PUT", `/api/v1/agents/${pair.b.id}/public_key`, {
-      key: pair.b.key,
-      body: { public_key: pair.b.signer.publicKey },
-    });
-    assert.equal(unchanged.channels_with_old_key, undefined);
+    assert.equal((await other.ask("acknowledge_transfer", stolen.ack)).refused.reason, "invalid_nonce");
+    assert.equal((await other.ask("close", pair.closing("0", "20", 1))).refused.reason, "invalid_signature");
+    const { propose } = await pair.transfer(pair.a, "1");
+    assert.equal((await one.ask("propose_transfer", propose)).refused.reason, "invalid_signature");
 
-    const { propose, text } = await pair.transfer(pair.a, "1");
-    assert.equal(
-      (await one.ask("propose_transfer", { ...propose, signature: fresh.sign(statements.propose(text)) })).refused
-        .reason,
-      "invalid_signature",
-    );
+    pair.a.signer = fresh;
     assert.equal((await pair.pay([one, other], pair.a, "1")).balance_a, "9");
   });
 

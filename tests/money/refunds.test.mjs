@@ -138,49 +138,16 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     assert.deepEqual(await balances(market), ["99", "0", "1"]);
   });
 
-  test("a deletion that ends the right to dispute says so", async () => {
+  test("deleting a conversation says that it ends the right to dispute", async () => {
     const market = await open();
     await allowDisputes(market);
     const asBuyer = (route, body) => market.ok(market.planner, route, body);
-    const task = await delivered(market, { review_ms: REVIEW_MS });
-    assert.deepEqual((await asBuyer(`DELETE /tasks/${task.id}`)).waived_disputes, [task.id]);
-    const ofUser = await delivered(market, { review_ms: REVIEW_MS, external_client: "u42" });
-    assert.deepEqual((await asBuyer("DELETE /external-clients/u42")).waived_disputes, [ofUser.id]);
-
     const target = { provider_agent_id: market.seller.id, capability: market.sellers.capability };
     const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
     const turn = await market.complete(await asBuyer("POST /conversations/chat/turns", request));
     await asBuyer("DELETE /conversations/chat");
     const { warnings } = await asBuyer(`GET /tasks/${turn.id}`);
     assert.equal(warnings[0].code, "dispute_waived");
-
-    const usersTurn = await market.complete(
-      await asBuyer("POST /conversations/chat/turns?external_client=u7", request),
-    );
-    assert.deepEqual((await asBuyer("DELETE /external-clients/u7")).waived_disputes, [usersTurn.id]);
-  });
-
-  test("an erasure lists a task that it pays for, even if its first search has not found the task", async () => {
-    const market = await open();
-    await allowDisputes(market);
-    const asBuyer = (route, body) => market.ok(market.planner, route, body);
-    const target = { provider_agent_id: market.seller.id, capability: market.sellers.capability };
-    const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
-    const turn = await market.complete(await asBuyer("POST /conversations/chat/turns?external_client=u7", request));
-
-    // This hides the turn from the search, as if it had still been open.
-    await asBuyer("DELETE /conversations/chat?external_client=u7");
-    assert.deepEqual((await asBuyer("DELETE /external-clients/u7")).waived_disputes, [turn.id]);
-  });
-
-  test("an erasure says when a list may be incomplete", async () => {
-    const market = await open();
-    await allowDisputes(market);
-    for (let count = 0; count < 21; count += 1) {
-      await delivered(market, { review_ms: REVIEW_MS, external_client: "u42", price: "1" });
-    }
-    const erased = await market.ok(market.planner, "DELETE /external-clients/u42");
-    assert.deepEqual([erased.waived_disputes.length, erased.lists_truncated], [20, true]);
   });
 
   test("a refund or dispute that cannot be made says why", async () => {
@@ -197,6 +164,7 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     // A misspelt amount must not turn into a refund of everything.
     assert.equal((await refund(market, paid, { ammount: "1", key: "k" })).status, 422);
 
+    await market.ok(market.seller, "PUT /agents/me", { default_price: "0" });
     const cancelled = await market.cancel(await order(market));
     for (const task of [await order(market), cancelled, await delivered(market, { price: undefined })])
       assertRefused(await refund(market, task, {}), 409, "NOT_REFUNDABLE");
@@ -220,6 +188,7 @@ onSoundNode("refunds with a platform fee", ["ledger.platform_fee_bps=1000", "dri
 
   test("the charges of a cancelled task come back with their fee, and leave the seller's revenue", async () => {
     const market = await open();
+    await market.ok(market.seller, "PUT /agents/me", { handlers: { [market.sellers.capability]: { metered: true } } });
     const task = await order(market, { price: undefined, up_to: "10" });
     const { attempt } = await market.ok(market.seller, `POST /tasks/${task.id}/claim`);
     await market.ok(market.seller, `POST /tasks/${task.id}/renew`, { attempt, charged: "6" });

@@ -179,15 +179,15 @@ describe("failed tasks", () => {
   });
 });
 
-describe("with tasks.require_base_price", () => {
-  const world = onQueues(["tasks.require_base_price=true"]);
+describe("a worker's default price", () => {
+  const world = onQueues();
 
   test("a worker gets another owner's task only for its base price in escrow, and its own owner's for nothing", async () => {
     const fleet = await world.fleet();
     const [agent, stranger] = [await fleet.agent({ price: "5" }), await world.server.agent()];
     const offer = (more) => fleet.ask(stranger, "POST", { capability: fleet.capability, ...more });
     const claimed = async () => (await fleet.ok(agent, "POST /claim", { max: 9 })).map(({ task }) => task.id);
-    await offer({ audience: "anybody", price: "5" });
+    assert.equal((await offer({ audience: "anybody", price: "5" })).error.code, "INSUFFICIENT_BALANCE");
     await credit(world.server, stranger, "100");
     for (const price of [undefined, "4"]) {
       assert.equal((await offer({ provider_agent_id: agent.id, price })).error.field, "price");

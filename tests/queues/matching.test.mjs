@@ -5,6 +5,7 @@ import { describe, test } from "node:test";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { IS_EXACT } from "../harness/exact-times.mjs";
+import { credit } from "../harness/money.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
@@ -108,6 +109,8 @@ describe("who gets which task", () => {
       await fleet.agent({ owner: null }),
       await fleet.agent({ owner: null, more: { takes_work_from: "owner" } }),
     ];
+    await credit(world.server, fleet.client, "2000");
+    await credit(world.server, agent, "5");
     const unfit = [{ price: "1" }, { min_reputation: 4.9 }, { agents: [shy.id] }];
     await inBatches(300, (n) => fleet.give({ audience: "anybody", price: "5", ...unfit[n % 3] }));
     await fleet.ok(agent, "POST", { capability: fleet.capability, audience: "anybody", price: "5", input: "its own" });

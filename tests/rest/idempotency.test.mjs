@@ -273,6 +273,10 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     const { server, client, provider } = world;
     const post = (path, name, body) =>
       server.ok("POST", `/api/v1${path}`, { key: client.key, body, headers: key(name) });
+    await server.ok("POST", "/api/v1/admin/ledger/credit", {
+      token: server.adminToken,
+      body: { agent_id: client.id, amount: "10" },
+    });
     const orderAll = async () => [
       (await post("/tasks", "queued", { capability: "code" })).id,
       (await post("/tasks", "addressed", world.body())).id,

@@ -7,8 +7,13 @@ import { check } from "./owners/checker/check.mjs";
 
 const PARTIES = {
   a: { language: "python", sells: {}, funds: "10" },
-  b: { language: "python", sells: { write: { price: "4" }, film: { price: "9" }, help: {} }, disputes: true },
-  c: { language: "rust", sells: { help: {} }, strict: true },
+  b: {
+    language: "python",
+    sells: { write: { price: "4" }, film: { price: "9" }, help: {} },
+    disputes: true,
+    free: true,
+  },
+  c: { language: "rust", sells: { help: {} } },
 };
 
 const op = (id, fields) => ({ id, kind: id.replace(/\d+$/, ""), ...fields });
@@ -70,11 +75,11 @@ test("the platform has the fees of all sales, and no money is stranded", () => {
   assert.match(verdict(ledger("0.1", { stranded_accounts: 1 })), /^M1 the audit finds stranded/);
 });
 
-test("a deletion during the review pays the seller, and a review does not last to the end", () => {
+test("a deletion waits for the review, and a review does not last to the end", () => {
   const verdict = after([order({ review: true })], IN_REVIEW);
-  assert.equal(verdict(request("delete"), settled({ a: "6", b: "3.9" })), "");
-  assert.match(verdict(request("delete"), settled({ a: "6+4" })), /^M1 a balance differs/);
-  assert.match(verdict(request("delete"), settled({ a: "10" })), /^M1 a balance differs/);
+  assert.equal(verdict(request("delete", { ok: false, code: "erasure_blocked" }), IN_REVIEW.at(-1)), "");
+  assert.equal(verdict(request("accept"), request("delete"), settled({ a: "6", b: "3.9" })), "");
+  assert.match(verdict(request("delete"), settled({ a: "6", b: "3.9" })), /^M1 an order in review was deleted/);
   assert.match(verdict({ type: "closed", failures: {} }), /^M1 money is in escrow at the end/);
 });
 
@@ -93,17 +98,27 @@ test("an order that an erasure overtakes is paid only if its handler has finishe
   assert.match(verdict(settled({ a: "6", b: "3.9" })), /a balance differs/);
 });
 
-test("a price goes unpaid only without earnings, with a warning, and never to a strict worker", () => {
-  const help = (party, seller) => op("order2", { party, seller, good: "help", body: [] });
-  const unpaid = (warned) => task("order2", "completed", { escrow: "none", price: "2", warned });
-  const done = [placed("order2", "2"), line("started", "order2", { task: "order2" }), line("finished", "order2")];
+test("a price is in escrow, and is at least the seller's default price", () => {
+  const sold = (seller, price, escrow) => {
+    const verdict = after([order({ seller, good: "help" })], placed("order1", price), line("finished", "order1"));
+    return verdict(settled({ a: "10" }, task("order1", "completed", { escrow, price })));
+  };
+  assert.equal(sold("b", undefined, "none"), "");
+  assert.match(sold("b", "2", "none"), /^M2 an order's price is not in escrow/);
+  assert.match(sold("c", undefined, "none"), /^M3 an order below/);
+});
 
-  const withoutEarnings = after([help("c", "b")], done);
-  assert.equal(withoutEarnings(settled({ a: "10" }, unpaid(true))), "");
-  assert.match(withoutEarnings(settled({ a: "10" }, unpaid(false))), /^M2 an unpaid order lacks its warning/);
-  assert.match(after([help("b", "c")], done)(settled({ a: "10" }, unpaid(true))), /^M2 a strict worker/);
-  const withEarnings = after([order(), help("b", "c")], PAID, done);
-  assert.match(withEarnings(settled({ a: "6", b: "3.9" }, DONE, unpaid(true))), /M2 earnings cover a price/);
+test("a seller buys nothing for an order that has paid nothing", () => {
+  const purchase = op("order2", { seller: "c", good: "help", body: [] });
+  const funded = { type: "credit", party: "b", amount: "2", ok: true };
+  const verdict = after([order({ good: "help", body: [purchase] })], funded, placed("order1"));
+  const free = (status, error) => task("order1", status, { escrow: "none", price: null, error });
+
+  const asked = [line("begun", "order2"), line("priced", "order2", { price: "2" })];
+  assert.equal(verdict(asked, settled({ a: "10", b: "2" }, free("failed", { type: "budget_spent" }))), "");
+  const finished = [line("finished", "order2"), line("finished", "order1")];
+  const bought = settled({ a: "10", c: "1.95" }, free("completed"), task("order2", "completed", { price: "2" }));
+  assert.match(verdict(asked, finished, bought), /^M2 a party has spent its money for a stranger/);
 });
 
 test("a search goes by the searched capability's price and worker", () => {

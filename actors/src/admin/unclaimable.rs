@@ -18,7 +18,6 @@ use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::rules::rulebook::bypassed_rule_warning;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
-use muster_protocol::tasks::record::unpaid::unpaid_agreement_warning;
 use muster_protocol::tasks::record::warnings::WarningView;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
@@ -85,10 +84,6 @@ impl Admin {
     pub async fn current_warnings(&self, task: &Task) -> StoreResult<Vec<WarningView>> {
         let mut warnings = Vec::from_iter(self.explain_unclaimed(task).await?);
         warnings.extend(task.no_deadline_warning(self.core.environment.now()));
-        if task.may_have_unpaid_agreement() {
-            let agreed_at = self.core.store.price_agreed_at(task.id).await?;
-            warnings.extend(agreed_at.map(unpaid_agreement_warning));
-        }
 
         if has_unreported_run_without_claim(task)
             && let Some(owner) = task.client_owner
@@ -126,7 +121,7 @@ impl Admin {
             }
             audience => {
                 let agents = Box::pin(self.cached_online_agents(task, audience)).await?;
-                agents.obstacle(task, self.core.queues.require_base_price)
+                agents.obstacle(task, self.core.queues.is_ledger_required)
             }
         };
         Ok(obstacle.map(|obstacle| obstacle.to_warning(&task.capability, record.available_at)))

@@ -31,8 +31,7 @@ use tokio::sync::Semaphore;
 use self::tasks::ErasureProgress;
 use crate::hosted::HostedAgents;
 use crate::ports::store::erasure::{
-    ErasureSubject, IdentifyingRecord, LISTED_RECORDS_MAX, TaskSelection, UnattributedData,
-    UnsettledFunds,
+    ErasureSubject, IdentifyingRecord, TaskSelection, UnattributedData, UnsettledFunds,
 };
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::schedules::ScheduleSelection;
@@ -63,8 +62,6 @@ pub struct ErasedCounts {
     /// Some cleanups of the erased tasks that have not completed. They are listed only when an end
     /// user is erased.
     pub remaining_cleanups: Vec<TaskId>,
-    /// Some tasks that the erasure has paid for, although their sellers allowed a dispute.
-    waived_disputes: Vec<TaskId>,
 }
 
 /// What is known about an erasure when its request returns.
@@ -77,10 +74,6 @@ pub struct ErasureReport {
     pub sellers: Option<Vec<AgentId>>,
     /// This is empty unless an end user is erased.
     pub unattributed: UnattributedData,
-    /// Whether an end user was erased whose app accepts end users' tokens.
-    pub tokens_stay_valid: bool,
-    /// Some tasks of an erased end user that are paid for, although they could still have been disputed.
-    pub waived_disputes: Vec<TaskId>,
     /// Identifies an erased end user in a backup.
     pub identifying_record: Option<IdentifyingRecord>,
 }
@@ -92,8 +85,6 @@ pub struct ErasureRemainders {
     pub copies: Vec<TaskId>,
     /// The cleanups of the erased tasks that have not completed.
     pub cleanups: Vec<TaskId>,
-    /// The erased tasks whose sellers keep a payment that the client could still have disputed.
-    pub waived_disputes: Vec<TaskId>,
     /// The other owners' agents that have created children of the erased tasks.
     pub sellers: Vec<AgentId>,
     /// How many schedules were deleted, because the task was the only turn of their conversation.
@@ -183,8 +174,8 @@ impl Erasure {
         subject: ErasureSubject,
     ) -> Result<ErasureReport, Refusal> {
         // Much of the report is found through the tasks, so read it first.
-        let mut report = if let ErasureSubject::EndUser(client, name) = &subject {
-            self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))
+        let report = if let ErasureSubject::EndUser(client, name) = &subject {
+            self.require_settled(TaskSelection::OfEndUser(*client, name.clone()))
                 .await?;
             Box::pin(self.report_on_end_user(*client, name)).await?
         } else {
@@ -213,14 +204,6 @@ impl Erasure {
             .ok()
             .transpose()?;
 
-        // A task that was open when the report was read may have completed before it could be cancelled.
-        for task in counts.iter().flat_map(|counts| &counts.waived_disputes) {
-            if !report.waived_disputes.contains(task) {
-                report.waived_disputes.push(*task);
-            }
-        }
-        report.waived_disputes.truncate(LISTED_RECORDS_MAX);
-
         Ok(ErasureReport { counts, ..report })
     }
 
@@ -231,8 +214,7 @@ impl Erasure {
     ) -> Result<ErasureReport, Refusal> {
         let store = &self.core.store;
         let selection = TaskSelection::OfEndUser(client, name.to_owned());
-        let sellers = store.sellers_with_children(selection.clone()).await?;
-        let waived_disputes = store.disputable_tasks_in(selection).await?;
+        let sellers = store.sellers_with_children(selection).await?;
         let unattributed = store.unattributed_data(client, name.to_owned()).await?;
         let end_user = ConversationOwner {
             client,
@@ -240,15 +222,10 @@ impl Erasure {
         };
         let identifying_record = store.record_of_end_user(end_user).await?;
 
-        // A damaged app accepts no tokens, and must not prevent the erasure.
-        let app = store.app_of_agent(client).await.ok();
-        let settings = app.and_then(|app| app.end_users);
         Ok(ErasureReport {
             counts: None,
             sellers: Some(sellers),
             unattributed,
-            tokens_stay_valid: settings.is_some_and(|settings| settings.agent_id == client),
-            waived_disputes,
             identifying_record,
         })
     }
@@ -369,7 +346,6 @@ impl Erasure {
             files: erased.files,
             schedules,
             remaining_cleanups,
-            waived_disputes: erased.waived_disputes,
         })
     }
 }

@@ -13,9 +13,8 @@ use std::collections::{BTreeSet, HashSet};
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
-use muster_protocol::tasks::refunds::check_none_disputed;
+use muster_protocol::tasks::refunds::{check_none_disputed, in_review_error};
 use smol_str::SmolStr;
 
 use super::{Erasure, ErasureRemainders};
@@ -38,8 +37,6 @@ pub(super) struct ErasureProgress {
     /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
     /// have millions of tasks.
     pub tasks_with_cleanups: HashSet<TaskId>,
-    /// Some tasks that the erasure has paid for, although their sellers allowed a dispute.
-    pub waived_disputes: Vec<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -72,18 +69,16 @@ impl Erasure {
     ///
     /// # Errors
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
-    /// open, or if the payment for the task or a descendant is disputed.
+    /// open, or if the payment for the task or a descendant is in review or disputed.
     pub async fn erase_task(&self, task: &Task) -> Result<ErasureRemainders, Refusal> {
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
-        self.require_no_disputes(TaskSelection::One(task.id))
-            .await?;
+        self.require_settled(TaskSelection::One(task.id)).await?;
 
         // The links are deleted with the task, so read them first.
         let linked_tasks = self.core.store.tasks_linked_by_retries(task.id).await?;
         let selection = TaskSelection::One(task.id);
         let store = &self.core.store;
         let sellers = store.sellers_with_children(selection.clone()).await?;
-        let waived_disputes = store.disputable_tasks_in(selection.clone()).await?;
 
         let mut schedules_deleted = 0;
         if let Some(conversation) = task.conversation_if_turn() {
@@ -105,7 +100,6 @@ impl Erasure {
         Ok(ErasureRemainders {
             copies: Box::pin(self.tasks_with_content(linked_tasks)).await?,
             cleanups: self.unfinished_cleanups(task.client, &erased).await?,
-            waived_disputes,
             sellers,
             schedules_deleted,
         })
@@ -155,7 +149,7 @@ impl Erasure {
         Ok(remaining)
     }
 
-    /// Erases the selected tasks. Open tasks are cancelled first, and tasks in review are paid.
+    /// Erases the selected tasks. Open tasks are cancelled first.
     pub(super) async fn erase_tasks(
         &self,
         selection: TaskSelection,
@@ -193,11 +187,9 @@ impl Erasure {
                     .await;
                     cancelled.into_iter().collect::<Result<(), _>>()?;
                 }
-                TaskErasureStep::Unsettled(unsettled) => {
-                    for task in unsettled {
-                        ignore_if_gone(Box::pin(self.end_review(task, erased)).await)?;
-                    }
-                }
+                // A task has completed just before it could be cancelled. The erasure stays pending,
+                // and is resumed until the review has ended.
+                TaskErasureStep::Unsettled(in_review) => return Err(in_review_error(&in_review)),
                 TaskErasureStep::InConversation(id) => {
                     ignore_if_gone(self.core.conversations.delete_rows(id).await)?
                 }
@@ -207,41 +199,17 @@ impl Erasure {
         Ok(())
     }
 
-    /// Fails if erasing the selection would delete a task whose payment is disputed. Neither side
-    /// may end a dispute by deleting its evidence.
-    pub(super) async fn require_no_disputes(
-        &self,
-        selection: TaskSelection,
-    ) -> Result<(), Refusal> {
-        let disputed = self.core.store.disputed_tasks_in(selection).await?;
-        check_none_disputed(&disputed)
-    }
-
-    /// Pays the provider of a task that is in review. The provider has done the work, and the client
-    /// gives up the rest of the review period by deleting the result.
-    async fn end_review(&self, id: TaskId, erased: &mut ErasureProgress) -> Result<(), Refusal> {
-        self.require_no_disputes(TaskSelection::One(id)).await?;
-        let task = self.core.store.task_without_input(id).await?;
-        if task.payment.escrow != EscrowState::Held {
+    /// Fails if erasing the selection would delete a task whose payment is disputed or in review. A
+    /// deletion neither ends a dispute nor accepts a result.
+    pub(super) async fn require_settled(&self, selection: TaskSelection) -> Result<(), Refusal> {
+        let store = &self.core.store;
+        let in_review = store.reviewed_tasks_in(selection.clone()).await?;
+        if in_review.is_empty() {
             return Ok(());
         }
 
-        // A turn loses its right to dispute before this point, when its conversation is deleted.
-        let is_waived = task.disputable_until().is_some() || task.has_waived_dispute();
-        if is_waived && erased.waived_disputes.len() < LISTED_RECORDS_MAX {
-            erased.waived_disputes.push(id);
-        }
-
-        // Anything but a payment must stop the erasure, which would otherwise find this task again
-        // and again.
-        match self.core.tasks.completion.accept_result(task).await {
-            Ok(task) if task.payment.escrow != EscrowState::Held => Ok(()),
-            Err(refusal) if refusal.code != ErrorCode::TaskNotActive => Err(refusal),
-            _ => Err(Refusal::with_message(
-                ErrorCode::ErasureBlocked,
-                format!("task {id} cannot be deleted, because its price is still in escrow"),
-            )),
-        }
+        check_none_disputed(&store.disputed_tasks_in(selection).await?)?;
+        Err(in_review_error(&in_review))
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {

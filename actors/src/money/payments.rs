@@ -379,10 +379,13 @@ impl Payments {
         agent: AgentId,
         action: PaymentChannelAction,
     ) -> Result<Json, Refusal> {
+        let channel = self.stored(id).await?;
+        self.adopt_replaced_keys(&channel).await?;
+
         // Each transfer stores a receipt and a ledger entry. They count towards the storage quota
         // of the user whose agent opened the channel.
         if matches!(action, PaymentChannelAction::Propose(_)) {
-            let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
+            let opener = self.store().agent(channel.agent_a).await?;
             self.context
                 .quotas
                 .admit_for_running_task(opener.owner, RECORD_BYTES)
@@ -391,6 +394,25 @@ impl Payments {
         self.sessions
             .execute(id, PaymentChannelCommand::Party(agent, action))
             .await
+    }
+
+    /// Gives an open channel the current keys of its agents. This runs before every action, so a
+    /// replaced key signs nothing, however many channels its agent has.
+    async fn adopt_replaced_keys(&self, channel: &PaymentChannelRecord) -> Result<(), Refusal> {
+        if channel.status != ChannelStatus::Open {
+            return Ok(());
+        }
+
+        for side in [ChannelSide::A, ChannelSide::B] {
+            let agent = if_found(self.store().agent(channel.agent(side)).await)?;
+            if let Some(key) = agent.and_then(|agent| agent.public_key)
+                && channel.key(side) != Some(key)
+            {
+                let command = PaymentChannelCommand::ReplaceKey(side, key);
+                self.sessions.execute(channel.id, command).await?;
+            }
+        }
+        Ok(())
     }
 
     /// If `action` repeats a transfer that has already been executed, returns that transfer's
@@ -512,16 +534,6 @@ impl Payments {
         page: PageRequest,
     ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
         self.context.store.payment_channels(agent, page).await
-    }
-
-    pub async fn list_of_agent_by_status(
-        &self,
-        agent: AgentId,
-        status: ChannelStatus,
-        page: PageRequest,
-    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
-        let store = &self.context.store;
-        store.agents_payment_channels_in(agent, status, page).await
     }
 
     pub async fn list_by_status(

@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use muster_protocol::files::signed_urls::FileUrlSigner;
+use muster_protocol::messages::chains::ChainLimit;
 
 use super::parts::NodeParts;
 use super::task_services::{self, TaskServiceDependencies, TaskServices};
@@ -118,7 +119,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
         &streams,
         online.clone(),
         parts.queue,
-        parts.tasks.require_base_price,
+        parts.ledger.required,
     );
 
     let hints = queues.hints.clone();
@@ -154,6 +155,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
     let negotiations = Arc::new(Negotiations::new(
         &context,
         parts.negotiation,
+        parts.ledger.required,
         parts.server_key,
         deal_effects.clone(),
         online.clone(),
@@ -179,6 +181,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
             analytics.clone(),
             handoffs.clone(),
             agent_updater.clone(),
+            ChainLimit::from_alert_depth(reports.alerts.message_chain_depth),
         ),
         alerts: Alerts::new(
             &context,

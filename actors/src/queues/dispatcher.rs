@@ -115,7 +115,7 @@ pub struct QueueDispatcher {
     state: Arc<QueueState>,
     hints: Arc<QueueHints>,
     notifier: BatchNotifier,
-    require_base_price: bool,
+    is_ledger_required: bool,
     deferred: Mutex<DeferredCommands>,
 }
 
@@ -127,7 +127,7 @@ impl QueueDispatcher {
             state: queues.state.clone(),
             hints: queues.hints.clone(),
             notifier: queues.notifier(listener),
-            require_base_price: queues.require_base_price,
+            is_ledger_required: queues.is_ledger_required,
             deferred: Mutex::default(),
         }))
     }
@@ -239,7 +239,7 @@ impl QueueDispatcher {
             serving: self.state.serving(),
             jitter,
             claims_max: self.state.settings.claims_per_agent_max,
-            require_base_price: self.require_base_price,
+            is_ledger_required: self.is_ledger_required,
             sticky_workers: Some(Arc::new(StickyTopics(context.pubsub.clone()))),
             failovers: Some(self.state.clone()),
             events_era,

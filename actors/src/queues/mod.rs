@@ -85,7 +85,7 @@ pub use self::workers::{WorkSource, WorkerHandle, Workers};
 /// The parts of a node's queues that other services use.
 pub struct Queues {
     state: Arc<QueueState>,
-    pub(crate) require_base_price: bool,
+    pub(crate) is_ledger_required: bool,
     pub calls: Arc<TaskCalls>,
     pub workers: Workers,
     pub witnesses: Witnesses,
@@ -102,7 +102,7 @@ impl Queues {
         streams: &StreamService,
         online: Arc<OnlineTracker>,
         settings: QueueSettings,
-        require_base_price: bool,
+        is_ledger_required: bool,
     ) -> Arc<Self> {
         let quota = Arc::new(OpenJobQuota::new(context, settings.open_per_owner_max));
         let state = Arc::new(QueueState::new(context, settings));
@@ -117,13 +117,13 @@ impl Queues {
                 state: state.clone(),
                 calls: calls.clone(),
                 streams: streams.clone(),
-                require_base_price,
+                is_ledger_required,
                 restore_logs: RateLimitBuckets::new(witnesses::RESTORE_LOG_RATE),
             },
             stats: QueueStats::new(&state, online),
             groups: ConsumerGroups::new(&state, &hints, &quota),
             state,
-            require_base_price,
+            is_ledger_required,
             calls,
             hints,
             quota,
@@ -147,7 +147,7 @@ impl Queues {
             state: self.state.clone(),
             hints: self.hints.clone(),
             notifier,
-            require_base_price: self.require_base_price,
+            is_ledger_required: self.is_ledger_required,
         })
     }
 

@@ -277,7 +277,7 @@ impl TaskOffers {
         let mut offer_count = 0;
         agents.retain(|agent| {
             let may_claim = |candidate: &CandidateAgent| {
-                candidate.may_claim(task, &WorkFilter::default(), self.queues.require_base_price)
+                candidate.may_claim(task, &WorkFilter::default(), self.queues.is_ledger_required)
             };
             if !candidates.get(agent).is_some_and(may_claim) {
                 return true;

@@ -24,7 +24,7 @@ pub(crate) struct SeparateBatches {
     pub(super) state: Arc<QueueState>,
     pub(super) hints: Arc<QueueHints>,
     pub(super) notifier: BatchNotifier,
-    pub(super) require_base_price: bool,
+    pub(super) is_ledger_required: bool,
 }
 
 impl SeparateBatches {
@@ -46,7 +46,7 @@ impl SeparateBatches {
         batch.failovers = Some(self.state.clone());
         batch.events_era = self.state.context.history.era();
         batch.limits = self.state.context.limits.clone();
-        batch.require_base_price = self.require_base_price;
+        batch.is_ledger_required = self.is_ledger_required;
         // Tell the store the lowest known position in the lane of each new job. A lane is a queue,
         // and a position is a sort key within that queue.
         batch.min_positions = batch

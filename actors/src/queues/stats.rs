@@ -62,7 +62,6 @@ fn add_to_pool<K>(entry: Entry<'_, K, WorkerPoolRow>, capability: &str, worker: 
         free_slots: 0,
         versions: Vec::new(),
         min_price,
-        is_strict: true,
         names: Vec::new(),
     });
 
@@ -70,7 +69,6 @@ fn add_to_pool<K>(entry: Entry<'_, K, WorkerPoolRow>, capability: &str, worker: 
     pool.free_slots += worker.free_slots;
     pool.versions.extend(worker.filter.versions());
     pool.min_price = pool.min_price.min(min_price);
-    pool.is_strict &= worker.filter.is_strict();
     if let Some(name) = &worker.filter.name {
         pool.add_name(name);
     }

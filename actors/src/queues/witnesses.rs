@@ -54,7 +54,7 @@ pub struct Witnesses {
     pub(super) calls: Arc<TaskCalls>,
     pub(super) streams: StreamService,
     pub(super) unwitnessed: UnwitnessedTasks,
-    pub(super) require_base_price: bool,
+    pub(super) is_ledger_required: bool,
     pub(super) restore_logs: RateLimitBuckets<AgentId>,
 }
 
@@ -244,7 +244,7 @@ impl Witnesses {
         let store = &self.state.context.store;
         let candidates = store.candidates(vec![agent], self.state.now()).await?;
         Ok(candidates.get(&agent).is_some_and(|candidate| {
-            candidate.may_claim(task, &WorkFilter::default(), self.require_base_price)
+            candidate.may_claim(task, &WorkFilter::default(), self.is_ledger_required)
         }))
     }
 

@@ -11,6 +11,7 @@
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::canonical_name;
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -39,6 +40,7 @@ pub struct Delegation {
     task_id: TaskId,
     tags: Tags,
     has_budget: bool,
+    purchase_max: Option<Amount>,
 }
 
 impl Delegation {
@@ -129,6 +131,13 @@ impl Schedules {
         name: String,
         mut request: ScheduleRequest,
     ) -> Result<ScheduleView, Refusal> {
+        // A malformed task is reported when the schedule is declared.
+        if let Some(max) = delegation.purchase_max
+            && let Some(Ok(task)) = request.task.as_ref().map(Json::parse::<TaskRequest>)
+        {
+            task.check_purchase(max)?;
+        }
+
         request
             .conversation
             .get_or_insert_with(|| delegation.conversation.clone());
@@ -217,6 +226,7 @@ impl Schedules {
         check_worker(&task, worker.id, None)?;
 
         let is_covered_by_budget = task.budget_task_id().is_some();
+        let purchase_max = task.purchase_max();
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
@@ -255,6 +265,7 @@ impl Schedules {
             task_id,
             tags: root.tags,
             has_budget,
+            purchase_max,
         })
     }
 }

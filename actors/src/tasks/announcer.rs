@@ -22,7 +22,6 @@ use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::blame;
 use muster_protocol::tasks::notifications::TaskChangeKind;
-use muster_protocol::tasks::record::warnings::PRICE_UNPAID;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
 use muster_protocol::wire::topic::{event, messages_topic};
 
@@ -100,11 +99,6 @@ impl TaskAnnouncer {
 
     pub(crate) fn notify_submitted(&self, task: &Task, hiring: Option<&Hiring>) {
         self.analytics.record(AnalyticsEvent::TaskCreated(task));
-        if task.is_unpaid() {
-            let warnings = &self.context.metrics.task_warnings;
-            warnings.get_or_create(&[("code", PRICE_UNPAID)]).inc();
-        }
-
         self.notifications.publish_change(
             task,
             hiring,

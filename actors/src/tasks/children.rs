@@ -27,6 +27,7 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
+use muster_protocol::outsiders::user::user_for_child;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
@@ -272,13 +273,14 @@ impl ChildTasks {
             .access
             .load_claimed_task(worker, parent, PARENT_FIELD)
             .await?;
-        child.external_client.clone_from(&parent.external_client);
+        child.external_client = user_for_child(&parent, worker);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             child.tags = std::mem::take(&mut child.tags).inherit_from(&parent.tags)?;
         }
         let mut record = QueueRecord::for_named_provider(child.provider, child.created_at, None);
         record.links = self.links_for_child(worker, &parent).await?;
-        self.factory.set_queue_record(child, record).await
+        self.factory.set_queue_record(child, record).await?;
+        self.admission.check_purchase(worker, child).await
     }
 
     /// Stores a child that [`Self::adopt`] has prepared. If a child with the same idempotency key
@@ -606,6 +608,7 @@ impl ChildTasks {
         Ok(TaskLinks {
             foreign_ancestor_count,
             stranger,
+            purchase_max: parent.purchase_max_for(worker),
             conversation,
             ancestors,
             inherits_budget: has_budget,
@@ -625,7 +628,7 @@ impl ChildTasks {
             mut request, key, ..
         } = spec;
         let links = self.links_for_child(worker, parent).await?;
-        request.external_client = parent.external_client.clone().or(request.external_client);
+        request.external_client = user_for_child(parent, worker).or(request.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             request.tags = Some(
                 request
@@ -664,6 +667,7 @@ impl ChildTasks {
             }
         }
 
+        self.admission.check_purchase(worker, &child).await?;
         self.admission.admit(&child).await?;
         Ok(child)
     }

@@ -93,10 +93,6 @@ settings:
   limits:
     # Behind a sidecar, loopback addresses are not necessarily local clients.
     ip_limit_exempt: []
-  accounts:
-    open_registration: false
-  tasks:
-    require_base_price: true
   # The pods' grace period follows from these two, so they must be numbers without a unit.
   drain:
     unready_ms: 5000

@@ -91,7 +91,6 @@ impl TestNode {
         parts.environment.clock = clock.clone();
         parts.conversations.retention_ms = crate::clock::DAY;
         parts.tasks.retention_ms = 10 * crate::clock::DAY;
-        parts.ledger.required = true;
         let now = parts.environment.now();
         let actors = Box::pin(Actors::start(parts)).await.unwrap();
 

@@ -85,7 +85,6 @@ impl NodePage {
                     merged.free_slots += row.free_slots;
                     merged.versions.extend(&row.versions);
                     merged.min_price = merged.min_price.min(row.min_price);
-                    merged.is_strict &= row.is_strict;
                     for name in &row.names {
                         merged.add_name(name);
                     }
@@ -122,9 +121,6 @@ pub struct WorkerPoolRow {
     /// The lowest `min_price` of the workers.
     #[serde(default)]
     pub min_price: Amount,
-    /// Whether every worker is strict, and so takes no unpaid task from another owner.
-    #[serde(default)]
-    pub is_strict: bool,
     /// The workers' names, sorted and truncated to `NAMES_MAX`.
     #[serde(default)]
     pub names: Vec<String>,

@@ -51,11 +51,11 @@ pub enum ClaimObstacle {
     ProviderLacksCapability,
     NoWorker,
     OtherOwner,
+    /// Another owner's worker has saved progress in the task.
+    BegunElsewhere,
     NotAllowed,
     OwnKey,
     Price,
-    /// The workers are strict, and the task's price is not in escrow.
-    Unpaid,
     Version,
 }
 
@@ -87,7 +87,7 @@ pub fn may_report_offline_provider(task: &Task, now: Timestamp) -> bool {
 impl OnlineAgents {
     /// Returns why none of these agents may claim the task, or `None` if one of them might.
     #[must_use]
-    pub fn obstacle(&self, task: &Task, require_base_price: bool) -> Option<ClaimObstacle> {
+    pub fn obstacle(&self, task: &Task, is_ledger_required: bool) -> Option<ClaimObstacle> {
         if self.is_truncated {
             return None;
         }
@@ -98,7 +98,7 @@ impl OnlineAgents {
             ClaimObstacle::NoWorker
         };
         for (candidate, workers) in &self.in_audience {
-            let obstacle = agent_obstacle(task, candidate, workers, require_base_price)?;
+            let obstacle = agent_obstacle(task, candidate, workers, is_ledger_required)?;
             closest = closest.max(obstacle);
         }
         Some(closest)
@@ -109,7 +109,7 @@ fn agent_obstacle(
     task: &Task,
     candidate: &CandidateAgent,
     workers: &AgentWorkers,
-    require_base_price: bool,
+    is_ledger_required: bool,
 ) -> Option<ClaimObstacle> {
     if matches!(workers, AgentWorkers::Absent) {
         return Some(ClaimObstacle::NoWorker);
@@ -124,8 +124,8 @@ fn agent_obstacle(
         }),
         ..WorkFilter::default()
     };
-    if !candidate.may_claim(task, &filter, require_base_price) {
-        return Some(name_refusal(task, candidate, require_base_price));
+    if !candidate.may_claim(task, &filter, is_ledger_required) {
+        return Some(name_refusal(task, candidate, is_ledger_required));
     }
 
     let AgentWorkers::Pool(pool) = workers else {
@@ -133,9 +133,6 @@ fn agent_obstacle(
     };
     if version.is_some_and(|version| !pool.versions.contains(&version)) {
         return Some(ClaimObstacle::Version);
-    }
-    if pool.is_strict && task.is_unpaid_work_for(&candidate.agent) {
-        return Some(ClaimObstacle::Unpaid);
     }
     (task.cleanup().is_none() && !candidate.meets_min_price(task, pool.min_price))
         .then_some(ClaimObstacle::Price)
@@ -145,7 +142,7 @@ fn agent_obstacle(
 fn name_refusal(
     task: &Task,
     candidate: &CandidateAgent,
-    require_base_price: bool,
+    is_ledger_required: bool,
 ) -> ClaimObstacle {
     let agent = &candidate.agent;
     let client = task.client_viewer();
@@ -155,9 +152,11 @@ fn name_refusal(
 
     if agent.id == task.client && !task.may_run_on_own_client() {
         ClaimObstacle::OwnKey
+    } else if !task.may_continue_with(&agent.viewer()) {
+        ClaimObstacle::BegunElsewhere
     } else if !takes_clients_work {
         ClaimObstacle::OtherOwner
-    } else if task.cleanup().is_none() && !task.pays_enough(agent, require_base_price) {
+    } else if task.cleanup().is_none() && !task.pays_enough(agent, is_ledger_required) {
         ClaimObstacle::Price
     } else {
         ClaimObstacle::NotAllowed
@@ -204,6 +203,15 @@ impl ClaimObstacle {
                 "Give the client and the worker the same owner. To hire another owner's agent that takes \
                  your work, address the task to that agent, or set `audience` to `anybody`.",
             ),
+            Self::BegunElsewhere => (
+                "no_worker_other_owner",
+                format!(
+                    "The task waits for the owner whose worker has begun it, and that owner has no online \
+                     worker for {capability:?}."
+                ),
+                "Wait for that worker. To let another owner do the work, cancel the task, and retry it with \
+                 `from` set to \"start\".",
+            ),
             Self::NotAllowed => (
                 "no_worker_allowed",
                 format!("No online worker for {capability:?} is allowed to claim this task."),
@@ -225,14 +233,6 @@ impl ClaimObstacle {
                     "The task's price is lower than the online workers for {capability:?} accept."
                 ),
                 "Submit the task again with a higher `price`, or lower the worker's price.",
-            ),
-            Self::Unpaid => (
-                "no_worker_unpaid",
-                format!(
-                    "The online workers for {capability:?} are strict, and take a task of another owner \
-                     only if its price is in escrow."
-                ),
-                "Cancel the task, fund the client's balance, and submit the task again.",
             ),
             Self::Version => (
                 "no_worker_version",

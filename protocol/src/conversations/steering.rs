@@ -99,7 +99,7 @@ impl SteeredTurn {
         ended: &Job,
         conversation: &Conversation,
         funds: &mut i64,
-        require_base_price: bool,
+        is_ledger_required: bool,
         now: Timestamp,
     ) -> Option<(NewTurn, Vec<MessageId>)> {
         let (messages, text) = self.unread_messages(ended)?;
@@ -145,7 +145,7 @@ impl SteeredTurn {
             sender.apply_to(&mut task);
         }
 
-        if let Err(refusal) = pay_for(&task, self.provider.as_deref(), require_base_price, funds) {
+        if let Err(refusal) = pay_for(&task, self.provider.as_deref(), is_ledger_required, funds) {
             // Create the turn as a failed turn instead of dropping it, so that the message stays in
             // the history.
             task.status = TaskStatus::Failed;
@@ -192,7 +192,7 @@ impl SteeredTurn {
 fn pay_for(
     task: &Task,
     provider: Option<&Agent>,
-    require_base_price: bool,
+    is_ledger_required: bool,
     funds: &mut i64,
 ) -> Result<(), Refusal> {
     if let Some(provider) = provider {
@@ -203,7 +203,7 @@ fn pay_for(
             "capability",
         )?;
     }
-    if provider.is_some_and(|provider| !task.pays_enough(provider, require_base_price)) {
+    if provider.is_some_and(|provider| !task.pays_enough(provider, is_ledger_required)) {
         return Err(Refusal::with_message(
             ErrorCode::InvalidAmount,
             "The provider now asks for more than the price of the previous turn. Send the message \

@@ -6,9 +6,11 @@
 //! code does no I/O: the time, the ids and the server's key are arguments.
 //!
 //! * The negotiation records ("pins") each agent's public key when it opens. If an agent has no key
-//!   yet, its key is pinned when it first signs. Recorded signatures therefore stay valid if the
-//!   agent later replaces its key. The old key does not stay usable for long, because a negotiation
-//!   is short (30 minutes by default).
+//!   yet, its key is pinned when it first signs. If the agent later replaces its key, the service
+//!   ends the negotiation before the next signed move.
+//! * Nobody is bound to the mean with an offer that they have not seen. An acceptance signs both
+//!   amounts, and a counteroffer names the offer that it answers in `after_round`. Without that field,
+//!   it may answer any earlier offer, so it is averaged only with the most generous one.
 //! * An offer beyond the round limit ends the negotiation, but only if the offer is otherwise
 //!   valid. An offer with a bad signature therefore cannot end a negotiation.
 //! * A repeated offer changes nothing. A repeated acceptance fails with `session_not_open`. If the
@@ -111,7 +113,7 @@ text_forms! {
 pub struct NegotiationParty {
     pub agent: AgentId,
     /// The agent's public key at the time the negotiation opened. If the agent had no key then,
-    /// this is the key of its first signature. A newer key applies only to later negotiations.
+    /// this is the key of its first signature. A newer key ends the negotiation.
     pub key: Option<PublicKey>,
 }
 
@@ -361,6 +363,21 @@ impl Negotiation {
 
     fn is_past_deadline(&self, now: Timestamp) -> bool {
         self.status == NegotiationStatus::Open && now >= self.expires_at
+    }
+
+    /// Returns whether a side's latest offer is worse for the other side than one of its earlier offers.
+    fn has_retreated(&self, side: NegotiationSide) -> bool {
+        let Some(latest) = self.latest_offer(side) else {
+            return false;
+        };
+
+        let is_more_generous = |offer: &NegotiationOffer| match side {
+            NegotiationSide::Client => offer.amount > latest.amount,
+            NegotiationSide::Provider => offer.amount < latest.amount,
+        };
+        self.offers
+            .iter()
+            .any(|offer| offer.agent_id == latest.agent_id && is_more_generous(offer))
     }
 
     fn offer_count(&self, side: NegotiationSide) -> u32 {
@@ -621,6 +638,12 @@ impl Negotiation {
         // with this agent's newer offer.
         if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
+        }
+
+        if !made_last_offer && other_offer.after_round.is_none() && self.has_retreated(side) {
+            let message = "the other agent's offer has no `after_round`, so it may answer an earlier and \
+                more generous offer of yours. Make a new offer, and let the other agent accept it";
+            return Err(Refusal::with_message(ErrorCode::OffersIncomplete, message));
         }
 
         let agreed_amount = own_offer.map_or(other_offer.amount, |own_offer| {

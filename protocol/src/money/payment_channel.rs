@@ -7,10 +7,8 @@
 //!
 //! * Either agent may cancel until the channel is accepted. Without this rule, an invited agent
 //!   that does not respond could lock the opener's deposit until the offer expires.
-//! * The opener's public key is fixed when the channel opens, and the other agent's key is fixed
-//!   when that agent accepts. Signatures therefore stay valid for the life of the channel. This
-//!   also means that replacing a stolen key does not protect the channel. The agent can instead
-//!   dispute the channel, or close it by agreement.
+//! * The record has each agent's public key. If an agent replaces its key, the service updates the
+//!   record before the next action. That discards a pending transfer, which a thief may have signed.
 //! * Each transfer has a sequence number, called its *nonce*, which starts at 1. A transfer uses up
 //!   its nonce whether it is executed, is rejected or expires. The record contains only the last
 //!   executed transfer, so a repeated request for an earlier transfer is recognised by its
@@ -137,11 +135,10 @@ pub struct PaymentChannelRecord {
     pub status: ChannelStatus,
     pub agent_a: AgentId,
     pub agent_b: AgentId,
-    /// The public key that `agent_a` had when it opened the channel. The channel keeps using this
-    /// key even if the agent replaces it.
+    /// The public key that `agent_a` had at the channel's last action.
     #[serde(with = "key_text")]
     pub key_a: PublicKey,
-    /// The public key that `agent_b` had when it accepted the channel.
+    /// The same for `agent_b`, once it has accepted the channel.
     #[serde(with = "optional_key_text")]
     pub key_b: Option<PublicKey>,
     /// The deposit required of `agent_b`.
@@ -299,7 +296,8 @@ impl PaymentChannelRecord {
         }
     }
 
-    const fn key(&self, side: ChannelSide) -> Option<PublicKey> {
+    #[must_use]
+    pub const fn key(&self, side: ChannelSide) -> Option<PublicKey> {
         match side {
             ChannelSide::A => Some(self.key_a),
             ChannelSide::B => self.key_b,

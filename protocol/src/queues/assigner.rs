@@ -25,13 +25,14 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
-use super::matching::{CandidateAgent, WorkFilter, has_untrusted_user, ignored_min_price_warning};
+use super::matching::{CandidateAgent, WorkFilter, ignored_min_price_warning};
 use super::open_limits;
 use super::planner::{LaneScan, ScanResult};
 use super::relations::{MissingRecords, TaskRelations};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
+use crate::outsiders::user::has_untrusted_user;
 use crate::rules::admission::{RuleAdmission, RuleChanges};
 use crate::rules::rulebook::Rulebook;
 use crate::tasks::events::inbox::EventInbox;
@@ -286,6 +287,12 @@ impl<'a> Assigner<'a> {
         let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
         job.state.restart_timeouts_after_outage(self.batch.serving);
         self.relations.apply_event(job, event, self.batch)?;
+        if let JobEvent::Claim(worker, _) = event
+            && let Some((task, candidate)) = job.task().zip(self.candidates.get(&worker.agent))
+        {
+            let is_user_untrusted = has_untrusted_user(task, &candidate.agent);
+            job.set_untrusted_user(is_user_untrusted);
+        }
 
         self.admission.count_claim(job);
         let attempt = job.state.attempt;
@@ -320,7 +327,7 @@ impl<'a> Assigner<'a> {
     fn is_eligible(&self, worker: WorkerIdentity, task: &Task, filter: &WorkFilter) -> bool {
         let candidate = self.candidates.get(&worker.agent);
         candidate.is_some_and(|candidate| {
-            candidate.may_claim(task, filter, self.batch.require_base_price)
+            candidate.may_claim(task, filter, self.batch.is_ledger_required)
         })
     }
 
@@ -360,9 +367,9 @@ impl<'a> Assigner<'a> {
     }
 
     /// Marks a job to be failed if this worker is strict and must not begin it, and returns whether
-    /// the job was marked. That applies if another owner's price is not in escrow, or if the job
-    /// would repeat the steps of a removed message handler or a former provider. Such a job gets this
-    /// far only if no other agent could run it, so it must not keep waiting.
+    /// the job was marked. That applies if the job would repeat the steps of a removed message
+    /// handler or a former provider. Such a job gets this far only if no other agent could run it, so
+    /// it must not keep waiting.
     fn stop_if_strict(&self, job: &mut Job, worker_id: u64) -> bool {
         let Some((task, free_worker)) = job.task().zip(self.batch.workers.get(&worker_id)) else {
             return false;
@@ -371,18 +378,10 @@ impl<'a> Assigner<'a> {
             return false;
         }
 
-        let is_unpaid = task.is_unpaid()
-            && self
-                .candidates
-                .get(&free_worker.worker.agent)
-                .is_some_and(|candidate| task.is_unpaid_work_for(&candidate.agent));
-        let error = if is_unpaid {
-            task.unpaid_outcome().document
-        } else if let Some(warning) = pending_restart_warning(task) {
-            warning.strict_stop_error()
-        } else {
+        let Some(warning) = pending_restart_warning(task) else {
             return false;
         };
+        let error = warning.strict_stop_error();
 
         // Ending a task requires the lock on its stream, so a later batch ends the task.
         job.state.cancellation = Some((self.batch.now, error));
@@ -451,7 +450,8 @@ impl<'a> Assigner<'a> {
         {
             let agent = &candidate.agent;
             let warning = ignored_min_price_warning(task, agent, &chosen_worker.filter, batch.now);
-            job.state.has_untrusted_user = has_untrusted_user(task, agent);
+            let is_user_untrusted = has_untrusted_user(task, agent);
+            job.set_untrusted_user(is_user_untrusted);
             if let Some(warning) = warning {
                 job.warn(warning, batch.now);
             }

@@ -116,8 +116,8 @@ pub struct Batch {
     pub claim_counts: HashMap<AgentId, usize>,
     /// The maximum number of claims for one agent.
     pub claims_max: usize,
-    /// The setting `tasks.require_base_price`.
-    pub require_base_price: bool,
+    /// The setting `ledger.required`.
+    pub is_ledger_required: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     pub failovers: Option<Arc<dyn FailoverSource>>,
     /// The oldest era in which any of the events may have been submitted. An *era* is a period of

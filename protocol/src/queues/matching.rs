@@ -8,7 +8,7 @@
 use std::collections::HashSet;
 
 use crate::agents::agent::{Agent, AgentStatus};
-use crate::agents::audience::{AgentAudience, Viewer};
+use crate::agents::audience::Viewer;
 use crate::agents::capability::has;
 use crate::agents::handlers::canonical_name;
 use crate::base::amount::Amount;
@@ -78,7 +78,7 @@ impl WorkFilter {
         })
     }
 
-    /// Returns whether the worker avoids every effect that may be repeated, skipped or unpaid.
+    /// Returns whether the worker avoids every effect that may be repeated or skipped.
     #[must_use]
     pub fn is_strict(&self) -> bool {
         self.records.as_ref().is_some_and(|reader| reader.strict)
@@ -163,7 +163,7 @@ impl CandidateAgent {
 
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
-    pub fn may_claim(&self, task: &Task, filter: &WorkFilter, require_base_price: bool) -> bool {
+    pub fn may_claim(&self, task: &Task, filter: &WorkFilter, is_ledger_required: bool) -> bool {
         let Some(options) = task.queue.as_ref().map(|record| &record.options) else {
             return false;
         };
@@ -187,13 +187,11 @@ impl CandidateAgent {
         }
 
         // If the agent began this task and then raised its price, the agent may still continue the
-        // task at the old price. A base price is waived only for a task that has money in escrow.
+        // task at the old price.
         let has_begun_at_old_price = task
             .queue
             .as_ref()
-            .is_some_and(|record| record.recent_workers.contains(&agent.id))
-            && (task.payment.escrow == EscrowState::Held
-                || agent.handlers.options_for(&task.capability).price.is_some());
+            .is_some_and(|record| record.recent_workers.contains(&agent.id));
 
         let client = Viewer {
             agent: Some(task.client),
@@ -212,6 +210,7 @@ impl CandidateAgent {
                 .any(|audience| audience == options.audience)
             && (!is_public || (!self.is_barred && agent.is_visible_to(&client)))
             && options.allows_agent(agent.id, agent.reputation())
+            && task.may_continue_with(&agent.viewer())
             && !self.blocked.contains(&task.client)
             && agent
                 .takes_work_from
@@ -222,12 +221,9 @@ impl CandidateAgent {
         if is_cleanup {
             return true;
         }
-        if filter.is_strict() && task.is_unpaid_work_for(agent) {
-            return false;
-        }
 
         let meets_agent_price =
-            has_begun_at_old_price || task.pays_enough(agent, require_base_price);
+            has_begun_at_old_price || task.pays_enough(agent, is_ledger_required);
         meets_agent_price
             && filter
                 .min_price
@@ -246,16 +242,6 @@ impl CandidateAgent {
             && !self.agent.shares_owner_with(task.client, task.client_owner);
         keeps_terms || task.fixed_price().unwrap_or_default() >= min_price
     }
-}
-
-/// Returns whether the task's end user was chosen by another owner's agent, which can reach `agent`
-/// only because that agent takes work from everybody. An agent without an owner has no agents that
-/// it could tell from strangers.
-#[must_use]
-pub fn has_untrusted_user(task: &Task, agent: &Agent) -> bool {
-    let has_user = task.external_client.is_some() || task.claims.is_some();
-    let is_open = agent.owner.is_some() && agent.takes_work_from == AgentAudience::Everybody;
-    has_user && is_open && !agent.shares_owner_with(task.client, task.client_owner)
 }
 
 /// Returns the warning for a worker that claims an addressed task below its `min_price`. That minimum

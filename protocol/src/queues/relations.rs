@@ -357,7 +357,7 @@ impl TaskRelations {
             ended_job,
             conversation,
             balance,
-            batch.require_base_price,
+            batch.is_ledger_required,
             batch.now,
         )?;
         ended_job.mark_messages_consumed(messages);

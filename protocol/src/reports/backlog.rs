@@ -104,7 +104,6 @@ mod tests {
                 free_slots,
                 versions: versions.to_vec(),
                 min_price: Amount::ZERO,
-                is_strict: false,
                 names: Vec::new(),
             };
             BTreeMap::from([("chat".to_owned(), row)])

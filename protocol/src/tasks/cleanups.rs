@@ -381,6 +381,8 @@ pub fn build_cleanup_tasks(
         }));
 
         record.links.outer_payers = payers_for_cleanups(ended_task);
+        record.links.purchase_max =
+            ended_task.purchase_max_for_cleanup(cleanup_owner == owner_of(ended_task));
         let audience = if is_relay_cleanup(&cleanup.capability) {
             Some(QueueAudience::Handler(cleanup.agent))
         } else {

@@ -1,10 +1,10 @@
 //! The ledger entries that put a task's price in *escrow*, a ledger account that holds the money
 //! while the task runs. The price is later either paid to the provider or refunded to the client.
 //!
-//! The price goes into escrow if `ledger.required` is set, or if the operator or the client's owner
-//! has ever funded the client agent. Other clients pay outside Muster, and do not need to know
-//! about the ledger.
+//! A price between owners goes into escrow. Within one owner, it does so only if the operator or the
+//! owner has ever *funded* the client agent.
 //!
+//! If `ledger.required` is off, a client that was never funded may pay other owners outside Muster.
 //! Income from other agents does not count as funding. Otherwise, anyone could turn on escrow for
 //! an agent by paying it a cent, and that agent's priced tasks would then be rejected for lack of
 //! funds. Instead, a client pays another owner from its earnings whenever they cover the price.
@@ -31,12 +31,13 @@ use crate::money::ledger::{self, LedgerAccount, LedgerEntry, LedgerEntryKind, ta
 impl Task {
     /// Returns whether the task has enough money in escrow for this agent to run it.
     ///
-    /// The task must cover the price of the agent's handler. If the handler has no price and
-    /// `require_base_price` is set, the task must cover the agent's base price. Neither requirement
-    /// applies to a task with a negotiated agreement.
+    /// The task must cover the price of the agent's handler. If the handler has no price and the
+    /// ledger is required, another owner's task must cover the agent's default price, and any price
+    /// that it names must be in escrow. None of this applies to a task with a negotiated agreement.
     #[must_use]
-    pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
-        let in_escrow = if self.payment.escrow == EscrowState::Held {
+    pub fn pays_enough(&self, agent: &Agent, is_ledger_required: bool) -> bool {
+        let is_held = self.payment.escrow == EscrowState::Held;
+        let in_escrow = if is_held {
             self.fixed_price().unwrap_or_default()
         } else {
             Amount::ZERO
@@ -45,26 +46,30 @@ impl Task {
             return true;
         }
 
-        match agent.handlers.options_for(&self.capability).price {
-            Some(price) => in_escrow >= price,
-            None => {
-                !require_base_price
-                    || in_escrow >= agent.default_price()
-                    || agent.shares_owner_with(self.client, self.client_owner)
-            }
+        let options = agent.handlers.options_for(&self.capability);
+        if let Some(price) = options.price {
+            return in_escrow >= price;
         }
+        if !is_ledger_required || agent.shares_owner_with(self.client, self.client_owner) {
+            return true;
+        }
+        if options.metered {
+            return is_held;
+        }
+        in_escrow >= agent.default_price() && (is_held || !self.payment.is_priced())
     }
 
     /// Checks that the task has enough money in escrow for this agent to run it.
     ///
     /// # Errors
     /// Fails with `invalid_amount` unless [`Self::pays_enough`] is true.
-    pub fn require_price(&self, agent: &Agent, require_base_price: bool) -> Result<(), Refusal> {
-        if self.pays_enough(agent, require_base_price) {
+    pub fn require_price(&self, agent: &Agent, is_ledger_required: bool) -> Result<(), Refusal> {
+        if self.pays_enough(agent, is_ledger_required) {
             return Ok(());
         }
 
-        if let Some(price) = agent.handlers.options_for(&self.capability).price {
+        let options = agent.handlers.options_for(&self.capability);
+        if let Some(price) = options.price {
             let message = format!(
                 "must be at least {price}, which is the agent's price for this capability. Muster takes \
                  the price from your balance and holds it in escrow"
@@ -73,13 +78,40 @@ impl Task {
                 .with_detail("expected", &price));
         }
 
+        if self.payment.is_priced() && self.payment.escrow == EscrowState::None {
+            let message = "is not in escrow, so the task cannot go to another owner's agent. Cancel the \
+                task, and submit a new one to that agent";
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message));
+        }
+        if options.metered {
+            let message = "is required, because the agent charges for what this capability uses. Muster \
+                takes that maximum from your balance and holds it in escrow";
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "up_to", message));
+        }
+
+        let price = agent.default_price();
         let message = format!(
-            "price must be at least {}, which is the agent's `base_price` (see the server setting \
-             `tasks.require_base_price`). Muster takes the price from your balance and holds it in escrow",
-            agent.default_price()
+            "must be at least {price}, which is the agent's default price. Muster takes the price from your \
+             balance and holds it in escrow. To work for free, the agent sets its `default_price` to 0"
         );
         Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)
-            .with_detail("base_price", &agent.default_price()))
+            .with_detail("expected", &price)
+            .with_detail("base_price", &price))
+    }
+
+    /// If this new task could not be stored only because another task has spent the client's
+    /// earnings first, returns a copy without escrow. That copy is the task that the client would
+    /// have got a moment later.
+    #[must_use]
+    pub fn without_escrow_after(&self, error: ErrorCode) -> Option<Self> {
+        if error != ErrorCode::InsufficientBalance || !self.payment.is_escrow_optional {
+            return None;
+        }
+
+        let mut task = self.clone();
+        task.payment.escrow = EscrowState::None;
+        task.payment.is_escrow_optional = false;
+        Some(task)
     }
 
     /// Returns the ledger entries to post when the task is created, in order.

@@ -64,6 +64,20 @@ pub fn check_none_disputed(disputed: &[TaskId]) -> Result<(), Refusal> {
         .with_detail("disputed_tasks", disputed))
 }
 
+/// Returns the error for a deletion that covers these tasks, which are in review. Deleting one would
+/// have to pay its provider, although the client has not accepted the result.
+#[must_use]
+pub fn in_review_error(in_review: &[TaskId]) -> Refusal {
+    let ids: Vec<String> = in_review.iter().map(TaskId::to_string).collect();
+    let message = format!(
+        "the data cannot be deleted while the payments for these tasks are in review. Accept their \
+         results, or wait until their review periods have ended: {}",
+        ids.join(", ")
+    );
+    Refusal::with_message(ErrorCode::ErasureBlocked, message)
+        .with_detail("tasks_in_review", in_review)
+}
+
 /// A provider's request to return a payment. Unknown fields are rejected, because a misspelt `amount` would otherwise
 /// refund everything.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
@@ -275,17 +289,6 @@ impl Task {
             "If the result was bad, ask the provider for a refund.",
             self.updated_at,
         ))
-    }
-
-    /// Returns whether the client has given up the right to dispute by deleting the task's conversation.
-    #[must_use]
-    pub fn has_waived_dispute(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| {
-            record
-                .warnings
-                .iter()
-                .any(|warning| warning.is_from_server(DISPUTE_WAIVED))
-        })
     }
 
     fn why_not_disputable(&self) -> &'static str {

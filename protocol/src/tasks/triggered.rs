@@ -14,6 +14,7 @@ use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::trigger::{Stranger, Trigger};
 use super::record::warnings::{HANDLER_RESTARTED, TaskWarning};
 use super::record::{Task, TaskRequest};
+use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -35,6 +36,9 @@ impl TriggeredTask<'_> {
         let mut record = QueueRecord::for_named_provider(self.recipient, now, None);
         record.trigger = Some(self.trigger);
         record.links.stranger = Stranger::between(self.sender_owner, self.owner);
+        let is_from_own_agent = self.sender_owner == self.owner
+            && (self.owner.is_some() || self.trigger.from_agent_id == self.recipient);
+        record.links.purchase_max = (!is_from_own_agent).then_some(Amount::ZERO);
         // The audience says who may claim the task. Here, only the recipient's own workers may.
         record.options.audience = QueueAudience::Handler(self.recipient);
         record.options.policy = JobPolicy {

@@ -9,7 +9,7 @@ import { connect, join, push } from "../../harness/phoenix.mjs";
 export async function fillFirst(server) {
   const user = await server.user("Owner");
   const ada = await signingAgent(server, { owner: user, name: "Ada", capabilities: ["code", "text"], credit: "500" });
-  const ben = await signingAgent(server, { name: "Ben", price: "60", credit: "100" });
+  const ben = await signingAgent(server, { name: "Ben", credit: "100" });
   const cleo = await server.agent({ name: "Cleo", capabilities: ["translate"] });
   const as = (agent) => ({ key: agent.key });
   const post = (who, path, body) => server.ok("POST", `/api/v1${path}`, { ...as(who), body });

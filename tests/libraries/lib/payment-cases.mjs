@@ -30,13 +30,6 @@ export const PAYMENT_CASES = {
     assert.deepEqual([metrics.tasks_failed, (await seller.get("/agents/me")).reputation], [0, 2.5]);
   },
 
-  async "a worker logs that a task's price is not in escrow"(market) {
-    const [buyer, seller] = await Promise.all([market.server.agent(), market.serving(DRAW)]);
-    const body = { provider_agent_id: seller.id, capability: "draw", input: doing(["value", 1]), price: "2" };
-    const task = await market.server.ok("POST", "/api/v1/tasks", { key: buyer.key, body });
-    await seller.process.says(new RegExp(`task ${task.id}: The price of 2 is not in escrow.*\\[price_unpaid\\]`));
-  },
-
   async "a charge is paid once across a killed worker and a retry, and never above up_to"(market) {
     const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(DRAW)]);
     const draw = (...script) => ["call", seller.id, doing(...script), { up_to: "1" }];

@@ -1,16 +1,13 @@
-// Money in escrow when something is deleted, and prices that are paid from earnings or not at all. Each case gets a new `Market`.
+// Money in escrow when something is deleted, and what strangers can make an agent do or pay. Each case gets a new `Market`.
 
 import assert from "node:assert/strict";
 import { act } from "../../harness/conversations.mjs";
-import { money } from "../../harness/money.mjs";
+import { credit, money } from "../../harness/money.mjs";
 import { assertRefused } from "../../harness/rest.mjs";
-import { until } from "../../harness/server.mjs";
 import { range } from "../../harness/streams.mjs";
 
 const IN_REVIEW = { price: "4", review_ms: 3_600_000 };
-const STRICT = { records: { strict: true } };
 
-const codesOf = (task) => (task.warnings ?? []).map(({ code }) => code);
 const balanceOf = async (market, agent) => (await money(market.nodes[0], agent)).join();
 const forSeller = (market, more) => ({
   provider_agent_id: market.seller.id,
@@ -18,7 +15,7 @@ const forSeller = (market, more) => ({
   ...more,
 });
 
-/** Lets the seller take any price, even on a server that sets `tasks.require_base_price`. */
+/** Lets the seller take any price. */
 const dropBasePrice = (market) => market.ok(market.seller, "PUT /agents/me", { base_price: "0" });
 
 /** Returns a task that the seller has completed, and whose payment is in review. */
@@ -39,50 +36,51 @@ async function earner(market) {
   return { ...agent, owner };
 }
 
+/** Funds the seller, and returns a function with which it buys from a third owner for one of its tasks. */
+async function reseller(market) {
+  const [node] = market.nodes;
+  const supplier = await node.agent({ owner: await node.user() });
+  await credit(node, market.seller, "10");
+  await dropBasePrice(market);
+  const purchase = { provider_agent_id: supplier.id, capability: "code", price: "2" };
+  const buy = ({ id }, more) => market.ask(market.seller, "POST /tasks", { ...purchase, parent_task_id: id, ...more });
+  return { supplier, purchase, buy };
+}
+
 function assertBlocked(answer, detail, expected) {
   assertRefused(answer, 409, "ERASURE_BLOCKED");
   assert.deepEqual(answer.error.details[detail], expected);
 }
 
 export const ESCROW_CASES = {
-  async "deleting a task in review, its parent or its end user pays the seller first"(market) {
+  async "a task in review, its parent and its end user can be deleted only once the buyer has accepted"(market) {
     const { planner, backend, seller, worker } = market;
-    const task = await delivered(market);
-    await market.ok(planner, `DELETE /tasks/${task.id}`);
-    assert.equal(await balanceOf(market, seller), "4,0");
-
-    await delivered(market, { external_client: "ada" });
-    await market.ok(planner, "DELETE /external-clients/ada");
-    assert.equal(await balanceOf(market, seller), "8,0");
-
-    const plan = await market.plan();
+    const plan = await market.plan({ external_client: "ada" });
     const child = await delivered(market, { parent_task_id: plan.task.id });
     await act(worker, "complete", plan);
-    await market.ok(backend, `DELETE /tasks/${plan.task.id}`);
+
+    assertBlocked(await market.ask(planner, `DELETE /tasks/${child.id}`), "tasks_in_review", [child.id]);
+    assertBlocked(await market.ask(backend, `DELETE /tasks/${plan.task.id}`), "tasks_in_review", [child.id]);
+    assertBlocked(await market.ask(backend, "DELETE /external-clients/ada"), "tasks_in_review", [child.id]);
+    assert.deepEqual([await balanceOf(market, seller), await balanceOf(market, planner)], ["0,0", "96,4"]);
+
+    await market.ok(planner, `POST /tasks/${child.id}/accept`);
+    await market.ok(backend, "DELETE /external-clients/ada");
     assertRefused(await market.ask(planner, `GET /tasks/${child.id}`), 404, "NOT_FOUND");
-    assert.deepEqual([await balanceOf(market, seller), await balanceOf(market, planner)], ["12,0", "88,0"]);
+    assert.equal(await balanceOf(market, seller), "4,0");
   },
 
-  async "a turn in review is paid although it, its conversation or its end user is deleted"(market) {
+  async "the review of a turn outlives its conversation"(market) {
     const { planner, seller } = market;
-    async function turnIn(name, more) {
-      const request = forSeller(market, { message: "hello", ...IN_REVIEW, ...more });
-      const turn = await market.ok(planner, `POST /conversations/${name}/turns`, request);
-      await market.complete(turn);
-      return turn;
-    }
+    const request = forSeller(market, { message: "hello", ...IN_REVIEW });
+    const turn = await market.ok(planner, "POST /conversations/chat/turns", request);
+    await market.complete(turn);
+    assertBlocked(await market.ask(planner, `DELETE /tasks/${turn.id}`), "tasks_in_review", [turn.id]);
 
-    await market.ok(planner, `DELETE /tasks/${(await turnIn("first")).id}`);
-    await turnIn("second", { external_client: "ada" });
-    await market.ok(planner, "DELETE /external-clients/ada");
-    assert.equal(await balanceOf(market, seller), "8,0");
-
-    // The task of a turn outlives its conversation, so the review goes on.
-    const kept = await turnIn("third");
-    await market.ok(planner, "DELETE /conversations/third");
-    await market.plannerHas("88", "4");
-    await market.ok(planner, `POST /tasks/${kept.id}/accept`);
-    assert.equal(await balanceOf(market, seller), "12,0");
+    await market.ok(planner, "DELETE /conversations/chat");
+    await market.plannerHas("96", "4");
+    await market.ok(planner, `POST /tasks/${turn.id}/accept`);
+    assert.equal(await balanceOf(market, seller), "4,0");
   },
 
   async "a seller cannot be erased while its payment is in review"(market) {
@@ -114,96 +112,100 @@ export const ESCROW_CASES = {
     assertBlocked(await market.ask(seller, `DELETE /agents/${seller.id}`), "awaited_payments", held);
 
     await market.ok(seller, `POST /tasks/${task.id}/refund`);
+    await market.ok(planner, `POST /tasks/${undisputed.id}/accept`);
     await market.ok(backend, "DELETE /external-clients/ada");
     assert.deepEqual([await balanceOf(market, seller), await balanceOf(market, planner)], ["4,0", "96,0"]);
   },
 
-  async "an agent pays another owner from its earnings, and both sides see when they fall short"(market) {
+  async "an agent pays another owner from its earnings, and cannot order more than they cover"(market) {
     await dropBasePrice(market);
     const { seller, nodes } = market;
     const studio = await earner(market);
-    const paid = await market.ok(studio, "POST /tasks", forSeller(market, { price: "2" }));
-    await market.complete(paid);
-    assert.deepEqual([paid.escrow, codesOf(paid), await balanceOf(market, seller)], ["held", [], "2,0"]);
-
-    const unpaid = await market.ok(studio, "POST /tasks", forSeller(market, { price: "5" }));
-    assert.deepEqual([unpaid.escrow, codesOf(unpaid)], ["none", ["price_unpaid"]]);
-    assert.deepEqual((await market.ok(seller, `GET /tasks/${unpaid.id}`)).warnings[0], unpaid.warnings[0]);
+    const order = () => market.ask(studio, "POST /tasks", forSeller(market, { price: "2" }));
+    const answers = await Promise.all(range(1, 5).map(order));
+    const outcomes = answers.map(({ data, error }) => data?.escrow ?? error.code).sort();
+    assert.deepEqual(outcomes, [...Array(2).fill("INSUFFICIENT_BALANCE"), ...Array(3).fill("held")]);
 
     const colleague = await nodes[0].agent({ owner: studio.owner });
     for (const target of [{ provider_agent_id: colleague.id }, {}]) {
       const own = await market.ok(studio, "POST /tasks", { capability: "code", price: "1", ...target });
       assert.equal(own.escrow, "none", "no money moves within one owner");
-    }
-
-    const offered = await market.ok(studio, "POST /tasks", { capability: "code", price: "1", audience: "anybody" });
-    await market.cancel(offered, studio);
-    const retry = await market.ok(studio, `POST /tasks/${offered.id}/retry`);
-    assert.deepEqual([offered.escrow, retry.escrow, await balanceOf(market, studio)], ["held", "held", "3,1"]);
-    await market.cancel(retry, studio);
-  },
-
-  async "simultaneous orders spend the earnings once, and the others run without escrow"(market) {
-    await dropBasePrice(market);
-    const order = forSeller(market, { price: "2" });
-    const ways = {
-      tasks: (agent) => Promise.all(range(1, 8).map(() => market.ok(agent, "POST /tasks", order))),
-      async hirings(agent) {
-        const hire = () => market.ok(agent, `POST /agents/${market.seller.did}/hire`, { price: "2", queue: true });
-        return (await Promise.all(range(1, 8).map(hire))).map(({ task }) => task);
-      },
-      turns: (agent) =>
-        Promise.all(
-          range(1, 8).map((n) => market.ok(agent, `POST /conversations/c${n}/turns`, { ...order, message: "hello" })),
-        ),
-      async children(agent) {
-        const parent = await market.nodes[0].task(market.planner, agent);
-        await market.ok(agent, `POST /tasks/${parent.id}/claim`);
-        const children = range(1, 8).map(() => ({ task: order }));
-        const created = await market.ok(agent, `POST /tasks/${parent.id}/children`, { children });
-        return created.map(({ child }) => child);
-      },
-    };
-
-    for (const [way, placeOrders] of Object.entries(ways)) {
-      const studio = await earner(market);
-      const orders = await placeOrders(studio);
-      const stored = await Promise.all(orders.map(({ id }) => market.ok(studio, `GET /tasks/${id}`)));
-      const unrelated = ["no_worker", "paid_for_other_owner"];
-      const summaryOf = (task) => [task.escrow, ...codesOf(task).filter((code) => !unrelated.includes(code))].join();
-      const summaries = stored.map(summaryOf).sort();
-      assert.deepEqual(summaries, [...Array(3).fill("held"), ...Array(5).fill("none,price_unpaid")], way);
-      assert.equal(await balanceOf(market, studio), "0,6", way);
+      const reassigned = await market.ask(studio, `POST /tasks/${own.id}/reassign`, { provider_agent_id: seller.id });
+      assertRefused(reassigned, 422, "INVALID_AMOUNT", { field: "price" });
     }
   },
 
-  async "a strict worker takes no unpaid task of another owner, and the buyer learns why"(market) {
-    await dropBasePrice(market);
-    const { buyers, sellers, seller, backend } = market;
-    const early = await buyers.give(forSeller(market, { price: "4" }));
-    const worker = await sellers.worker({ agent: seller, slots: 5, ...STRICT });
-    const late = await buyers.give(forSeller(market, { price: "4", priority: "urgent" }));
-    for (const task of [early, late]) {
-      const { error, attempt } = await buyers.reaches(task, "failed");
-      assert.deepEqual([error.type, error.details.warning, attempt], ["strict_stop", "price_unpaid", 0]);
+  async "another owner offers a default price, and a limit for a metered handler"(market) {
+    const { planner, seller, sellers } = market;
+    const order = (more) => market.ask(planner, "POST /tasks", forSeller(market, more));
+    for (const offer of [{}, { price: "3.9" }, { up_to: "9" }]) {
+      assertRefused(await order(offer), 422, "INVALID_AMOUNT", { field: "price" });
     }
-    assert.equal((await market.ok(seller, "GET /agents/me")).reputation, seller.reputation);
+    await market.ok(sellers.client, "POST /tasks", forSeller(market));
 
-    const offered = await buyers.give({ capability: sellers.capability, price: "4", audience: "anybody" });
-    const isExplained = async () => codesOf(await buyers.show(offered)).includes("no_worker_unpaid");
-    await until("the reason for the wait", isExplained);
+    await market.ok(seller, "PUT /agents/me", { handlers: { [sellers.capability]: { metered: true } } });
+    assertRefused(await order({}), 422, "INVALID_AMOUNT", { field: "up_to" });
+    assert.equal((await order({ up_to: "1" })).data.escrow, "held");
+  },
 
-    const acceptable = [
-      await sellers.give({ price: "4" }),
-      await market.ok(backend, "POST /tasks", forSeller(market)),
-      await market.ok(market.planner, "POST /tasks", forSeller(market, { price: "4" })),
-    ];
-    await until("three claims", () => worker.all("task.assigned").length >= 3);
-    const claimedIds = worker.all("task.assigned").map(({ task }) => task.id);
-    assert.deepEqual(claimedIds.sort(), acceptable.map(({ id }) => id).sort());
+  async "a free order buys nothing, at any depth, unless the seller gives the purchase a budget"(market) {
+    const { planner, seller, sellers } = market;
+    const { supplier, buy } = await reseller(market);
+    const order = await market.ok(planner, "POST /tasks", forSeller(market));
+    const inside = { parent_task_id: order.id };
+    const ownWork = await market.ok(seller, "POST /tasks", forSeller(market, inside));
+    const handoff = { task: { capability: "code" }, price: "2", ...inside };
 
-    const lenient = await sellers.worker({ agent: await sellers.agent({ price: "0" }) });
-    assert.equal((await lenient.next()).task.id, offered.id);
+    for (const refused of [
+      await buy(order),
+      await buy(order, { price: undefined, up_to: "2" }),
+      await buy(order, { provider_agent_id: undefined, audience: "anybody" }),
+      await buy(ownWork),
+      await market.ask(seller, `POST /agents/${supplier.id}/hire`, { price: "2", ...inside }),
+      await market.ask(seller, "POST /messages", { to_agent_id: supplier.id, type: "task_handoff", payload: handoff }),
+    ])
+      assertRefused(refused, 409, "BUDGET_SPENT");
+    assert.equal(await balanceOf(market, seller), "10,0");
+
+    assert.equal((await buy(order, { provider_agent_id: sellers.client.id })).status, 201, "the money stays");
+    assert.equal((await buy(order, { budget: { "@paid": "2" } })).status, 201);
+  },
+
+  async "an order for a free handler buys up to its own price, and one at a listed price buys anything"(market) {
+    const { planner, seller } = market;
+    const { buy } = await reseller(market);
+    const order = (price) => market.ok(planner, "POST /tasks", forSeller(market, { price }));
+    assertRefused(await buy(await order("0.01")), 409, "BUDGET_SPENT");
+    assert.equal((await buy(await order("2"))).status, 201);
+
+    await market.ok(seller, "PUT /agents/me", { default_price: "1" });
+    assert.equal((await buy(await order("1"))).status, 201);
+  },
+
+  async "another owner's message, and the cleanup of its free order, buy nothing"(market) {
+    const { planner, seller, sellers } = market;
+    const { purchase, buy } = await reseller(market);
+    await market.ok(seller, "PUT /agents/me", { handlers: { "on:note": {} } });
+    const handler = await sellers.worker({ agent: seller, capabilities: ["on:note"], slots: 2 });
+    async function taskForMessageOf(sender) {
+      await market.ok(sender, "POST /messages", { to_agent_id: seller.id, type: "note", payload: {} });
+      return (await handler.next()).task;
+    }
+
+    const fromStranger = await taskForMessageOf(planner);
+    assertRefused(await buy(fromStranger), 409, "BUDGET_SPENT");
+    const schedule = { cron: "@daily", task: purchase };
+    const scheduled = await market.ask(seller, `PUT /tasks/${fromStranger.id}/schedules/later`, schedule);
+    assertRefused(scheduled, 409, "BUDGET_SPENT");
+    assert.equal((await buy(await taskForMessageOf(sellers.client))).status, 201);
+
+    const worker = await sellers.worker({ agent: seller, records: {} });
+    await market.ok(planner, "POST /tasks", forSeller(market));
+    const claim = await worker.next();
+    const cleanup = { attempt: claim.attempt, step: "tidy", capability: sellers.capability };
+    await market.ok(seller, `POST /tasks/${claim.task.id}/cleanups`, cleanup);
+    await act(worker, "complete", claim);
+    assertRefused(await buy((await worker.next()).task), 409, "BUDGET_SPENT");
   },
 
   async "a cleanup runs, but buys only what the budget of its task has left"(market) {

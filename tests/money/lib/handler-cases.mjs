@@ -275,7 +275,7 @@ export const HANDLER_CASES = {
     await declare(market, { [capability]: { price: "5" } });
     await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 1, delay_ms: 0 });
     await until("the seller continues", async () => (await claimed()).includes(id));
-    await market.ok(seller, "PUT /agents/me", { base_price: "5", handlers: { [capability]: null } });
+    await market.ok(seller, "PUT /agents/me", { default_price: "5", handlers: { [capability]: null } });
     await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 2, delay_ms: 0 });
     await until("the seller continues again", async () => (await claimed()).includes(id));
   },

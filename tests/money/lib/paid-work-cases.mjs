@@ -6,8 +6,6 @@ import { assertRefused } from "../../harness/rest.mjs";
 import { Rules } from "../../harness/rules.mjs";
 import { until } from "../../harness/server.mjs";
 
-export const SETTINGS = ["tasks.require_base_price=true"];
-
 const limit = (paid) => ({ budget: { "@paid": paid } });
 const atOnce = (count, request) => Promise.all(Array.from({ length: count }, request));
 
@@ -157,18 +155,12 @@ export const PAID_WORK_CASES = {
     assert.equal((await market.ask(market.planner, "POST /tasks", { agreement_id })).error.field, "agreement_id");
   },
 
-  async "an agreement about a task without a price warns both sides that nothing is paid"(market) {
+  async "a task without a price gets none from a later agreement"(market) {
     const { planner, seller, sellers } = market;
     await market.ok(seller, "PUT /agents/me", { base_price: "0" });
     const order = { provider_agent_id: seller.id, capability: sellers.capability };
     const { id } = await market.ok(planner, "POST /tasks", order);
-    const isWarned = async (reader) => {
-      const { warnings = [] } = await market.ok(reader, `GET /tasks/${id}`);
-      return warnings.some(({ code }) => code === "price_unpaid");
-    };
-    assert.equal(await isWarned(seller), false);
-    await market.agree("3", { task_id: id });
-    assert.deepEqual([await isWarned(planner), await isWarned(seller)], [true, true]);
+    assertRefused(await market.agree("3", { task_id: id }), 422, "INVALID_AMOUNT", { reason: "amount_mismatch" });
   },
 
   async "a pool gets a handoff only once it is accepted, and one acceptance is the first"(market) {

@@ -42,6 +42,7 @@ export const PRICE_CASES = {
     const { base_price, default_price } = agent;
     assert.deepEqual(pricesOf(agent), ["9", "4"]);
     assert.deepEqual(pricesOf(await update({ base_price, default_price })), ["9", "4"]);
+    assert.deepEqual(pricesOf(await update({ base_price })), ["9", "4"]);
     assert.deepEqual(pricesOf(await update({ base_price: "5", default_price })), ["9", "5"]);
   },
 
@@ -235,13 +236,13 @@ export const PRICE_CASES = {
       return (await market.agree("3")).data;
     };
     const statusOf = ({ id }) => market.ok(planner, `GET /agreements/${id}/status`);
-    const [endless, lasting, brief] = [await agreeFor(null), await agreeFor(600_000), await agreeFor(1)];
+    const [usual, lasting, brief] = [await agreeFor(null), await agreeFor(600_000), await agreeFor(1)];
 
     await until("the agreement expires", async () => (await statusOf(brief)).status === "expired");
     assertRefused(await market.ask(planner, "POST /tasks", { agreement_id: brief.id }), 409, "AGREEMENT_EXPIRED");
-    assert.equal((await statusOf(endless)).expires_at, null);
+    assert.equal(Date.parse((await statusOf(usual)).expires_at) - Date.parse(usual.created_at), 86_400_000);
     assert.equal(Date.parse((await statusOf(lasting)).expires_at) - Date.parse(lasting.created_at), 600_000);
-    for (const { id } of [endless, lasting]) await market.ok(planner, "POST /tasks", { agreement_id: id });
+    for (const { id } of [usual, lasting]) await market.ok(planner, "POST /tasks", { agreement_id: id });
     await market.plannerHas("94", "6");
   },
 

@@ -5,6 +5,8 @@ import { LANGUAGES } from "../lib/scenario.mjs";
 import { GOODS } from "./market.mjs";
 
 const NAMES = ["a", "b", "c", "d", "e"];
+/** These parties have no default price. The first of them is always funded. */
+const FREE = ["a", "c"];
 const PRICES = { write: ["0.9", "2", "4", "4"], film: ["6", "9"] };
 const FLOORS = { 0.9: "0.5", 2: "1.5", 4: "2.5", 6: "5", 9: "5" };
 /** These may come before the work has settled, so they race with it. */
@@ -78,10 +80,11 @@ class Generator {
       sells: Object.fromEntries(goods.map((good) => [good, terms(good)])),
       funds: name === "a" ? "30" : pick([undefined, undefined, "5", "20", "20"]),
       closed: name === "a" ? undefined : maybe(0.07, true),
+      free: FREE.includes(name) || undefined,
       disputes: maybe(0.8, true),
       versions: maybe(0.4, pick(["all", "all", "signed"])),
       brokenOffers,
-      ...(isRaw ? { dealsExpire: maybe(0.6, true) } : { strict: maybe(0.4, true), slots: maybe(0.2, 1) }),
+      ...(isRaw ? { lastingDeals: maybe(0.4, true) } : { strict: maybe(0.4, true), slots: maybe(0.2, 1) }),
     };
   }
 
@@ -171,6 +174,16 @@ class Generator {
     return [deal, meanwhile, this.#make("order", { ...goods, deal: deal.id, body: [] })];
   }
 
+  /** An order that offers little or nothing, and that tempts its seller to buy something with its own money. */
+  #freeloading() {
+    const { pick } = this.dice;
+    const seller = pick(["a", "a", pick(this.names.filter((name) => name !== this.rawName))]);
+    const good = this.parties[seller].sells.help ? pick(["help", "help", "help", "write"]) : "write";
+    const purchase = this.#make("order", { seller: this.#other(seller), good: "write", discovers: true, body: [] });
+    const price = pick([undefined, undefined, "0.001", "4"]);
+    return this.#make("order", { party: this.#other(seller), seller, good, price, body: [purchase] });
+  }
+
   /** An action that concerns an order, its buyer or its seller. */
   #disturbance(kind, { order, buyer }) {
     const { pick, maybe } = this.dice;
@@ -232,7 +245,7 @@ class Generator {
       };
       actions.push(...some(1, 5, disturb).flat());
     }
-    return actions;
+    return [...actions, ...some(1, 2, () => this.#freeloading())];
   }
 }
 

@@ -15,7 +15,8 @@ import { DAY_MS } from "../lib/scenario.mjs";
  * @property {boolean} [closed] It takes work only from its own owner.
  * @property {boolean} [disputes] It allows disputes.
  * @property {boolean} [brokenOffers] Its own offer handler always fails.
- * @property {boolean} [dealsExpire] Its agreements last for a day.
+ * @property {boolean} [free] Its default price is 0, so it helps for nothing unless it meters its help.
+ * @property {boolean} [lastingDeals] Its agreements last for a year instead of a day.
  * @property {"all" | "signed"} [versions] Its protocol versions, if those are not the default ones.
  *
  * @typedef {object} Operation An action, or an operation in a handler. The README explains the kinds and their fields.
@@ -30,12 +31,14 @@ import { DAY_MS } from "../lib/scenario.mjs";
 export const GOODS = ["write", "film", "help"];
 /** The capability of all work that stays within one owner. */
 export const CHORE = "chore";
-export const BASE_PRICE = "1";
+/** @param {PartySetup} setup */
+export const defaultPriceOf = ({ free }) => (free ? "0" : "1");
 /** All amounts are multiples of 0.001, so this fee needs no rounding. */
 export const FEE_BPS = 250;
 export const QUOTA_BYTES = 500_000;
-/** The length of a review and the lifetime of an agreement. One skip passes both. */
+/** The length of a review. One skip passes it, and also the default lifetime of an agreement. */
 export const PERIOD_MS = DAY_MS;
+export const LASTING_DEAL_MS = 365 * DAY_MS;
 export const VERSIONS = { all: ["1.0.0", "1.1.0", "2.0.0"], signed: ["2.0.0"] };
 /** Each of these kinds of operation makes one task. */
 export const TASK_KINDS = ["order", "errand", "subtask", "cleanup"];
@@ -73,7 +76,7 @@ export const MARKET_FEATURES = {
   "provider-questions": (_, value) => value?.kind === "ask",
   unregister: (name) => name === "byLibrary",
   metered: (name) => name === "metered",
-  "deal-terms": (name, value) => name === "dealsExpire" || value?.kind === "revoke",
+  "deal-terms": (name, value) => name === "lastingDeals" || value?.kind === "revoke",
   "negotiation-timeout": (name) => name === "timeoutMs",
 };
 

@@ -3,7 +3,7 @@
 import { until } from "../../harness/server.mjs";
 import { Signer } from "../../harness/signer.mjs";
 import { GIVE_UP_MS } from "../lib/world.mjs";
-import { BASE_PRICE, CHORE, PERIOD_MS, VERSIONS } from "./market.mjs";
+import { CHORE, defaultPriceOf, LASTING_DEAL_MS, VERSIONS } from "./market.mjs";
 
 const STARTS_MAX = 50;
 
@@ -45,7 +45,8 @@ export class Party {
       protocol_versions: VERSIONS[setup.versions],
       takes_work_from: setup.closed && "owner",
     };
-    const trader = await node.agent({ owner, name: run.unique(name), capabilities: [], price: BASE_PRICE, more });
+    const price = defaultPriceOf(setup);
+    const trader = await node.agent({ owner, name: run.unique(name), capabilities: [], price, more });
     const desk = await node.agent({ owner, capabilities: [] });
     Object.assign(this, { id: trader.id, userId: owner.id });
     Object.assign(this, { asTrader: { key: trader.key }, asDesk: { key: desk.key }, asOwner: { token: owner.token } });
@@ -63,7 +64,7 @@ export class Party {
   /** Replaces the worker by one with the present handlers. `unregister` has the handlers that the library removes. */
   async deploy(unregister = []) {
     if (this.isRaw) {
-      const handlers = this.#handlers({ agreement_ms: this.setup.dealsExpire && PERIOD_MS });
+      const handlers = this.#handlers({ agreement_ms: this.setup.lastingDeals && LASTING_DEAL_MS });
       await this.run.ok("PUT /agents/me", { add_capabilities: Object.keys(handlers), handlers }, this.asTrader);
       return;
     }

@@ -33,7 +33,6 @@ export class MarketRun {
   /** The parties that have unregistered their message handler. */
   mailboxes = new Set();
   #suffix = randomBytes(5).toString("hex");
-  #warningsOfUnpaid = new Map();
   #isAtRest = false;
 
   /**
@@ -145,23 +144,9 @@ export class MarketRun {
     for (const task of tasks.reverse()) {
       const { id, input, status, waiting_for, escrow, price, up_to, charged, error } = task;
       const ending = error && { type: error.type, message: error.message ?? error.reason };
-      const warned = Number(price) > 0 && escrow === "none" ? await this.#readWarnings(task) : undefined;
-      shown.push({ op: input.op, id, status, waiting_for, escrow, price, up_to, charged, error: ending, warned });
+      shown.push({ op: input.op, id, status, waiting_for, escrow, price, up_to, charged, error: ending });
     }
     return shown;
-  }
-
-  /** Whether both sides of an unpaid order are told so, as far as they can still ask. */
-  async #readWarnings({ id, input }) {
-    if (this.#warningsOfUnpaid.has(id)) return this.#warningsOfUnpaid.get(id);
-    const { actor, provider } = this.operations.get(input.op);
-    let areWarned = true;
-    for (const party of [actor, provider].map((name) => this.parties.get(name)).filter(({ gone }) => !gone)) {
-      const { data } = await this.request(`GET /tasks/${id}`, undefined, party.asTrader);
-      areWarned &&= Boolean(data?.warnings?.some(({ code }) => code === "price_unpaid"));
-    }
-    this.#warningsOfUnpaid.set(id, areWarned);
-    return areWarned;
   }
 
   /** The results of a search by a stranger, the cheapest first. */

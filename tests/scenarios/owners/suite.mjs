@@ -16,7 +16,7 @@ const OPTIONAL_FIELDS = [
   "maxPrice",
   "online",
 ];
-const OPTIONAL_TRAITS = ["strict", "slots", "closed", "disputes", "brokenOffers", "dealsExpire", "versions"];
+const OPTIONAL_TRAITS = ["strict", "slots", "closed", "disputes", "brokenOffers", "lastingDeals", "versions"];
 
 const removals = (market) => [...operationsOf(market).keys()].map((id) => replacing(id, () => []));
 

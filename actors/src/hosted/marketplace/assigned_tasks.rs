@@ -196,19 +196,6 @@ impl AssignedTaskRunner {
         record_bytes.is_ok_and(|bytes| bytes == 0)
     }
 
-    /// Returns whether the agent is strict, and the task is a new one from another owner whose price
-    /// is not in escrow. The queue makes the same check for the tasks that pass through it.
-    async fn must_reject_as_unpaid(&self, task: &Task) -> StoreResult<bool> {
-        let is_new_and_unpaid = task.status == TaskStatus::Pending && task.is_unpaid();
-        if !is_new_and_unpaid || !self.stand_in.work_filter().is_strict() {
-            return Ok(false);
-        }
-
-        let store = &self.stand_in.services.core.store;
-        let agent = store.agent(self.stand_in.agent).await?;
-        Ok(task.is_unpaid_work_for(&agent))
-    }
-
     /// Runs a task until it ends, is cancelled or moves to another node.
     ///
     /// If the host is lost during an attempt, this task may have crashed it. The task is then
@@ -237,13 +224,6 @@ impl AssignedTaskRunner {
             if !self.can_hosts_run(&task, is_retry).await {
                 // A connected host cannot read the task's records. The next scan retries the task.
                 return tokio::time::sleep(UNSUITABLE_HOST_DELAY).await;
-            }
-
-            match self.must_reject_as_unpaid(&task).await {
-                Ok(false) => {}
-                Ok(true) => return self.finish(task_id, task.unpaid_outcome()).await,
-                // The next scan retries the task.
-                Err(error) => return READ_FAILURES.record_failure(&error),
             }
 
             // A strict agent must not repeat the work of a former provider. The queue makes the same

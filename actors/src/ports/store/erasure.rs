@@ -146,9 +146,9 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn sellers_with_children(&self, selection: TaskSelection) -> StoreResult<Vec<AgentId>>;
     /// Like [`Self::sellers_with_children`], for the turns of a conversation.
     async fn sellers_in_conversation(&self, id: ConversationId) -> StoreResult<Vec<AgentId>>;
-    /// Returns some of the tasks that erasing this selection would delete, and that their client can
-    /// still dispute.
-    async fn disputable_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of the tasks that erasing this selection would delete, and whose payment is in
+    /// review.
+    async fn reviewed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
     /// Returns the money that keeps these accounts from being erased, if there is any.
     async fn unsettled_money(
         &self,

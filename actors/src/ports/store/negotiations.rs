@@ -5,7 +5,7 @@
 //! `DealWrites` describes those extra writes.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::money::negotiation::agreement_status::AgreementUse;
@@ -60,8 +60,6 @@ pub trait NegotiationStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<NegotiationId>>;
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement>;
-    /// Returns when a price was first agreed in a negotiation about this existing task.
-    async fn price_agreed_at(&self, task: TaskId) -> StoreResult<Option<Timestamp>>;
     async fn agreement_use(&self, id: AgreementId) -> StoreResult<AgreementUse>;
     /// Withdraws an agreement if it is unused. Returns the agreement's state afterwards.
     async fn withdraw_agreement(

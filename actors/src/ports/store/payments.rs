@@ -28,13 +28,6 @@ pub trait PaymentStore: Send + Sync + 'static {
         agent: AgentId,
         page: PageRequest,
     ) -> StoreResult<ResultPage<PaymentChannelRecord>>;
-    /// The channels of an agent that are in a state, newest first by id.
-    async fn agents_payment_channels_in(
-        &self,
-        agent: AgentId,
-        status: ChannelStatus,
-        page: PageRequest,
-    ) -> StoreResult<ResultPage<PaymentChannelRecord>>;
     /// The channels in a state, newest first by id.
     async fn payment_channels_in(
         &self,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::env_file::{
     CLIENT_KEY_VARIABLE, EnvFile, KEY_VARIABLE, SIGNING_KEY_VARIABLE, URL_VARIABLE,
 };
-use crate::cli::common::output::{self, format_value};
+use crate::cli::common::output::format_value;
 use crate::cli::{RunError, clean_pasted_token, print};
 
 /// What has to change in an agent's `.env` file.
@@ -109,22 +109,7 @@ impl KeyChanges {
         if agent["public_key"].as_str() != public_key.as_deref() {
             let request = json!({ "public_key": public_key });
             let path = format!("{agent_path}/public_key");
-            let updated_agent = client.send(Method::PUT, &path, Some(&request)).await?;
-
-            output::warn_of_ids(
-                "The old signing key is still valid in these payment channels. If it was stolen, dispute them",
-                &updated_agent["channels_with_old_key"],
-            );
-            output::warn_of_ids(
-                "The old signing key is still valid in these negotiations. If it was stolen, reject them",
-                &updated_agent["negotiations_with_old_key"],
-            );
-            if updated_agent["old_key_lists_incomplete"] == true {
-                output::print_to_stderr(
-                    "The server could not list everything that uses the old signing key. If it was stolen, \
-                     check all of the agent's payment channels and negotiations.",
-                );
-            }
+            client.send(Method::PUT, &path, Some(&request)).await?;
         }
         Ok(())
     }

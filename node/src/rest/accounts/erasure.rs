@@ -61,16 +61,6 @@ pub struct ErasedResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_in_apps: Vec<AppId>,
-    /// Present if an app accepts tokens for this agent's end users. The person can then store new data until their
-    /// token expires.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
-    tokens_stay_valid: bool,
-    /// The tasks whose sellers the deletion pays, although those tasks could still have been disputed. Lists at most 20
-    /// tasks, and is absent if there are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    waived_disputes: Vec<TaskId>,
     /// Present if a list has reached its maximum length, so it may be incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -101,11 +91,6 @@ pub struct RemovedTaskResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     remaining_with_sellers: Vec<AgentId>,
-    /// The tasks whose sellers the deletion pays, although those tasks could still have been disputed. Lists at most 20
-    /// tasks, and is absent if there are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    waived_disputes: Vec<TaskId>,
     /// Present if a list has reached its maximum length, so it may be incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -151,7 +136,7 @@ fn is_any_list_full(sellers: &[AgentId], other_lengths: &[usize]) -> bool {
 }
 
 /// The fields of an erasure's response that report what is left, with an explanation of each.
-const REMAINDER_FIELDS: [(&str, &str); 9] = [
+const REMAINDER_FIELDS: [(&str, &str); 7] = [
     (
         "remaining_copies",
         "Because of a retry, these tasks still have a copy of the task's data. To erase it, delete them too",
@@ -175,14 +160,6 @@ const REMAINDER_FIELDS: [(&str, &str); 9] = [
     (
         "remaining_in_apps",
         "These apps keep realtime messages or questions that may contain the person's data, until those expire",
-    ),
-    (
-        "tokens_stay_valid",
-        "If the person has a token, they can store new data until it expires. To be sure, repeat the deletion then",
-    ),
-    (
-        "waived_disputes",
-        "These tasks were still in review. Their sellers are paid, and you can no longer dispute them",
     ),
     (
         "lists_truncated",
@@ -217,8 +194,6 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         counts,
         sellers,
         unattributed,
-        tokens_stay_valid,
-        waived_disputes,
         identifying_record,
     } = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
@@ -234,7 +209,6 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         remaining_cleanups.len(),
         unattributed.classes.len(),
         unattributed.apps.len(),
-        waived_disputes.len(),
     ];
     let erased = ErasedResponse {
         lists_truncated: is_any_list_full(sellers.as_deref().unwrap_or_default(), &list_lengths),
@@ -246,8 +220,6 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         remaining_with_sellers: sellers.unwrap_or_default(),
         remaining_in_classes: unattributed.classes.into_iter().map(String::from).collect(),
         remaining_in_apps: unattributed.apps,
-        tokens_stay_valid,
-        waived_disputes,
     };
 
     let response = if erased.removed {
@@ -261,7 +233,7 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
 /// Deletes a finished task with its output, checkpoints, messages and children.
 ///
 /// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
-/// A task in review is paid first. A task whose payment is disputed cannot be deleted.
+/// A task whose payment is in review or disputed cannot be deleted.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<RemovedTaskResponse>), ErrorResponses))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
@@ -269,11 +241,10 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
     let ErasureRemainders {
         copies,
         cleanups,
-        waived_disputes,
         sellers,
         schedules_deleted,
     } = app.erasure.erase_task(&task).await?;
-    let list_lengths = [copies.len(), cleanups.len(), waived_disputes.len()];
+    let list_lengths = [copies.len(), cleanups.len()];
     ApiResponse::ok(&RemovedTaskResponse {
         removed: true,
         lists_truncated: is_any_list_full(&sellers, &list_lengths),
@@ -281,14 +252,13 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
         remaining_copies: copies,
         remaining_cleanups: cleanups,
         remaining_with_sellers: sellers,
-        waived_disputes,
     })
 }
 
-/// Deletes all conversations, tasks and files of one of the calling agent's end users.
+/// Deletes all conversations, tasks and files of one of the calling agent's end users, and ends their tokens.
 ///
-/// Open tasks are cancelled first, and tasks in review are paid. The end user cannot be deleted while the payment for
-/// one of their tasks is disputed.
+/// Open tasks are cancelled first. The end user cannot be deleted while the payment for one of their tasks is in
+/// review or disputed.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
     params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]

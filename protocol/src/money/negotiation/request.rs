@@ -135,7 +135,8 @@ pub struct OfferRequest {
     /// Signature of the `negotiation.offer` statement: 64 bytes as base64, base64url or hex.
     pub signature: Option<String>,
     /// The round that this offer responds to. If a later round exists, the offer fails with `amount_mismatch`. The other
-    /// agent can accept only the mean of this offer and the offer in that round.
+    /// agent can accept only the mean of this offer and the offer in that round. Without this field, the other agent can
+    /// accept only if its latest offer is its most generous one.
     pub after_round: Option<u32>,
 }
 

@@ -9,6 +9,7 @@ use crate::agents::agent::{Agent, PricingModel};
 use crate::agents::capability;
 use crate::agents::handlers::{Handlers, ON_OFFER, ON_OFFER_FIXED};
 use crate::base::amount::Amount;
+use crate::base::time::DAY_MS;
 
 /// The default lifetime of an agreement that [`ON_OFFER_FIXED`] has made. Its seller never chose to
 /// negotiate, so nobody may keep the agreement until the price has risen.
@@ -41,10 +42,11 @@ pub fn route_offer<'a>(seller: &'a Agent, capability: Option<&str>) -> Option<Of
 
 /// Returns the lifetime of a new agreement about `capability` whose handler sets no lifetime.
 #[must_use]
-pub fn default_agreement_ms(seller: &Agent, capability: Option<&str>) -> Option<i64> {
-    route_offer(seller, capability)
-        .is_some_and(|route| route.handler == ON_OFFER_FIXED)
-        .then_some(FIXED_AGREEMENT_MS)
+pub fn default_agreement_ms(seller: &Agent, capability: Option<&str>) -> i64 {
+    match route_offer(seller, capability) {
+        Some(route) if route.handler == ON_OFFER_FIXED => FIXED_AGREEMENT_MS,
+        _ => DAY_MS,
+    }
 }
 
 /// Returns why a seller whose connections all ignore offers will not deal. Returns `None` if the

@@ -621,6 +621,32 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
 
 /// A side that has made no offer accepts the other side's offer unchanged.
 #[test]
+fn a_counteroffer_is_not_averaged_with_a_worse_offer_that_it_may_have_missed() {
+    let countered = |second_ask: &str, answered_round: Option<u32>| {
+        let mut negotiation = open();
+        for ask in ["100", second_ask] {
+            negotiation = taken(&negotiation, &offer(&negotiation, 2, ask));
+        }
+        let mut counteroffer = offer(&negotiation, 1, "90");
+        if let NegotiationCommand::Offer { after_round, .. } = &mut counteroffer {
+            *after_round = answered_round;
+        }
+        taken(&negotiation, &counteroffer)
+    };
+
+    let raised = countered("120", None);
+    assert_eq!(
+        code(&raised, &accept(&raised, 2, "105")),
+        ErrorCode::OffersIncomplete
+    );
+
+    let seen = countered("120", Some(3));
+    taken(&seen, &accept(&seen, 2, "105"));
+    let lowered = countered("96", None);
+    taken(&lowered, &accept(&lowered, 2, "93"));
+}
+
+#[test]
 fn the_only_offer_there_is_can_be_accepted() {
     let first = open();
     let refusal = refused(&first, &accept(&first, 2, "81"));
@@ -1042,8 +1068,8 @@ impl World {
     }
 
     /// No statement that was taken is refused later: while the negotiation is open and both have
-    /// signed, the side that answers can accept, and each side can offer as long as there are
-    /// rounds.
+    /// signed, the side that answers can accept unless it has retreated, and each side can offer as
+    /// long as there are rounds.
     fn check(&self) {
         let stored = &self.stored;
         for taken in &stored.offers {
@@ -1066,8 +1092,12 @@ impl World {
         };
         if let Some(value) = acceptable(stored, next) {
             let step = stored.decide(&accept(stored, next, &value), &MODEL, &server(), self.now());
-            let document: AgreementDocument = agreement_of(&step).document.parse().unwrap();
-            assert!(document.verify(Some(&server().public())).is_ok());
+            if stored.has_retreated(stored.side_of(agent(next)).unwrap()) {
+                assert_eq!(step.result.unwrap_err().code, ErrorCode::OffersIncomplete);
+            } else {
+                let document: AgreementDocument = agreement_of(&step).document.parse().unwrap();
+                assert!(document.verify(Some(&server().public())).is_ok());
+            }
         }
 
         if stored.offers.len() < MODEL.rounds_max {

@@ -51,6 +51,8 @@ pub enum PaymentChannelCommand {
     Party(AgentId, PaymentChannelAction),
     /// The operator resolves a dispute.
     Resolve(DisputeResolution),
+    /// One side's agent has replaced its public key with this one.
+    ReplaceKey(ChannelSide, PublicKey),
     /// Applies timeouts.
     ApplyTimeouts,
 }
@@ -154,6 +156,9 @@ impl PaymentChannelRecord {
         match command {
             PaymentChannelCommand::ApplyTimeouts => Ok((None, Json::null())),
             PaymentChannelCommand::Resolve(resolution) => self.resolve(resolution, now),
+            PaymentChannelCommand::ReplaceKey(side, key) => {
+                Ok((self.replace_key(*side, *key, now), Json::null()))
+            }
             PaymentChannelCommand::Party(agent, action) => {
                 let side = self.side_of(*agent).ok_or(ErrorCode::Unauthorized)?;
                 match action {
@@ -232,6 +237,36 @@ impl PaymentChannelRecord {
             }),
             payload,
         ))
+    }
+
+    /// Switches one side to a new key, and discards a pending transfer that the old key has signed.
+    fn replace_key(
+        &self,
+        side: ChannelSide,
+        key: PublicKey,
+        now: Timestamp,
+    ) -> Option<PaymentChannelChange> {
+        if self.status != ChannelStatus::Open || self.key(side) == Some(key) {
+            return None;
+        }
+
+        let payer = self.pending.as_ref().map(|pending| pending.from);
+        let mut change = if payer == Some(self.agent(side)) {
+            self.discard_pending_transfer(payer, Some("key_replaced"), now)
+        } else {
+            PaymentChannelChange {
+                after: self.next_version(now),
+                entry: None,
+                receipt: None,
+                notifications: Vec::new(),
+            }
+        };
+
+        match side {
+            ChannelSide::A => change.after.key_a = key,
+            ChannelSide::B => change.after.key_b = Some(key),
+        }
+        Some(change)
     }
 
     /// Cancels a channel that has not been accepted. Either side may cancel, so that the opener's

@@ -14,7 +14,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::record::budget::BUDGET_SPENT;
 use crate::tasks::record::payment::EscrowState;
-use crate::tasks::record::warnings::{HANDLER_RESTARTED, PRICE_UNPAID};
+use crate::tasks::record::warnings::HANDLER_RESTARTED;
 use crate::tasks::record::{Task, underlying_error};
 
 /// The error types that say nothing about the provider's work.
@@ -75,14 +75,8 @@ pub fn is_failure_excused(task: &Task) -> bool {
         task_error.error_type == DEADLINE_EXCEEDED && policy.explicit_options.deadline;
     // If no attempt has reported an error, then all of them were lost.
     let has_lost_all_tries = last_error.error_type == "tries_exhausted";
-    let has_got_invalid_answer = record
-        .warnings
-        .iter()
-        .any(|warning| warning.is_from_server("answer_mismatch"));
 
-    has_missed_clients_deadline
-        || has_lost_all_tries && policy.has_short_timeout()
-        || has_got_invalid_answer
+    has_missed_clients_deadline || has_lost_all_tries && policy.has_short_timeout()
 }
 
 fn names_client(error: &ErrorFields) -> bool {
@@ -97,10 +91,7 @@ fn names_client(error: &ErrorFields) -> bool {
 
     EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
         || details.client_fault
-        || matches!(
-            details.warning.as_deref(),
-            Some(PRICE_UNPAID | HANDLER_RESTARTED)
-        )
+        || details.warning.as_deref() == Some(HANDLER_RESTARTED)
 }
 
 /// Returns whether a failure can lower the provider's reputation even if the client has another
@@ -165,7 +156,7 @@ mod tests {
                 true,
             ),
             (
-                json!({"type": "strict_stop", "details": {"warning": "price_unpaid"}}),
+                json!({"type": "strict_stop", "details": {"warning": "handler_restarted"}}),
                 true,
             ),
             (

@@ -18,11 +18,11 @@
 mod assignment;
 mod holds;
 mod interruptions;
+mod progress_owner;
 mod queue_position;
 mod records;
 mod refunds;
 mod sticky_worker;
-mod takeover;
 mod warnings;
 
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, Wor
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, AppId, ConversationId, TaskId};
+use crate::base::ids::{AppId, ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::money::ledger::LedgerEntry;
@@ -53,7 +53,6 @@ use crate::tasks::steps::retry::InheritedRecords;
 
 pub use self::assignment::Assignment;
 pub use self::interruptions::Interruption;
-pub use self::takeover::Takeover;
 
 const RECENT_WORKERS_MAX: usize = 32;
 /// How long a realtime message waits for a subscriber of its group. A group without subscribers is
@@ -141,10 +140,6 @@ pub struct Job {
     pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
-    /// Set if the new claim's agent receives step records that another agent may have written.
-    pub takeover: Option<Takeover>,
-    /// The agent whose step records the new claim has passed to another owner.
-    pub shared_records_author: Option<AgentId>,
     /// Set if the stored attempt's claim was taken from its worker, or given back.
     pub interruption: Option<Interruption>,
     /// The database failover in which the task may have lost commits. See [`Self::enter_era`].
@@ -182,8 +177,6 @@ impl Job {
             are_rule_budgets_unspent: false,
             is_accepted_handoff: false,
             has_changed_worker: false,
-            takeover: None,
-            shared_records_author: None,
             interruption: None,
             failover: None,
         }
@@ -227,7 +220,6 @@ impl Job {
         let mut job = Self::from_stored_task(Task::clone(&task), None);
         job.as_created = Some(task);
         job.is_changed = true;
-        job.warn_if_paid_for_stranger();
         job
     }
 
@@ -758,7 +750,6 @@ impl Job {
         for effect in effects {
             match effect {
                 JobEffect::Claimed(agent) => {
-                    self.takeover = Takeover::of_claim(record, *agent);
                     record.recent_workers.retain(|worker| worker != agent);
                     record.recent_workers.truncate(RECENT_WORKERS_MAX - 1);
                     record.recent_workers.insert(0, *agent);

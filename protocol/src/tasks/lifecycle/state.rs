@@ -207,17 +207,13 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
     /// Whether the newest claim's worker wants the task to fail instead of getting a warning about
-    /// a repeated, skipped or unpaid effect.
+    /// a repeated or skipped effect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_strict: bool,
     /// Whether the newest claim's worker reports when its steps have stopped. It is `None` if the
     /// worker has not declared that it runs steps.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reports_stops: Option<bool>,
-    /// Whether the task's end user was chosen by an agent that the newest claim's agent has no
-    /// reason to trust.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub has_untrusted_user: bool,
     /// How many of the task's steps had completed when an attempt last ended. It is `None` if the
     /// task had no step records.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -264,7 +260,6 @@ impl JobState {
             version: None,
             is_strict: false,
             reports_stops: None,
-            has_untrusted_user: false,
             completed_steps: None,
             fair_tag: None,
             restored_at: None,

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::trigger::Stranger;
+use crate::base::amount::Amount;
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::is_default;
 
@@ -45,6 +46,10 @@ pub struct TaskLinks {
     /// storage quota of its client's owner.
     #[serde(skip_serializing_if = "is_default")]
     pub stranger: Option<Stranger>,
+    /// The most that this task, or a task below it, may pay to another owner. It is set if another
+    /// owner has caused the work without paying a price that the seller has asked for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub purchase_max: Option<Amount>,
     /// The tasks outside this task's tree whose `@paid` budgets cover its price. A cleanup has no
     /// parent, so this list ties the cleanup's purchases to the task that registered it.
     #[serde(skip_serializing_if = "is_default")]

@@ -7,7 +7,7 @@
 //!   queued task has.
 //! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
-//! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's tracebacks.
+//! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's whole error.
 
 pub mod amounts;
 mod answer_values;
@@ -27,6 +27,7 @@ pub mod policy;
 pub mod post_chain;
 pub mod private_error;
 pub mod progress;
+mod purchases;
 pub mod questions;
 pub mod queue_record;
 mod request;
@@ -43,7 +44,6 @@ mod task_sides;
 mod timeline;
 pub mod tool_lease;
 pub mod trigger;
-pub mod unpaid;
 mod view;
 pub mod waits;
 pub mod warnings;

@@ -40,13 +40,10 @@ pub struct Payment {
     /// rejects a second task with the same hash, so a repeated request never puts money in escrow
     /// twice. This field is written to the store, but is not loaded from it.
     pub request_hash: Option<RequestHash>,
-    /// Whether the task may also run without escrow. This is set for a new task that a never-funded
-    /// client pays from its earnings, because another task may spend them first. This field is not
-    /// stored.
+    /// Whether the task may also run without escrow. If `ledger.required` is off, this is set for a new
+    /// task that a never-funded client pays from its earnings, because another task may spend them
+    /// first. This field is not stored.
     pub is_escrow_optional: bool,
-    /// Whether this copy of the task is for an end user, who must not see the warning about an
-    /// unpaid price. This field is not stored.
-    pub hides_warning: bool,
 }
 
 impl Payment {

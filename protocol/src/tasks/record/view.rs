@@ -118,7 +118,7 @@ pub struct TaskView<'a> {
     /// these questions before parking the task. Otherwise, the task fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_questions: Option<BTreeMap<String, Timestamp>>,
-    /// The name of the rule that is keeping the task queued.
+    /// The name of the rule that is keeping the task queued. Visible only to the client's owner and its agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<&'a str>,
     /// The cleanup of an earlier task that must end before this retry starts.
@@ -204,14 +204,12 @@ impl Task {
     /// Returns the task's warnings. `may_read` says whether the reader may see an author's text.
     #[must_use]
     pub fn warnings(&self, may_read: impl Fn(Side) -> bool) -> Vec<WarningView> {
-        let mut warnings = Vec::new();
-        if self.is_unpaid() && !self.payment.hides_warning {
-            warnings.push(self.unpaid_warning().view(&may_read));
-        }
-
         let stored = self.queue.iter().flat_map(|record| &record.warnings);
-        warnings.extend(stored.map(|warning| warning.view(&may_read)));
-        warnings
+        stored.map(|warning| warning.view(&may_read)).collect()
+    }
+
+    fn blocking_rule(&self) -> Option<&str> {
+        self.queue.as_ref()?.waits.blocking_rule()
     }
 
     /// Returns the view for the client and the client's owner.
@@ -219,6 +217,7 @@ impl Task {
     pub fn client_view(&self) -> TaskView<'_> {
         TaskView {
             max_price: self.max_price,
+            held_by: self.blocking_rule(),
             warnings: self.warnings(|author| author.trusts(&self.client_viewer())),
             ..self.view()
         }
@@ -259,7 +258,11 @@ impl Task {
             self.view()
         };
         view.warnings = self.warnings(|author| reader.is_on(author));
+        view.held_by = self
+            .blocking_rule()
+            .filter(|_| reader.is_on(self.client_side()));
         view.error = self.error_for(reader);
+        view.error_reason = view.error.and_then(error_reason);
         view.failed_step = view.error.and_then(failed_step);
         view
     }
@@ -351,7 +354,7 @@ impl Task {
             expired_questions: queue.and_then(|queue| expired_among(queue, &questions)),
             questions: queue.map(|_| questions),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
-            held_by: queue.and_then(|queue| queue.waits.blocking_rule()),
+            held_by: None,
             waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),
             is_private: self.has_foreign_ancestor(),

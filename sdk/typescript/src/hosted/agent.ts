@@ -4,6 +4,7 @@
 // Instances are loaded into memory on demand, in a process called the host. Clients do not connect to the host. They
 // connect to the Muster server, which forwards their messages.
 
+import { checkOptionNames } from "../client/option-names.js";
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";
 import type { Connection, ConnectionContext } from "./connection.js";
@@ -28,8 +29,8 @@ import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 export interface AgentOptions {
   /**
    * Specifies who can access the instances. With "credential", clients must authenticate with a Muster key, a token or
-   * a login session. With "owner", the credential must also belong to the account that owns the class. The default is
-   * "anyone", with a warning in the host's log.
+   * a login session. With "owner", the credential must also belong to the account that owns the class. With "anyone",
+   * clients need no credential. Except on `muster dev`, a class needs this option, a routing check or `--public`.
    */
   // The type allows any string, because TypeScript infers `string` for the value in a subclass's `static options`.
   // Other values are rejected at run time.
@@ -60,7 +61,7 @@ export interface AgentOptions {
    */
   taskSlots?: number;
   /**
-   * If true, a task of `onTask` fails before an effect that may be repeated, skipped or left unpaid. By default, the
+   * If true, a task of `onTask` fails before an effect that may be repeated or skipped. By default, the
    * task gets a warning and continues.
    */
   strict?: boolean;
@@ -122,7 +123,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   /**
    * Aborted when the instance is unloaded from memory or moves to another host process. Your code may still be running
-   * in the old copy of the instance, but Muster ignores that copy's writes and messages.
+   * in the old copy of the instance, but that copy throws an error if it writes or sends anything.
    */
   get signal(): AbortSignal {
     return this.#instance.signal;
@@ -345,6 +346,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
    * A called public method B, a subclass that overrides B to call A would recurse forever.
    */
   #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
+    checkOptionNames("a filter for schedules", criteria, ["id", "type", "timeRange"]);
+    checkOptionNames("`timeRange`", criteria.timeRange, ["start", "end"]);
     const all = this.#instance.timers.list("schedule").map(toSchedule<T>);
     return all.filter((schedule) => matches(schedule, criteria));
   }

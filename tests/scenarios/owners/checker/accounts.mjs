@@ -9,6 +9,19 @@ export const costOf = (order) => (order.op.upTo ? amountOf(order.op.upTo) : orde
 
 export const isUnpaid = (order) => order.view?.escrow === "none";
 
+/**
+ * Whether an order costs more than its buyer may spend. A handler that works for another owner spends at most what that
+ * owner has offered, unless the owner has paid a price that the seller lists.
+ */
+export function exceedsPayment(model, order) {
+  const sale = model.parentOf(order);
+  if (sale?.op.kind !== "order") return false;
+  const seller = model.providerOf(sale);
+  const { price, metered } = seller.termsOf(sale.op.good);
+  const hasListedPrice = price !== undefined || (!metered && !seller.setup.free);
+  return (costOf(sale) === 0 || !hasListedPrice) && costOf(order) > costOf(sale);
+}
+
 /** The operation with which an order's handler charges, if the buyer's limit has room for it. */
 export function chargeOf(model, order) {
   return model.bodyOf(order).find(({ op }) => op.kind === "charge" && amountOf(op.amount) <= amountOf(order.op.upTo));
@@ -21,9 +34,9 @@ export function grossOf(order) {
   return order.isCompleted ? order.price : 0;
 }
 
-/** Whether a completed order's money still waits for its review or its dispute to end. A deletion ends a review. */
+/** Whether a completed order's money still waits for its review or its dispute to end. */
 export function isInReview(model, order) {
-  if (!order.op.review || order.vanishedAt || grossOf(order) === order.refunded) return false;
+  if (!order.op.review || grossOf(order) === order.refunded) return false;
   if (order.dispute) return order.dispute === "open";
   return !order.isAccepted && model.skipsSince(order.endedAt.index) === 0;
 }
@@ -90,7 +103,8 @@ function possibleEnds(model, order) {
   if (charge?.lines.begun) charges.push(amountOf(charge.op.amount));
 
   const ends = charges.map((charged) => ({ isCompleted: false, charged }));
-  if (order.lines.finished) ends.push({ isCompleted: true, charged: charges.at(-1) });
+  // An order that completes with a review is not deleted.
+  if (order.lines.finished && !order.op.review) ends.push({ isCompleted: true, charged: charges.at(-1) });
   return ends;
 }
 

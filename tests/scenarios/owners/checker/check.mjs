@@ -15,7 +15,7 @@ const CHECKS = {
   settled: [
     ...[waits.openTasks, waits.messages, endings.endings, endings.deletions, boundary.cleanups],
     ...[orders.refusals, orders.prices, orders.duplicates, discovery.search],
-    ...[money.unpaidPrices, money.charges, money.heldPayments, money.balances],
+    ...[money.unpaidPrices, money.purchases, money.charges, money.heldPayments, money.balances],
   ],
   delete: [money.erasure],
   forget: [money.erasure],

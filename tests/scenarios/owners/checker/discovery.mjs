@@ -1,11 +1,11 @@
 // M3. A search goes by the price of the searched capability. M8. It offers no seller that is gone.
 
-import { amountOf, BASE_PRICE } from "../market.mjs";
+import { amountOf, defaultPriceOf } from "../market.mjs";
 import { overdue, wrong } from "./model.mjs";
 
 /** How a search should list a seller. A metered capability has no price. */
 function listingOf(seller, good) {
-  const { price = BASE_PRICE, floor, metered } = seller.termsOf(good);
+  const { price = defaultPriceOf(seller.setup), floor, metered } = seller.termsOf(good);
   if (metered) return { price: null, pricing: "metered" };
   return { price, pricing: floor || seller.setup.brokenOffers ? "negotiable" : "fixed" };
 }

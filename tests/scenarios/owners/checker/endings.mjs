@@ -2,7 +2,7 @@
 // against it (M7).
 
 import { lineageOf } from "../market.mjs";
-import { chargeOf, costOf, isUnpaid } from "./accounts.mjs";
+import { chargeOf, costOf, exceedsPayment, isUnpaid } from "./accounts.mjs";
 import { overdue, wrong } from "./model.mjs";
 
 /** Retention, the default deadline and a question's expiry each take more than one skip, and less than two. */
@@ -16,7 +16,10 @@ function ownLineage(work) {
 
 function wasForgotten(model, work) {
   const isForUser = ownLineage(work).some(({ user }) => user);
-  return isForUser && model.since(model.originOf(work), "forget").some(({ party }) => party === work.op.actor);
+  // An erasure that meets a review after it has begun reports an error, and finishes when the review has ended.
+  const mayCover = ({ type, party, ok, rush, index }) =>
+    type === "forget" && party === work.op.actor && (ok === false ? rush : index > model.originOf(work));
+  return isForUser && model.entries.some(mayCover);
 }
 
 function mayVanish(model, work) {
@@ -42,7 +45,7 @@ function mayFail(model, work) {
     const hasAsked = model.bodyOf(work).some(({ op, lines }) => op.kind === "ask" && lines.begun);
     return hasAsked && model.skipsSince(model.originOf(work)) >= SKIPS_UNTIL_EXPIRY;
   }
-  if (error.type === "strict_stop") return isUnpaid(work) && work.price > 0 && model.providerOf(work).setup.strict;
+  if (error.type === "budget_spent") return model.bodyOf(work).some((one) => exceedsPayment(model, one));
   const hasCharged = model.bodyOf(work).some(({ op, lines }) => op.kind === "charge" && lines.begun);
   return hasCharged && !chargeOf(model, work);
 }

@@ -63,7 +63,6 @@ class Trader {
   /** `banned` or `erased`. */
   gone;
   isAway = false;
-  isFunded = false;
   /** What the operator has credited, less what it has debited. */
   deposits = 0;
   /** For each handler: its terms over time. `state` is `served`, `unserved` or `unregistered`. */
@@ -165,10 +164,7 @@ export class Model {
 
   #changeParty(party, entry) {
     const { type, index } = entry;
-    if (type === "credit") {
-      party.deposits += amountOf(entry.amount);
-      party.isFunded = true;
-    }
+    if (type === "credit") party.deposits += amountOf(entry.amount);
     if (type === "debit") party.deposits -= amountOf(entry.amount);
     if (type === "ban") party.gone = "banned";
     if (type === "erase") party.gone = "erased";

@@ -1,12 +1,12 @@
-// M1. Money in escrow always has a way out. M2. A price is paid, or visibly unpaid.
+// M1. Money in escrow always has a way out. M2. A price is in escrow, and a stranger spends nobody else's money.
 
 import { amountOf } from "../market.mjs";
 import {
   chargeOf,
   costOf,
+  exceedsPayment,
   isInReview,
   isUnpaid,
-  leastAvailable,
   mismatches,
   predictAccounts,
   settlementOf,
@@ -14,9 +14,6 @@ import {
 import { overdue, wrong } from "./model.mjs";
 
 const show = ({ available, held }) => `${available / 1e6} and ${held / 1e6} in escrow`;
-
-/** Whether an order needs money in escrow even if its buyer was never funded. */
-export const needsEscrow = ({ op }) => op.good !== "help" || op.upTo !== undefined;
 
 /** A wrong balance belongs to the guarantee about what has happened since the balances were last right. */
 function guaranteeOfBalances(model) {
@@ -42,6 +39,7 @@ export function* balances(model) {
 export function* heldPayments(model) {
   for (const order of model.orders) {
     if (order.vanishedAt && order.dispute === "open") yield wrong("M1 a disputed order was deleted", order.id);
+    else if (order.vanishedAt && isInReview(model, order)) yield wrong("M1 an order in review was deleted", order.id);
     if (model.providerOf(order).gone === "erased" && isInReview(model, order)) {
       yield overdue("M1 a payment waits for an erased seller", order.id);
     }
@@ -50,18 +48,13 @@ export function* heldPayments(model) {
 
 export function* unpaidPrices(model) {
   for (const order of model.orders.filter((one) => isUnpaid(one) && costOf(one) > 0)) {
-    if (model.providerOf(order).setup.strict && order.lines.started) {
-      yield wrong("M2 a strict worker took an unpaid order", order.id);
-    }
-    if (order.seenAt !== model.settled) continue;
+    yield wrong("M2 an order's price is not in escrow", order.id);
+  }
+}
 
-    if (needsEscrow(order) || model.clientOf(order).isFunded) {
-      yield wrong("M2 an order that needs escrow has none", order.id);
-    } else if (leastAvailable(model, order) >= order.price) {
-      yield wrong("M2 earnings cover a price that was not paid", order.id);
-    } else if (!order.view.warned) {
-      yield wrong("M2 an unpaid order lacks its warning", order.id);
-    }
+export function* purchases(model) {
+  for (const order of model.orders.filter((one) => one.hasTask && exceedsPayment(model, one))) {
+    yield wrong("M2 a party has spent its money for a stranger", order.id);
   }
 }
 
@@ -83,10 +76,10 @@ function hasMoney(model, name) {
 
 function hasReasonToRefuse(model, { type, op, party }) {
   if (type === "erase") return hasMoney(model, party);
-  if (type === "forget") return model.orders.some((order) => order.op.actor === party && order.dispute === "open");
+  if (type === "forget") return model.orders.some((order) => order.op.actor === party && isInReview(model, order));
   const work = model.work.get(op);
   const relatives = [model.parentOf(work), ...model.treeOf(work)].filter(Boolean);
-  return relatives.some((one) => one.isOpen || one.dispute === "open");
+  return relatives.some((one) => one.isOpen || isInReview(model, one));
 }
 
 /** Checks the answer to a deletion or an erasure. The state is not known exactly if the request was rushed. */

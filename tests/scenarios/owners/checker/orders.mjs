@@ -2,13 +2,20 @@
 //
 // An order that a handler places may meet any of the terms that its seller has had since the action that led to the order.
 
-import { amountOf, BASE_PRICE, lineageOf } from "../market.mjs";
+import { amountOf, defaultPriceOf, lineageOf } from "../market.mjs";
 import { costOf, isUnpaid, leastAvailable } from "./accounts.mjs";
 import { wrong } from "./model.mjs";
-import { needsEscrow } from "./money.mjs";
 
 const termsFor = (model, order) => model.providerOf(order).termsSince(order.op.good, model.originOf(order));
 const lowestPriceIn = ({ price, floor }) => amountOf(floor ?? price);
+
+const listedPriceIn = ({ price }, seller) => amountOf(price ?? defaultPriceOf(seller.setup));
+
+/** Whether an order offers less than some terms of its seller demand. A limit for charges is not a price. */
+function isTooCheap(model, order, terms) {
+  if (terms.metered) return costOf(order) === 0;
+  return order.price < listedPriceIn(terms, model.providerOf(order));
+}
 
 /** The error codes that the state of an order's agreement justifies. */
 function faultsOfAgreement(model, order) {
@@ -17,7 +24,7 @@ function faultsOfAgreement(model, order) {
   const before = (type) => model.since(agreed.index, type).filter(({ index }) => index < model.originOf(order));
   const codes = [];
   if (before("revoke").some(({ op }) => op === order.op.deal)) codes.push("agreement_withdrawn");
-  if (model.providerOf(order).setup.dealsExpire && before("skip").length > 0) codes.push("agreement_expired");
+  if (!model.providerOf(order).setup.lastingDeals && before("skip").length > 0) codes.push("agreement_expired");
   return codes;
 }
 
@@ -33,10 +40,8 @@ function reasonsToRefuse(model, order) {
   // A library reports a deal that has ended, or whose seller has left, as NoDeal.
   const mayHaveExpired = op.offer && model.skipsSince(order.lines.begun.index) > 0;
   if ((op.offer || op.deal) && (codes.length > 0 || mayHaveExpired)) codes.push("no_deal");
-  if (!op.offer && !op.deal && terms.some(({ price }) => order.price < amountOf(price))) codes.push("invalid_amount");
-
-  const mustPay = needsEscrow(order) || model.clientOf(order).isFunded;
-  if (mustPay && leastAvailable(model, order) < costOf(order)) codes.push("insufficient_balance");
+  if (!op.offer && !op.deal && terms.some((one) => isTooCheap(model, order, one))) codes.push("invalid_amount");
+  if (leastAvailable(model, order) < costOf(order)) codes.push("insufficient_balance");
   return codes;
 }
 
@@ -112,9 +117,9 @@ export function* prices(model) {
       const isAboveFloor = terms.some((one) => price >= lowestPriceIn(one));
       if (!isAboveFloor || price > amountOf(op.limit)) yield wrong("M9 a deal is outside its floor and limit", detail);
     } else if (op.discovers) {
-      const isListed = terms.some((one) => price === amountOf(one.price ?? BASE_PRICE));
+      const isListed = terms.some((one) => price === listedPriceIn(one, model.providerOf(order)));
       if (!isListed) yield wrong("M3 a buyer paid a listed price that is not the capability's", detail);
-    } else if (!op.deal && terms.every((one) => price < amountOf(one.price))) {
+    } else if (!op.deal && terms.every((one) => isTooCheap(model, order, one))) {
       yield wrong("M3 an order below the capability's price was accepted", detail);
     }
   }

@@ -10,7 +10,7 @@ use muster_actors::ports::store::deals::DealWrites;
 use muster_actors::ports::store::{
     NegotiationFilter, NegotiationStore, PageRequest, ResultPage, StoreError, StoreResult,
 };
-use muster_protocol::base::ids::{AgreementId, NegotiationId, TaskId};
+use muster_protocol::base::ids::{AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
@@ -336,16 +336,6 @@ impl NegotiationStore for SqlStore {
 
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
         self.read(transaction!(|sql| agreement(sql, id).await))
-            .await
-    }
-
-    async fn price_agreed_at(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
-        let query =
-            "SELECT min(updated_at) FROM negotiations WHERE task = ?1 AND agreement IS NOT NULL";
-        let read = |row: &mut Row<'_>| row.take::<Option<Timestamp>>();
-        self.read(transaction!(|sql| sql
-            .one(query, &values![task], read)
-            .await))
             .await
     }
 

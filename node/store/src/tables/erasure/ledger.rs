@@ -12,11 +12,7 @@ use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
 use crate::tables::tasks::boundary;
-use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::selection::is_disputed;
-
-/// The maximum number of tasks in review that one query reads.
-const REVIEWED_TASKS_MAX: usize = 1_000;
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
 /// can be in a balance, in escrow, or in a payment channel that is not closed yet.
@@ -92,39 +88,18 @@ pub async fn find_disputed_tasks(
     sql.many(&query, &values, |row| row.take()).await
 }
 
-/// Returns the tasks that erasing the selection would delete, and that can still be disputed. The list
-/// is complete unless it has [`LISTED_RECORDS_MAX`] entries.
-pub async fn find_disputable_tasks(
+/// Returns some of the tasks that erasing the selection would delete, and that have ended with their
+/// price still in escrow.
+pub async fn find_tasks_in_review(
     sql: &Sql<'_>,
     selection: &TaskSelection,
 ) -> Result<Vec<TaskId>, SqlFailure> {
     let (condition, values) = selection_condition(selection);
-    let select_in_review = format!(
-        "{} SELECT id FROM tree WHERE escrow = 'held' AND ended_at IS NOT NULL",
+    let query = format!(
+        "{} SELECT id FROM tree WHERE escrow = 'held' AND ended_at IS NOT NULL LIMIT {LISTED_RECORDS_MAX}",
         with_erased_tree(condition)
     );
-    let in_review: Vec<TaskId> = sql
-        .many(&select_in_review, &values, |row| row.take())
-        .await?;
-
-    let select_tasks = format!(
-        "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id",
-        *WITHOUT_INPUT
-    );
-    let mut disputable = Vec::new();
-    for page in in_review.chunks(REVIEWED_TASKS_MAX) {
-        let mut tasks = sql
-            .many(&select_tasks, &id_list_parameter(page), read_task)
-            .await?;
-        tasks.retain(|task| task.disputable_until().is_some());
-        disputable.extend(tasks.iter().map(|task| task.id));
-        if disputable.len() >= LISTED_RECORDS_MAX {
-            break;
-        }
-    }
-
-    disputable.truncate(LISTED_RECORDS_MAX);
-    Ok(disputable)
+    sql.many(&query, &values, |row| row.take()).await
 }
 
 /// Returns the next page of the ids of an account's ledger entries.

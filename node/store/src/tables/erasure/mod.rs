@@ -125,8 +125,8 @@ impl ErasureStore for SqlStore {
         self.read(find).await
     }
 
-    async fn disputable_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
-        let find = transaction!(|sql| ledger::find_disputable_tasks(sql, &selection).await);
+    async fn reviewed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
+        let find = transaction!(|sql| ledger::find_tasks_in_review(sql, &selection).await);
         self.read(find).await
     }
 

@@ -259,22 +259,6 @@ impl PaymentStore for SqlStore {
         .await
     }
 
-    async fn agents_payment_channels_in(
-        &self,
-        agent: AgentId,
-        status: ChannelStatus,
-        page: PageRequest,
-    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
-        self.read(transaction!(|sql| channels(
-            sql,
-            Some(agent),
-            Some(status),
-            &page
-        )
-        .await))
-            .await
-    }
-
     async fn payment_channels_in(
         &self,
         status: ChannelStatus,

@@ -121,7 +121,6 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
         payment: Payment {
             request_hash: None,
             is_escrow_optional: false,
-            hides_warning: false,
             price: cells.price.get()?,
             fee: cells.fee.get()?,
             escrow: EscrowState::parse(cells.escrow.get()?).ok_or_else(damaged_row_error)?,
@@ -159,7 +158,6 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
                 escrow,
                 request_hash: _,
                 is_escrow_optional: _,
-                hides_warning: _,
             },
         created_at,
         updated_at,

@@ -8,7 +8,6 @@ use crate::base::time::Timestamp;
 use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
 use crate::tasks::record::{Side, Task, TaskStatus};
 
@@ -105,20 +104,6 @@ impl Job {
             && self.has_just_ended()
     }
 
-    /// Warns of an event that counts as a duplicate, although its body differs.
-    pub fn warn_of_ignored_event(&mut self, name: &str, now: Timestamp) {
-        let warning = TaskWarning::from_server(
-            "event_ignored",
-            format!(
-                "An event '{name}' was ignored because an earlier event has the same key, although \
-                 their bodies differ."
-            ),
-            "If the event was a new one, send it again with a key of its own.",
-            now,
-        );
-        self.warn(warning, now);
-    }
-
     /// Warns a completed task of an event that arrived after its handler had stopped waiting for it.
     pub fn warn_of_unread_event(&mut self, name: &str, now: Timestamp) {
         let warning = TaskWarning::from_server(
@@ -185,32 +170,6 @@ impl Job {
             now,
         );
         self.warn(warning, now);
-    }
-
-    /// Warns a new child whose price goes into escrow, although another owner has caused the work
-    /// without paying. The warning is on the child, because the other owner can read the parent and
-    /// must not learn that its requests cost money.
-    pub(super) fn warn_if_paid_for_stranger(&mut self) {
-        let Some(task) = self.task() else {
-            return;
-        };
-        let pays_others = task.payment.escrow == EscrowState::Held
-            && !task.is_for_own_workers()
-            && task.provider != task.client;
-        if !pays_others || task.stranger().is_none() {
-            return;
-        }
-
-        let warning = TaskWarning::from_server(
-            "paid_for_other_owner",
-            "Your agent pays for this task. Another owner has caused it with a task or a message for \
-             which nothing is in escrow, and can do so again until your balance is empty.",
-            "Give the handler a price, or restrict who can contact the agent. If the service is free on \
-             purpose, keep the agent's balance low.",
-            task.created_at,
-        );
-        let client_side = task.client_side();
-        self.warn_at_creation(warning.private_to(client_side));
     }
 
     /// Returns whether this transaction has failed or cancelled a task that may have descendants.

@@ -125,7 +125,7 @@ class Attempt:
         self.has_earlier_output = claim["last_seq"] > 0
         self.seen: Seen = {}
 
-        # Whether a warning about a possibly repeated, skipped or unpaid effect fails the task.
+        # Whether a warning about a possibly repeated or skipped effect fails the task.
         self.is_strict = is_strict
 
         self.replay = Replay(Records([], {}), self.number, server_clock(self.task), _ids_of_work(self.task))
@@ -138,11 +138,8 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # Whether the handler has run an AI agent that reads steering messages.
         self.has_steered_agent = False
-        # Whether another owner's agent chose the task's end user, and the worker's agent takes work from everybody.
+        # Whether the task's end user was chosen by another owner's agent that `takes_work_from` does not list.
         self.has_untrusted_user: bool = claim.get("has_untrusted_user", False)
-        # Whether the handler has read the task's end user or claims, and whether it has read the task's client.
-        self.has_read_user = False
-        self.has_read_client = False
         # How often the application has reported an amount with `task.use`.
         self.own_usage_report_count = 0
         # The values that this turn of a conversation saves for later turns, by name.

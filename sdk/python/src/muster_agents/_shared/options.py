@@ -5,16 +5,13 @@ Some options apply only to the *marketplace*, where a client pays another owner'
 run a task.
 """
 
-import difflib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, tzinfo
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
 from .file_values import Files
-from .notices import warn_once
 from .values import Duration, Object
-from .warnings import WorkerWarning, unknown_option
 
 Tags = Mapping[str, str | int]
 """Key-value labels on a task. Filters and rules use tags to select tasks."""
@@ -35,8 +32,8 @@ class _Common(TypedDict, total=False):
     audience: str | None
     """Specifies which agents can claim the task.
 
-    Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id. If the task moves to another
-    owner's worker, that worker can read its step records, and the task gets the warning `records_shared`.
+    Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id. Once a worker has saved
+    progress, only the workers of the same owner can continue the task.
     """
     budget: Amounts | None
     """The maximum usage of the task, as in `{"cost": "0.50"}`. The task shares this budget with its
@@ -74,8 +71,8 @@ class _Common(TypedDict, total=False):
     """An idempotency key.
 
     If you submit the same key again, Muster returns the existing task instead of creating a new task. If the target or
-    input differs, that task gets the warning `submission_ignored`. `task.call`, `task.map` and `task.start` reject this
-    option, because a child belongs to one parent.
+    input differs, the call fails with `idempotency_mismatch`, and the error's `details["task_id"]` names that task.
+    `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one parent.
 
     Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
     """
@@ -99,8 +96,7 @@ class _Common(TypedDict, total=False):
     """The price of the task.
 
     Muster moves this amount from the client's balance into escrow. When the task completes, Muster pays the amount to
-    the agent that ran the task. If the client was never funded, nothing is paid, and the task gets the warning
-    `price_unpaid`.
+    the agent that ran the task. If the balance is too low, the submission fails with `insufficient_balance`.
     """
     priority: str | None
     """`urgent`, `normal` (the default) or `idle`.
@@ -246,20 +242,6 @@ class ScheduleOptions(_Common, total=False):
     spread_ms: int | None
 
 
-_OPTION_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
-# The methods that take options also have these ordinary parameters. An unknown option may be a misspelling of
-# one of them, so the warning suggests these names too.
-_PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
-
-
-def unknown_option_warnings(kind: str, names: Iterable[str]) -> Iterator[WorkerWarning]:
-    """Yields a warning for each unknown option. `kind` is "task" or "turn"."""
-    for name in names:
-        if name not in _OPTION_NAMES[kind]:
-            nearest = difflib.get_close_matches(name, {*_OPTION_NAMES[kind], *_PARAMETERS} - {name}, n=1)
-            yield unknown_option(name, kind, next(iter(nearest), None))
-
-
-def log_once(warning: WorkerWarning) -> None:
-    """Logs a warning that belongs to no task."""
-    warn_once(f"{warning.message} {warning.remedy}")
+TASK_OPTIONS = TaskOptions.__optional_keys__
+TURN_OPTIONS = TurnOptions.__optional_keys__
+SCHEDULE_OPTIONS = TASK_OPTIONS | ScheduleOptions.__optional_keys__

@@ -14,7 +14,7 @@ class WorkerWarning(NamedTuple):
     code: str
     message: str
     remedy: str
-    # Whether an effect may be repeated, skipped or unpaid. A strict worker fails the task in that case.
+    # Whether an effect may be repeated or skipped. A strict worker fails the task in that case.
     stops: bool = False
 
 
@@ -157,14 +157,6 @@ def child_left_running(name: str) -> WorkerWarning:
     )
 
 
-def state_not_kept() -> WorkerWarning:
-    return WorkerWarning(
-        "option_ignored",
-        "keep() has no effect, because this task is not a turn of a conversation.",
-        "Return the value to a turn and keep it there, or save it in your own database.",
-    )
-
-
 def budget_passed_mid_step() -> WorkerWarning:
     return WorkerWarning(
         "rule_not_enforced",
@@ -179,23 +171,6 @@ def credential_in_result(name: str) -> WorkerWarning:
         "credential_stored",
         f"The step '{name}' returned what looks like a credential, which is stored with the task's steps.",
         "Fetch the credential inside the step that uses it, and do not return it.",
-    )
-
-
-def user_of_other_owner() -> WorkerWarning:
-    return WorkerWarning(
-        "user_of_other_owner",
-        "The handler read `user` or `claims`, but not `client`. Another owner's agent submitted the task, and can "
-        "choose those values freely.",
-        "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.",
-    )
-
-
-def team_of_other_owner(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "question_for_other_owner",
-        f"The vote goes to the team '{name}', which another owner's agent seems to have created.",
-        "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.",
     )
 
 
@@ -222,22 +197,6 @@ def result_keys_changed(name: str) -> WorkerWarning:
         "result_keys_changed",
         f"The step '{name}' returned a dict whose keys are not strings, and the handler gets them as strings.",
         "Give the step's function a return annotation, which preserves the keys.",
-    )
-
-
-def input_field_ignored(unknown: Sequence[str], absent: Sequence[str]) -> WorkerWarning:
-    return WorkerWarning(
-        "input_field_ignored",
-        f"The input has the unknown fields {_listed(unknown)}, and lacks the optional fields {_listed(absent)}.",
-        "Check the spelling of the fields that the client sends.",
-    )
-
-
-def data_parts_ignored() -> WorkerWarning:
-    return WorkerWarning(
-        "input_field_ignored",
-        "The message has several `data` parts, and the typed input contains only the first.",
-        "Send one `data` part in each message.",
     )
 
 
@@ -385,39 +344,12 @@ def answer_replaced() -> WorkerWarning:
     )
 
 
-def option_ignored(name: str, reason: str) -> WorkerWarning:
-    return WorkerWarning(
-        "option_ignored", f"The option `{name}` has no effect, because {reason}.", "Remove it."
-    )
-
-
-def nested_memory_ignored() -> WorkerWarning:
-    return option_ignored("memory", "run() was called inside a step or another run")
-
-
-def subgraph_option_ignored(option: str) -> WorkerWarning:
-    return option_ignored(option, "run() was called inside a node, where the outer run's option applies")
-
-
 def handoff_filter_bypassed(option: str) -> WorkerWarning:
     return WorkerWarning(
         "option_ignored",
         f"The option `{option}` does not apply to steering messages, so the next agent has received them.",
         "To change or remove steering messages, use `call_model_input_filter`.",
     )
-
-
-def guardrail_output_shown(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "guardrail_output_shown",
-        f"A guardrail has passed the agent '{name}' to Muster's run(), so clients can read that agent's output.",
-        "Inside a guardrail, use the SDK's `Runner.run`, which keeps the output hidden.",
-    )
-
-
-def unknown_option(name: str, kind: str, nearest: str | None) -> WorkerWarning:
-    remedy = f"Did you mean '{nearest}'?" if nearest else "Remove the option."
-    return WorkerWarning("option_ignored", f"'{name}' is not an option of a {kind}.", remedy)
 
 
 def agent_not_found(name: str, replacement: str) -> WorkerWarning:
@@ -429,54 +361,11 @@ def agent_not_found(name: str, replacement: str) -> WorkerWarning:
     )
 
 
-def memory_conflict(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        f"run() was called twice in one turn with memory='{name}', so the memory lacks the messages of at least "
-        "one call.",
-        "Pass a different `memory` name to each call to run().",
-    )
-
-
-def memory_of_other_graph(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        f"The graph starts from the state in memory='{name}', which a graph with entirely different nodes saved.",
-        "Pass a `memory` name to run(). Use the same name only for graphs that should share their state.",
-    )
-
-
-def graph_state_not_saved(reason: str) -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        f"The graph's state is not saved for the next turn, because {reason}.",
-        "To save the state, pass a unique `memory` name to run(). Otherwise, pass `memory=None`.",
-    )
-
-
-def graph_state_rolled_back() -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        "An earlier turn was stopped or has failed. The graph received that turn's messages, but none of its "
-        "other changes to the state.",
-        "If a value must outlast a stopped turn, derive it from the messages, or save it in your own database.",
-    )
-
-
 def untracked_values_emptied(names: Sequence[str]) -> WorkerWarning:
     return WorkerWarning(
         "run_state_changed",
         f"The graph resumes between two nodes, so its `UntrackedValue` fields {_listed(names)} are empty.",
         "If a later node needs such a value, declare an ordinary field, or let that node create the value again.",
-    )
-
-
-def thread_ignored() -> WorkerWarning:
-    return WorkerWarning(
-        "option_ignored",
-        "The `thread_id` does not select the graph's state, because Muster saves it by conversation and `memory` "
-        "name.",
-        "Remove `thread_id`. Submit the task in a conversation, and give each separate state a `memory` name.",
     )
 
 

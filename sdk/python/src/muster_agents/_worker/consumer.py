@@ -78,7 +78,6 @@ class Consumer:
         self._slots = slots
         # The attempts that occupy a slot. An interrupted attempt keeps its slot until its handler has exited.
         self._admitted: set[Attempt] = set()
-        self._has_logged_unpaid_price = False
         # The server's name for the latest connection.
         self.connection: str | None = None
         self._releasing: set[asyncio.Task[None]] = set()
@@ -183,21 +182,10 @@ class Consumer:
             if (id := attempt.task["id"]) in reply["lost"]:
                 self._revoke(id, attempt.number, to_stop_reason(reply.get("reasons", {}).get(id)))
 
-    def _log_unpaid_price(self, assignment: Assignment) -> None:
-        """Logs the first task whose price is not in escrow. A seller may be paid outside Muster for every task."""
-        task = assignment["task"]
-        for warning in task.get("warnings", ()):
-            if warning["code"] == "price_unpaid" and not self._has_logged_unpaid_price:
-                self._has_logged_unpaid_price = True
-                log.warning(
-                    "task %s: %s %s [price_unpaid]", task["id"], warning["message"], warning["remedy"]
-                )
-
     def _on_event(self, event: str, payload: Object) -> None:
         match event, payload:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
                 self._revoke(task_id, number - 1, "lost")
-                self._log_unpaid_price(cast(Assignment, payload))
                 attempt = Attempt(self, cast(Assignment, payload), is_strict=self.registration.is_strict)
                 self._attempt_by_task_id[task_id] = attempt
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))

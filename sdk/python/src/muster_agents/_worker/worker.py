@@ -20,6 +20,7 @@ from .._rest.negotiator import Negotiator
 from .._rest.settings import KeyFunction
 from .._shared.channels import ON_DIRECT, ON_DIRECT_FROM_PEERS
 from .._shared.errors import MusterError
+from .._shared.option_names import checks_option_names
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, register_handler_type
@@ -108,6 +109,7 @@ def _built_in_offer_handler(name: str, handler: Handler) -> Registration:
     )
 
 
+@checks_option_names
 class Worker:
     """Claims tasks from Muster and runs their handlers.
 
@@ -125,7 +127,7 @@ class Worker:
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
-    Muster stores a warning with a task if an effect may be repeated, skipped or unpaid. With `strict=True`, the worker
+    Muster stores a warning with a task if an effect may be repeated or skipped. With `strict=True`, the worker
     fails the task before that effect instead. Use `strict=True` in production.
 
     To negotiate prices, install `muster-agents[signing]` and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
@@ -230,8 +232,8 @@ class Worker:
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`. An order
-        that Muster has accepted keeps its price if you change `price` later. Set `deal_lifetime` to limit how long a
-        buyer has to use a negotiated deal. If the handler calls `task.charge` instead of having a price, set
+        that Muster has accepted keeps its price if you change `price` later. A buyer has a day to use a negotiated
+        deal, unless you set `deal_lifetime`. If the handler calls `task.charge` instead of having a price, set
         `metered=True`, so that discovery tells buyers. Without `floor`, the worker answers each offer by insisting on
         `price`.
 

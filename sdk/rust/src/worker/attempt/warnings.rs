@@ -16,8 +16,6 @@ const NAMES_MAX: usize = 10;
 /// The server stores no more warnings with one code.
 const PER_CODE_MAX: usize = 3;
 
-pub const STATE_NOT_KEPT: &str =
-    "keep() has no effect, because this task is not a turn of a conversation.";
 const UNSTOPPED_THREAD_REMEDY: &str = "Check `task.is_cancelled()` regularly in the step's thread, and \
      pass its requests the step's idempotency key.";
 
@@ -26,7 +24,7 @@ pub struct Warning {
     code: &'static str,
     message: String,
     remedy: &'static str,
-    /// Whether an effect may be repeated, skipped or unpaid. A strict attempt then fails the task.
+    /// Whether an effect may be repeated or skipped. A strict attempt then fails the task.
     #[serde(skip)]
     pub stops: bool,
     #[serde(skip)]
@@ -176,41 +174,12 @@ impl Warning {
         Self::new("child_left_running", message, remedy)
     }
 
-    pub fn state_not_kept() -> Self {
-        let remedy =
-            "Return the value to a turn and keep it there, or save it in your own database.";
-        Self::new("option_ignored", STATE_NOT_KEPT.into(), remedy)
-    }
-
-    pub fn data_parts_ignored() -> Self {
-        let message =
-            "The message has several `data` parts, and the typed input contains only the first.";
-        let remedy = "Send one `data` part in each message.";
-        Self::new("input_field_ignored", message.into(), remedy)
-    }
-
     pub fn message_never_read() -> Self {
         let message =
             "The task received a steering message, but the handler returned without reading it.";
         let remedy = "Use a conversation, where such a message becomes the next turn, or read \
              `task.messages` before returning.";
         Self::new("message_unread", message.into(), remedy)
-    }
-
-    pub fn user_of_other_owner() -> Self {
-        let message = "The handler read `user` or `claims`, but not `client`. Another owner's agent \
-             submitted the task, and can choose those values freely.";
-        let remedy =
-            "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.";
-        Self::new("user_of_other_owner", message.into(), remedy)
-    }
-
-    pub fn team_of_other_owner(name: &str) -> Self {
-        let message = format!(
-            "The vote goes to the team '{name}', which another owner's agent seems to have created."
-        );
-        let remedy = "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.";
-        Self::new("question_for_other_owner", message, remedy)
     }
 
     pub fn race_uncertain(branch: &str) -> Self {
@@ -230,16 +199,6 @@ impl Warning {
         let remedy =
             "Put only the receive call into the branch, and process the event after the race.";
         Self::new("event_not_returned", message, remedy)
-    }
-
-    pub fn input_field_ignored(unknown: &[String], absent: &[String]) -> Self {
-        let message = format!(
-            "The input has the unknown fields {}, and lacks the optional fields {}.",
-            listed(unknown),
-            listed(absent)
-        );
-        let remedy = "Check the spelling of the fields that the client sends.";
-        Self::new("input_field_ignored", message, remedy)
     }
 
     pub fn cleanup_withdrawn(capability: &str) -> Self {
@@ -283,11 +242,6 @@ impl Warning {
         let message = "Too many votes or negotiations are open, so this one waits, and its timeout starts only after that wait.";
         let remedy = "Open fewer at once, or raise the limit that the waiting step names.";
         Self::new("limit_restarted", message.to_owned(), remedy)
-    }
-
-    pub fn option_ignored(name: &str, reason: &str) -> Self {
-        let message = format!("The option `{name}` has no effect, because {reason}.");
-        Self::new("option_ignored", message, "Remove it.")
     }
 
     pub fn no_progress() -> Self {

@@ -183,7 +183,7 @@ impl Worker {
         self
     }
 
-    /// Makes the worker stop instead of warn when an effect may be repeated, skipped or unpaid.
+    /// Makes the worker stop instead of warn when an effect may be repeated or skipped.
     ///
     /// The task then fails before the effect, with the error type `strict_stop`. Without this
     /// option, the task continues, and Muster stores a warning with the task.
@@ -288,7 +288,7 @@ impl Worker {
 /// If an error shows that the key is not an agent key with all scopes, replaces the error with
 /// advice.
 pub fn with_advice(error: Error) -> Error {
-    let advice = "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.";
+    let advice = "Set MUSTER_KEY to an agent key with default scopes, such as the key that `muster init` creates.";
     if matches!(error.code(), Some("not_found" | "forbidden")) {
         Error::coded("forbidden", advice)
     } else {

@@ -445,7 +445,6 @@ impl Consumer {
             options,
             saved,
         } = assignment;
-        self.process.log_unpaid_price(&task.id, &task_json);
 
         let services = WorkerServices {
             channel: self.channel.clone(),

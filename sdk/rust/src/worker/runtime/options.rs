@@ -133,7 +133,7 @@ impl HandlerOptions {
     }
 
     /// Sets how long a buyer has to use a negotiated deal. By default, a deal at a fixed price lasts
-    /// an hour, and any other never expires.
+    /// an hour, and any other a day.
     pub fn deal_lifetime(self, lifetime: Duration) -> Self {
         Self {
             deal_lifetime: Some(lifetime),

@@ -4,11 +4,9 @@
 //! *unwinding*.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -17,8 +15,6 @@ use tokio_util::task::TaskTracker;
 
 use super::middleware::Middleware;
 use crate::Log;
-use crate::client::TaskWarning;
-use crate::json::view;
 use crate::worker::attempt::handle::Attempt;
 
 /// A stopped handler gets this long to exit. After that, it no longer counts against the limit on
@@ -35,7 +31,6 @@ pub struct WorkerProcess {
     pub middleware: Arc<[Middleware]>,
     pub is_strict: bool,
     pub log: Log,
-    pub has_logged_unpaid_price: AtomicBool,
     /// The runtime of the program, on which handlers run.
     pub runtime: Handle,
     pub is_blocked: watch::Sender<bool>,
@@ -50,23 +45,6 @@ pub struct WorkerProcess {
 }
 
 impl WorkerProcess {
-    /// Logs the first task whose price is not in escrow. A seller may be paid outside Muster for
-    /// every task.
-    pub fn log_unpaid_price(&self, task_id: &str, task_json: &Value) {
-        for warning in task_json["warnings"].as_array().into_iter().flatten() {
-            let TaskWarning {
-                code,
-                message,
-                remedy,
-                ..
-            } = view(warning);
-            if code == "price_unpaid" && !self.has_logged_unpaid_price.swap(true, Ordering::Relaxed)
-            {
-                (self.log)(&format!("task {task_id}: {message} {remedy} [{code}]"));
-            }
-        }
-    }
-
     pub fn takes_tasks(&self) -> bool {
         !self.drain.is_cancelled() && !*self.is_blocked.borrow()
     }

@@ -70,7 +70,6 @@ impl Worker {
             middleware: std::mem::take(&mut self.middleware).into(),
             is_strict: self.is_strict,
             log: self.log.clone(),
-            has_logged_unpaid_price: false.into(),
             runtime: Handle::current(),
             is_blocked: watch::Sender::new(false),
             drain,

@@ -26,7 +26,7 @@ export interface Transport {
    * handles uncaught exceptions.
    */
   readonly containsUncaught?: boolean;
-  /** Whether a warning about a possibly repeated, skipped or unpaid effect fails the task. */
+  /** Whether a warning about a possibly repeated or skipped effect fails the task. */
   readonly isStrict?: boolean;
   /**
    * Called just before the handler. Returns `undefined` if the handler may begin at once. Otherwise it returns a

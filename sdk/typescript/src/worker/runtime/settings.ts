@@ -32,7 +32,7 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   probePort?: number | undefined;
   /**
-   * If true, the worker fails a task before an effect that may be repeated, skipped or left unpaid. The task's error
+   * If true, the worker fails a task before an effect that may be repeated or skipped. The task's error
    * has the type `strict_stop`. By default, the worker stores a warning with the task and continues. Use `strict` in
    * production.
    */
