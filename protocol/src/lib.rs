@@ -17,6 +17,7 @@
 //! * [`money`]: the ledger, negotiations and payment channels
 //! * [`tasks`]: the task record and its lifecycle
 //! * [`conversations`], [`rules`], [`usage`], [`schedules`]: features that build on tasks
+//! * [`outsiders`]: what another owner or an end user sees of a task
 //! * [`queues`]: the assignment of tasks to workers
 //! * [`protocol_endpoints`]: translation to and from the AI SDK, AG-UI, A2A, OpenAI and MCP
 //!   protocols
@@ -43,6 +44,7 @@ pub mod join_rules;
 pub mod limits;
 pub mod messages;
 pub mod money;
+pub mod outsiders;
 pub mod protocol_endpoints;
 pub mod queues;
 pub mod realtime;

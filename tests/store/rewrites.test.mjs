@@ -64,6 +64,13 @@ async function failTasks() {
   await store.sql(`UPDATE work SET state = ${json({ tries, last_error: WHOLE_ERROR })} WHERE id = ${id(files.turn)}`);
 }
 
+async function saveProgress() {
+  const record = { terms: { circle: "anybody" }, workers: [failed.stranger.id] };
+  await store.sql(`UPDATE tasks SET queue = ${json(record)} WHERE id = ${id(other)}`);
+  await store.sql(`INSERT INTO worker_checkpoints (task, seq, updated_at, state) VALUES (${id(other)}, 1, 1, '1')
+    ON CONFLICT (task) DO NOTHING`);
+}
+
 async function addWebhookRows() {
   const columns = (await store.sql(otherWebhookColumnsQuery())).split("\n").join(", ");
   for (const [number, days] of [
@@ -91,6 +98,7 @@ before(async () => {
   ({ files } = await store.unfinished());
   await mentionFiles();
   await failTasks();
+  await saveProgress();
   await addWebhookRows();
 
   teamTerms = await store.sql("SELECT term FROM team_terms ORDER BY term");
@@ -123,6 +131,12 @@ test("a seller's traceback moves out of the error that its buyer reads", async (
   assert.deepEqual(jobState.last_error, PUBLIC_ERROR);
   for (const task of [failed.sold, failed.exhausted, files.turn])
     assert.equal((await column("queue", task)).private_error.seller.agent, failed.stranger.id);
+});
+
+test("a public task that has progress stays with the owner of its last worker", async () => {
+  const [owner] = await select("owner", `agents WHERE id = ${id(failed.stranger)}`);
+  const record = JSON.parse(await store.sql(`SELECT queue FROM tasks WHERE id = ${id(other)}`));
+  assert.deepEqual(record.progress_owner, { agent: failed.stranger.id, owner: owner.id });
 });
 
 test("a webhook loses its expiry time, and stays off if that time has passed", async () => {

@@ -13,8 +13,8 @@ import { commit, record } from "../harness/step-records.mjs";
 import { idIn, query } from "../harness/stored.mjs";
 
 const SECRET = "house-style";
-const ERROR = { type: "Fatal", message: "no", details: { traceback: `at ${SECRET}`, step: SECRET, field: "topic" } };
-const PUBLIC_ERROR = { type: "Fatal", message: "no", details: { field: "topic" } };
+const ERROR = { type: "Fatal", message: SECRET, details: { traceback: `at ${SECRET}`, step: SECRET, field: SECRET } };
+const PUBLIC_ERROR = { type: "Fatal", message: "The provider could not complete the task." };
 
 const assertKeptPrivate = (...seen) => assert.doesNotMatch(JSON.stringify(seen), new RegExp(SECRET));
 
@@ -112,24 +112,123 @@ describe("between a buyer and a seller", () => {
     });
   }
 
-  test("a seller is warned when the buyer receives an error message that was not written for it", async () => {
-    const error = (type, more) => ({ type, message: "no", details: { traceback: "line 7", ...more } });
-    for (const [failure, isWarned] of [
-      [{ error: error("KeyError"), retry: true }, true],
-      [{ error: error("KeyError"), retry: true, exhausted: true }, true],
-      [{ error: error("tries_exhausted"), retry: false }, true],
-      [{ error: error("Fatal", { user_message: "Sold out." }), retry: false }, true],
-      [{ error: error("Fatal", { user_message: "no" }), retry: false }, false],
-      [{ error: error("OutOfStock"), retry: false }, false],
-      [{ error: error("Retry"), retry: true }, false],
-      [{ error: { type: "busy", message: "no" }, retry: true }, false],
-    ]) {
-      const { worker, claim, atSeller } = await purchase({ tries_max: 1 });
-      await act(worker, "fail", claim, failure);
-      const { warnings = [] } = await atSeller(claim);
-      const seen = warnings.map(({ code, message }) => [code, /another owner/.test(message)]);
-      assert.deepEqual(seen, isWarned ? [["error_text_shared", true]] : [], JSON.stringify(failure));
-    }
+  test("the sender of a message reads only the reason that its handler wrote for the sender", async () => {
+    const [sender, recipient] = [await world.fleet(), await world.fleet()];
+    const agent = await recipient.agent();
+    await rest.ok("PUT", "/agents/me", agent, { handlers: { "on:note": {} } });
+    const handler = await recipient.worker({ agent, capabilities: ["on:note"] });
+    const reasonAfter = async (details) => {
+      const note = { to_agent_id: agent.id, type: "note", payload: {} };
+      const { id } = await rest.ok("POST", "/messages", sender.client, note);
+      const error = { ...ERROR, details: { ...ERROR.details, ...details } };
+      await act(handler, "fail", await handler.next(), { error, retry: false });
+      return (await rest.ok("GET", `/messages/${id}`, sender.client)).reason;
+    };
+
+    assert.equal(await reasonAfter({}), "the handler has failed");
+    assert.equal(await reasonAfter({ user_message: "No." }), "No.");
+  });
+
+  test("an announced child's stream has neither its error nor the questions for the seller's staff", async () => {
+    const { buyer, seller, worker, claim, childOf } = await purchase();
+    const child = await childOf(claim);
+    const { id } = child.task;
+    await write(worker, claim, { type: "task", id });
+    const line = await buyer.line(buyer.client, { topic: `task_stream:${id}`, mount: "/socket/agent" });
+
+    await act(worker, "renew", child, { questions: [{ id: "go", kind: "input", prompt: SECRET, to: "owner" }] });
+    await seller.ok(worker.agent, `POST /${id}/answers`, answers("go", SECRET));
+    await act(worker, "fail", child, { error: ERROR, retry: false });
+
+    const live = [await line.next("stream.chunk"), await line.next("stream.chunk"), await line.next("stream.error")];
+    const stored = await buyer.ok(buyer.client, `GET /${id}/stream?after=0`);
+    assert.deepEqual(stored.chunks[0].part.questions, [{ id: "go", kind: "input", to: "owner" }]);
+    assert.equal(stored.error.type, "Fatal");
+    assertKeptPrivate(live, stored);
+    assert.equal((await seller.ok(worker.agent, `GET /${id}/stream?after=0`)).chunks[1].part.value, SECRET);
+  });
+
+  test("an end user sees that a turn waits for staff, but neither the question nor the answer", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const chat = new Chat(fleet, "chat", (await appFor(fleet, { targets: [fleet.capability] })).user("ada"));
+    const { id } = await chat.send("Hello");
+    const forStaff = (name) => ({ id: name, kind: "input", prompt: SECRET, to: "owner" });
+    const questions = [forStaff("one"), forStaff("two"), { id: "own", kind: "approval" }];
+    await act(worker, "renew", await worker.next(), { questions });
+
+    const open = await fleet.ok(chat.who, `POST /${id}/answers`, answers("own", true));
+    assert.deepEqual(open.questions[0], { id: "one", kind: "input", to: "owner" });
+    const readAll = (who) =>
+      Promise.all(["stream?after=0", "history", "messages"].map((path) => fleet.ok(who, `GET /${id}/${path}`)));
+    assertKeptPrivate(open, await readAll(chat.who), await chat.turns());
+
+    await fleet.ok(fleet.client, `POST /${id}/answers`, answers("one", SECRET));
+    await fleet.ok(fleet.client, `POST /${id}/messages`, { content: SECRET });
+    assertKeptPrivate(await readAll(chat.who), await chat.turns());
+    for (const whole of await readAll(fleet.client)) assert.match(JSON.stringify(whole), new RegExp(SECRET));
+  });
+
+  test("a seller reads neither the errors nor the staff's questions of other workers' turns", async () => {
+    const [buyer, seller] = [await world.fleet(), await world.fleet()];
+    const [own, foreign] = [await buyer.worker(), await seller.worker()];
+    const chat = new Chat(buyer);
+    await chat.send("Hello");
+    const first = await own.next();
+    await act(own, "renew", first, { questions: [{ id: "go", kind: "input", prompt: SECRET, to: "owner" }] });
+    await act(own, "fail", first, { error: ERROR, retry: false });
+
+    await chat.send("Again", { capability: seller.capability, provider_agent_id: foreign.agent.id });
+    const history = await seller.ok(foreign.agent, `GET /${(await foreign.next()).task.id}/history`);
+    assert.equal(history[0].error.type, "Fatal");
+    assertKeptPrivate(history);
+  });
+
+  const PROGRESS = {
+    "step records": ({ worker, claim }) => commit(worker, claim, [record(1, SECRET)]),
+    "a checkpoint": ({ worker, claim }) =>
+      act(worker, "stream_chunk", claim, { part: { type: "step" }, checkpoint: SECRET }),
+    "a callback URL": ({ seller, worker, task }) =>
+      seller.ok(worker.agent, `POST /${task.id}/callbacks`, { name: "paid" }),
+  };
+  for (const [what, save] of Object.entries(PROGRESS)) {
+    test(`a public task with ${what} waits for the owner that began it`, async () => {
+      const deal = await purchase({ provider_agent_id: undefined, audience: "anybody" });
+      const { buyer, seller, worker, task, claim } = deal;
+      await save(deal);
+      await worker.push("work.ready", { slots: 0, records: {} });
+      await act(worker, "release", claim);
+
+      const rivals = await world.fleet(seller.capability);
+      const rival = await rivals.worker({ records: {} });
+      assert.equal(await rivals.refusal(rival.agent, `POST /${task.id}/claim`), "NOT_FOUND");
+      const assertWaits = async (waiting) => {
+        await world.advance(2_000);
+        const explanation = async () => (await buyer.show(waiting)).warnings?.[0].message ?? "";
+        await until("the wait is explained", async () => /has begun it/.test(await explanation()));
+      };
+      await assertWaits(task);
+
+      const colleague = await seller.worker({ records: {} });
+      const continued = await colleague.next();
+      await colleague.push("work.ready", { slots: 0, records: {} });
+      await act(colleague, "fail", continued, { error: ERROR, retry: false });
+      if (what === "step records") {
+        const retry = await buyer.ok(buyer.client, `POST /${task.id}/retry`);
+        await buyer.ok(buyer.client, `POST /${retry.id}/cancel`);
+        assert.equal((await buyer.show(retry)).attempt, 0, "the idle rival has not claimed the retry");
+      }
+
+      await buyer.ok(buyer.client, `POST /${task.id}/retry`, { from: "start" });
+      assertKeptPrivate(await rival.next());
+      assert.equal(Number(await query(world.server, "SELECT count(*) FROM callbacks")), 0);
+    });
+  }
+
+  test("a buyer's end user is marked as untrusted, and does not pass to the seller's children", async () => {
+    const { claim, childOf } = await purchase({ external_client: "ada" });
+    assert.deepEqual([claim.task.external_client, claim.has_untrusted_user], ["ada", true]);
+    assert.equal((await childOf(claim)).task.external_client, null);
   });
 
   test("a hiring fails without its traceback, and one that the seller makes is hidden like any child", async () => {
@@ -266,6 +365,8 @@ describe("between a buyer and a seller", () => {
     test(`the seller's children outlive the erasure of the buyer's ${subject}`, async () => {
       const deal = await purchase({ external_client: "ada" });
       const { buyer, seller, worker, task, claim, childOf, atSeller } = deal;
+      // Only a listed client's end user passes to the children.
+      await rest.ok("PUT", `/agents/${worker.agent.id}`, seller.owner, { takes_work_from: [buyer.client.id] });
       const child = await childOf(claim);
       const grandchild = await childOf(child);
       assert.equal(grandchild.task.external_client, "ada");
@@ -440,17 +541,21 @@ describe("between a buyer and a seller", () => {
     assert.equal((await worker.next()).task.id, task.id);
   });
 
-  test("a question for another owner gets a warning, whose text only the seller reads", async () => {
-    const { buyer, worker, task, claim, childOf, atSeller } = await purchase();
-    const questions = [{ id: "go", kind: "approval", to: "owner" }];
-    const child = await childOf(claim);
-    await act(worker, "renew", child, { questions });
-    await act(worker, "renew", claim, { questions });
+  test("a seller must say whose staff it asks", async () => {
+    const { buyer, seller, worker, task, claim, childOf } = await purchase();
+    const asking = (to) => ({ questions: [{ id: "go", kind: "approval", to }] });
+    await act(worker, "renew", await childOf(claim), asking("owner"));
 
-    const shown = await buyer.show(task);
-    assert.deepEqual([idsOf(shown.questions), shown.warnings[0].code], [["go"], "question_for_other_owner"]);
-    assert.match((await atSeller(claim)).warnings[0].remedy, /to="provider"/);
-    assert.equal((await atSeller(child)).warnings, undefined);
+    const release = { attempt: claim.attempt, ...asking("owner") };
+    const { error } = await seller.ask(worker.agent, `POST /${task.id}/release`, release);
+    assert.equal(error.field, "questions[0].to");
+    assert.match(error.message, /to="provider".*to="customer"/);
+    assert.deepEqual((await buyer.show(task)).questions, []);
+
+    await act(worker, "renew", claim, asking("customer"));
+    assert.deepEqual((await buyer.show(task)).questions, asking("owner").questions);
+    // A question that is already open may be repeated in its stored form.
+    await act(worker, "renew", claim, asking("owner"));
   });
 
   test("only a question that the buyer can answer pauses its deadline", async () => {
@@ -463,7 +568,7 @@ describe("between a buyer and a seller", () => {
       return deal;
     };
     const running = [await ask({ to: "provider" }), await ask({ to: "owner", isInChild: true })];
-    const paused = [await ask({ to: "owner" }), await ask({ isInChild: true })];
+    const paused = [await ask({ to: "customer" }), await ask({ isInChild: true })];
     await world.advance(200_000);
 
     for (const { buyer, task } of running)

@@ -26,8 +26,9 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::attachments::InlineFileFormat;
 use muster_protocol::conversations::conversation::CachedCopyStatus;
-use muster_protocol::conversations::end_user::without_backend_fields;
 use muster_protocol::conversations::view::{TurnChange, TurnView};
+use muster_protocol::outsiders::end_user::task_for_end_user;
+use muster_protocol::outsiders::output::questions_for_outsider;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -188,8 +189,11 @@ impl ConversationFollower {
                 }
                 None if self.is_behind => self.catch_up().await?,
                 None => {
-                    if let Some(change) = self.next_announced().await? {
+                    if let Some(mut change) = self.next_announced().await? {
                         self.version = change.version;
+                        if self.is_end_user {
+                            change.questions = questions_for_outsider(change.questions);
+                        }
                         return Ok(turn_event(
                             self.version,
                             &self.load_turn(change.task).await?.as_of(change),
@@ -286,7 +290,7 @@ impl ConversationFollower {
     async fn load_turn(&self, task: TaskId) -> StoreResult<TurnView> {
         let stored = self.conversations.stored_turn(self.id, task, false).await?;
         let task = if self.is_end_user {
-            without_backend_fields(stored.task)
+            task_for_end_user(stored.task)
         } else {
             stored.task
         };

@@ -18,6 +18,7 @@
 //! * A turn's *siblings* are the turns that follow the same previous turn. A `HistoryWindow` limits
 //!   how far back the history goes.
 
+use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -28,8 +29,9 @@ use muster_protocol::conversations::steering;
 use muster_protocol::conversations::view::{AssembledOutput, TurnView};
 use muster_protocol::conversations::window::{HistoryWindow, system_messages};
 use muster_protocol::limits::Limits;
+use muster_protocol::outsiders::output::{output_for_outsider, reduce_part, turn_for_seller};
 use muster_protocol::protocol_endpoints::follower::TaskOutput;
-use muster_protocol::protocol_endpoints::history::{Turn, with_unique_seqs};
+use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::streams::fold::PartFolder;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use serde::{Deserialize, Serialize};
@@ -224,6 +226,18 @@ impl Conversations {
         requester: TaskRequester<'_>,
         task: &Task,
     ) -> Result<TaskOutput, Refusal> {
+        let mut output = self.whole_output(requester, task).await?;
+        if requester.is_end_user() {
+            output.parts_mut().iter_mut().for_each(reduce_part);
+        }
+        Ok(output)
+    }
+
+    async fn whole_output(
+        &self,
+        requester: TaskRequester<'_>,
+        task: &Task,
+    ) -> Result<TaskOutput, Refusal> {
         let (fold, has_all_chunks) = self.fold_all(task, PartFolder::splitting()).await?;
         let Some(outcome) =
             TaskOutcome::from_task(task).map(|outcome| requester.visible_outcome(outcome))
@@ -231,16 +245,16 @@ impl Conversations {
             return Ok(TaskOutput::Open(fold));
         };
         if has_all_chunks {
+            let outcome = requester.endpoint_outcome(fold.parts(), outcome);
             return Ok(TaskOutput::ended(fold, outcome));
         }
 
-        let stored = Box::pin(self.output_parts(task))
+        let parts: Vec<_> = Box::pin(self.output_parts(task))
             .await?
-            .and_then(|parts| parts.parse().ok());
-        Ok(TaskOutput::Ended(
-            with_unique_seqs(stored.unwrap_or_default()),
-            outcome,
-        ))
+            .and_then(|parts| parts.parse().ok())
+            .unwrap_or_default();
+        let outcome = requester.endpoint_outcome(&parts, outcome);
+        Ok(TaskOutput::from_final_parts(parts, outcome))
     }
 
     /// Returns the turns before a task, oldest first, up to the size limit of one page. If older
@@ -339,11 +353,7 @@ impl Conversations {
         let mut bytes = 0;
         for turn in stored.items {
             let is_own = Some(turn.task.id) == own_task;
-            let visible_turn = StoredTurn {
-                task: requester.visible_task(turn.task),
-                ..turn
-            };
-            let view = self.turn_view(visible_turn, is_own).await?;
+            let view = self.visible_turn_view(requester, turn, is_own).await?;
 
             // The store has already limited the page's size, but it did not count the output of
             // turns that had only raw chunks. So check the size again.
@@ -369,6 +379,47 @@ impl Conversations {
             None => Box::pin(self.folded_output(&turn.task, only_retained_parts)).await?,
         };
         Ok(TurnView::from_task(&turn.task, turn.siblings).with_parts(folded))
+    }
+
+    /// Like [`Self::turn_view`], with only what the caller may see.
+    pub(super) async fn visible_turn_view(
+        &self,
+        requester: TaskRequester<'_>,
+        turn: StoredTurn,
+        only_retained_parts: bool,
+    ) -> Result<TurnView, Refusal> {
+        if let TaskRequester::Account(principal) = requester {
+            let is_outsider = self.is_outside_turn(principal, &turn.task).await?;
+            let view = self.turn_view(turn, only_retained_parts).await?;
+            return Ok(if is_outsider {
+                turn_for_seller(view)
+            } else {
+                view
+            });
+        }
+
+        let folded = match turn.folded {
+            Some(folded) => folded,
+            None => Box::pin(self.folded_output(&turn.task, only_retained_parts)).await?,
+        };
+        let view = TurnView::from_task(&requester.visible_task(turn.task), turn.siblings);
+        Ok(view.with_parts(output_for_outsider(folded)))
+    }
+
+    /// Returns whether the caller has another owner, and has not run this turn. Most turns have
+    /// nothing to hide, and need no lookup of the caller's owner.
+    async fn is_outside_turn(&self, principal: &Principal, turn: &Task) -> StoreResult<bool> {
+        let record = turn.queue.as_ref();
+        let has_asked_staff = record.is_some_and(|record| record.waits.involves_staff());
+        let is_party = principal
+            .agent
+            .is_some_and(|agent| agent == turn.client || Some(agent) == turn.last_working_agent());
+        if is_party || turn.error.is_none() && !has_asked_staff {
+            return Ok(false);
+        }
+
+        let viewer = self.context.viewer_of(principal).await?;
+        Ok(!turn.client_side().trusts(&viewer))
     }
 
     /// Combines all of a task's chunks into complete parts. The returned flag is `false` if some

@@ -23,12 +23,13 @@ use muster_protocol::conversations::conversation::{
     no_such_turn,
 };
 use muster_protocol::conversations::end_user::{
-    DEFAULT_CAPABILITY, EndUser, inherit_backend_fields, without_backend_fields,
+    DEFAULT_CAPABILITY, EndUser, inherit_backend_fields,
 };
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::view::{AssembledOutput, TurnView};
 use muster_protocol::conversations::warnings::TurnWarning;
+use muster_protocol::outsiders::end_user::task_for_end_user;
 use muster_protocol::protocol_endpoints::context::restored_context;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -40,7 +41,7 @@ use muster_protocol::tasks::record::{Task, TaskRequest};
 use super::Conversations;
 use crate::ports::store::StoreError;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::tasks::access::TurnSender;
+use crate::tasks::access::{TaskRequester, TurnSender};
 use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;
 
@@ -113,14 +114,18 @@ impl Conversations {
         id: ConversationId,
         task: TaskId,
     ) -> Result<TurnView, Refusal> {
-        let mut stored = self.stored_turn(id, task, true).await?;
-        if matches!(sender, TurnSender::EndUser(_)) {
-            stored.task = without_backend_fields(stored.task);
-        }
+        let stored = self.stored_turn(id, task, true).await?;
+        let view = match sender.end_user() {
+            Some(user) => {
+                let requester = TaskRequester::EndUser(user);
+                self.visible_turn_view(requester, stored, false).await?
+            }
+            None => self.turn_view(stored, false).await?,
+        };
 
         Ok(TurnView {
             existed: true,
-            ..self.turn_view(stored, false).await?
+            ..view
         })
     }
 
@@ -184,7 +189,7 @@ impl Conversations {
 
                 let end_user_task = sender
                     .end_user()
-                    .map(|_| without_backend_fields(Task::clone(&task)));
+                    .map(|_| task_for_end_user(Task::clone(&task)));
                 Ok((
                     TurnView::from_task(end_user_task.as_ref().unwrap_or(&task), siblings)
                         .with_parts(empty_output),

@@ -4,18 +4,18 @@
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::access::{is_seller, warnings_for_seller};
+use muster_protocol::outsiders::errors::error_for_buyer;
+use muster_protocol::tasks::access::check_respondents;
 use muster_protocol::tasks::lifecycle::event::WaitRequest;
-use muster_protocol::tasks::record::Side;
-use muster_protocol::tasks::record::private_error::{PrivateError, without_private_details};
+use muster_protocol::tasks::record::private_error::PrivateError;
+use muster_protocol::tasks::record::questions::{Respondent, TaskQuestion};
 
 use super::state::QueueState;
 use crate::context::Context;
-use crate::ports::store::{StoreResult, if_found};
+use crate::ports::store::if_found;
 use crate::streams::StreamService;
 
-/// Adds the worker's owner to a request that has warnings or questions. If a seller asks the buyer's
-/// owner, this also adds a warning.
+/// Adds the worker's owner to a request that has warnings or questions, and checks whom it asks.
 pub(super) async fn prepare_wait(
     context: &Context,
     worker: AgentId,
@@ -24,14 +24,24 @@ pub(super) async fn prepare_wait(
 ) -> Result<(), Refusal> {
     let worker = context.side_of(worker).await?;
     wait.worker_owner = worker.owner;
-    let warnings = warnings_for_seller(&wait.questions);
-    if !warnings.is_empty() && sells(context, worker, task).await? {
-        wait.warnings.extend(warnings);
+
+    let asks_owner = |question: &TaskQuestion| question.to == Some(Respondent::Owner);
+    if wait.questions.iter().any(asks_owner)
+        && let Some(task) = if_found(context.store.task_without_input(task).await)?
+    {
+        check_respondents(worker, &task, &wait.questions)?;
+    }
+
+    for question in &mut wait.questions {
+        if question.to == Some(Respondent::Customer) {
+            question.to = Some(Respondent::Owner);
+        }
     }
     Ok(())
 }
 
-/// If a seller's error has private details, removes them from `error` and returns the whole error.
+/// If a buyer may not read all of `error`, replaces it with what the buyer may read, and returns the
+/// whole error.
 pub(super) async fn split_error(
     state: &QueueState,
     streams: &StreamService,
@@ -44,7 +54,7 @@ pub(super) async fn split_error(
     if claim.is_some_and(|claim| claim.agent == worker && claim.is_own_worker) {
         return Ok(None);
     }
-    let Some(public_error) = without_private_details(error) else {
+    let Some(shown_error) = error_for_buyer(error) else {
         return Ok(None);
     };
     let Some(parties) = streams.parties(task).await? else {
@@ -55,11 +65,6 @@ pub(super) async fn split_error(
     if parties.client_side().trusts(&seller.viewer()) {
         return Ok(None);
     }
-    let error = std::mem::replace(error, public_error);
-    Ok(Some(PrivateError { seller, error }))
-}
-
-async fn sells(context: &Context, worker: Side, task: TaskId) -> StoreResult<bool> {
-    let task = if_found(context.store.task_without_input(task).await)?;
-    Ok(task.is_some_and(|task| is_seller(worker, &task)))
+    let whole_error = std::mem::replace(error, shown_error);
+    Ok(Some(PrivateError::new(seller, whole_error, error)))
 }

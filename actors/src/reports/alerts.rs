@@ -342,7 +342,6 @@ impl Alerts {
     /// Fails if a store cannot be read. The remaining checks then run in the next round.
     pub async fn check_agents(&self) -> StoreResult<()> {
         self.check_message_chains().await;
-        self.check_shared_records().await;
 
         let offline_agents = {
             let mut state = self.state.lock();
@@ -481,32 +480,7 @@ impl Alerts {
         subject: &AlertSubject,
         kind: AlertKind,
     ) -> Option<Vec<TaskId>> {
-        if kind == AlertKind::RecordsShared {
-            return self.analytics.shared_records.tasks_of(subject.agent()?);
-        }
         self.listed_disputes(subject, kind).newest_tasks()
-    }
-
-    /// Raises an alert for each agent whose step records have passed to another owner through this
-    /// node. The alert is sent again for new tasks, and clears a day after the last one.
-    async fn check_shared_records(&self) {
-        let kind = AlertKind::RecordsShared;
-        let expired_before = self.context.environment.now().plus_ms(-DAY_MS);
-        let changes = self.analytics.shared_records.take_changes(expired_before);
-
-        for agent in changes.expired {
-            self.update_agent_alert(agent, kind, None).await;
-        }
-        for agent in changes.with_new_tasks {
-            let condition = (AlertSubject::Agent(agent), kind);
-            let conditions_max = self.settings.conditions_max;
-            self.state
-                .lock()
-                .active
-                .record(condition, None, conditions_max);
-            self.update_agent_alert(agent, kind, Some(AlertSeverity::Warning))
-                .await;
-        }
     }
 
     /// Raises an alert for each agent that has continued a very long chain of messages through this

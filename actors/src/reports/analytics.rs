@@ -28,7 +28,6 @@ use serde::Serialize;
 use smol_str::SmolStr;
 
 use super::message_chains::MessageChains;
-use super::shared_records::SharedRecords;
 use crate::context::Context;
 use crate::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
 use crate::ports::store::{AnalyticsStore, PageRequest, StoreError};
@@ -60,7 +59,6 @@ pub struct Analytics {
     pending: Mutex<PendingCounters>,
     excused_failures: Mutex<ExcusedFailures>,
     pub(crate) message_chains: MessageChains,
-    pub(crate) shared_records: SharedRecords,
     /// The maximum number of entries in `pending`.
     entries_max: usize,
     agents_per_user_max: usize,
@@ -101,7 +99,6 @@ impl Analytics {
             pending,
             excused_failures: Mutex::default(),
             message_chains: MessageChains::default(),
-            shared_records: SharedRecords::default(),
             entries_max: context.limits.analytics_entries_max,
             agents_per_user_max: context.limits.agents_per_user_max,
             flushing,

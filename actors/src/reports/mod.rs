@@ -7,4 +7,3 @@ pub(crate) mod disputes;
 pub mod global_stats;
 pub(crate) mod message_chains;
 mod owed_tasks;
-pub(crate) mod shared_records;

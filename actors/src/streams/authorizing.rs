@@ -44,6 +44,7 @@ impl StreamService {
     ) -> Result<ReaderIdentity, Refusal> {
         let mut child_id = task;
         let mut child = self.parties(task).await?.ok_or(ErrorCode::NotFound)?;
+        let is_outsider = !child.client_side().trusts(viewer);
         let mut needed_announcements = Vec::new();
         while !is_readable(&child) {
             let parent_id = child.parent.ok_or(ErrorCode::NotFound)?;
@@ -63,7 +64,11 @@ impl StreamService {
         }
 
         // Later reads check the identity only against this task, in which the viewer has no part.
-        Ok(ReaderIdentity::GRANTED)
+        Ok(if is_outsider {
+            ReaderIdentity::OUTSIDER
+        } else {
+            ReaderIdentity::GRANTED
+        })
     }
 
     /// Searches the parent's stream as its readers get it, which may be ahead of the store. The search

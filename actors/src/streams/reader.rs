@@ -17,6 +17,8 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::ReaderIdentity;
+use muster_protocol::outsiders::errors::outcome_for_outsider;
+use muster_protocol::outsiders::output::chunk_for_outsider;
 use muster_protocol::streams::chunk::{Chunk, reader_events};
 use muster_protocol::streams::generation::start_over_payload;
 use muster_protocol::tasks::record::TaskOutcome;
@@ -178,6 +180,15 @@ impl StreamReader {
         }
     }
 
+    /// Returns the event that tells this reader how the task has ended.
+    pub fn outcome_event(&self, outcome: &TaskOutcome) -> (&'static str, Json) {
+        if self.identity.is_outsider {
+            outcome_for_outsider(outcome.clone()).stream_event()
+        } else {
+            outcome.stream_event()
+        }
+    }
+
     /// Tells the reader to discard all that it has read.
     pub fn send_start_over(&mut self) -> WriteOutcome {
         let outcome =
@@ -199,10 +210,16 @@ impl StreamReader {
     }
 
     fn write_chunks(&mut self, chunks: &[(u64, Json)]) -> WriteOutcome {
-        let events = reader_events(
+        let mut events = reader_events(
             chunks.iter().map(|(seq, body)| (*seq, body)),
             self.reads_parts,
         );
+        if self.identity.is_outsider {
+            for (_, payload) in &mut events {
+                *payload = chunk_for_outsider(payload);
+            }
+        }
+
         let bytes = EventBurst::new(self.subscriber.topic(), events).pushes(&self.subscriber);
         let outcome = self.subscriber.write(WriteClass::Stream, &[bytes]);
         if outcome == WriteOutcome::Accepted

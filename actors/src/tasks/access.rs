@@ -22,11 +22,16 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
-use muster_protocol::conversations::end_user::{EndUser, redact_outcome, without_backend_fields};
+use muster_protocol::conversations::end_user::EndUser;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::limits::Limits;
+use muster_protocol::outsiders::end_user::task_for_end_user;
+use muster_protocol::outsiders::errors::outcome_for_outsider;
+use muster_protocol::outsiders::timeline::{TimelineReader, entry_for};
 use muster_protocol::protocol_endpoints::forwarded;
+use muster_protocol::protocol_endpoints::result::without_result_beside_text;
+use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::access::{self as policy, Actor, RoleFacts};
 use muster_protocol::tasks::lifecycle::history::STEPS_LEFT_BEHIND;
 use muster_protocol::tasks::record::questions::Respondent;
@@ -92,13 +97,39 @@ impl TaskRequester<'_> {
         }
     }
 
+    /// Returns whether the response goes to an end user.
+    #[must_use]
+    pub const fn is_end_user(self) -> bool {
+        !matches!(self, Self::Account(_))
+    }
+
+    /// Returns the identity with which the caller reads the stream of one of its own tasks.
+    #[must_use]
+    pub const fn stream_identity(self) -> ReaderIdentity {
+        if self.is_end_user() {
+            ReaderIdentity::OUTSIDER
+        } else {
+            ReaderIdentity::GRANTED
+        }
+    }
+
     /// Returns the task outcome that this caller may see. End users get only a generic error.
     #[must_use]
     pub fn visible_outcome(self, ending: TaskOutcome) -> TaskOutcome {
-        if matches!(self, Self::Account(_)) {
-            ending
+        if self.is_end_user() {
+            outcome_for_outsider(ending)
         } else {
-            redact_outcome(ending)
+            ending
+        }
+    }
+
+    /// Returns the outcome that a protocol endpoint sends after the task's `parts`. A forwarded page
+    /// cannot read the task, so a result beside the text stays with the backend.
+    #[must_use]
+    pub fn endpoint_outcome(self, parts: &[StreamPart], ending: TaskOutcome) -> TaskOutcome {
+        match self {
+            Self::Account(_) | Self::EndUser(_) => ending,
+            Self::Forwarded(..) => without_result_beside_text(parts, ending),
         }
     }
 
@@ -108,7 +139,7 @@ impl TaskRequester<'_> {
         match self {
             Self::Account(_) => task,
             Self::Forwarded(..) => forwarded::task_for_end_user(task),
-            Self::EndUser(_) => without_backend_fields(task),
+            Self::EndUser(_) => task_for_end_user(task),
         }
     }
 
@@ -343,7 +374,7 @@ impl TaskAccess {
                 return self
                     .load_as_client(requester, id)
                     .await
-                    .map(|_| ReaderIdentity::GRANTED);
+                    .map(|_| ReaderIdentity::OUTSIDER);
             }
             TaskRequester::EndUser(user) => user,
         };
@@ -357,7 +388,8 @@ impl TaskAccess {
         let viewer = user.agent.viewer();
         self.streams
             .authorize_below(id, &viewer, &|ancestor| ancestor.parent.is_none())
-            .await
+            .await?;
+        Ok(ReaderIdentity::OUTSIDER)
     }
 
     /// Returns whether the caller may see the task's step results. A result may contain the
@@ -419,16 +451,14 @@ impl TaskAccess {
             }
         }
 
-        for entry in &mut timeline {
-            if !roles.contains(&TaskRole::Client) {
-                entry.message = None;
-            }
-            if !visible_agents.contains(&entry.agent_id) {
-                entry.worker_name = None;
-            }
-        }
-
-        Ok(timeline)
+        let shown = timeline.into_iter().map(|entry| {
+            let reader = TimelineReader {
+                is_client: roles.contains(&TaskRole::Client),
+                is_on_workers_side: visible_agents.contains(&entry.agent_id),
+            };
+            entry_for(reader, entry)
+        });
+        Ok(shown.collect())
     }
 
     async fn is_trusted_by_worker(

@@ -97,7 +97,7 @@ impl Assignments {
             check_budget: false,
             has_room: false,
             moved: false,
-            has_untrusted_user: false,
+            has_untrusted_user: record.has_untrusted_user,
         }))
     }
 

@@ -21,6 +21,7 @@ use muster_protocol::step_records::record::{StepKind, StepStatus};
 use muster_protocol::tasks::cleanups::progress::{
     check_only_undos_submitted, repeat_warning, undone_steps,
 };
+use muster_protocol::tasks::record::Side;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
@@ -86,6 +87,12 @@ impl TaskContinuation {
         if let Some(record) = &mut task.queue {
             record.continue_from(previous, inheritance.is_some(), has_retry_point);
         }
+        if inheritance.is_some()
+            && let Some(record) = &mut task.queue
+            && record.options.audience.is_shared()
+        {
+            record.progress_owner = Box::pin(self.progress_owner_of(previous)).await?;
+        }
         // The new task does not repeat the earlier work, so it must not charge for that work again.
         if !has_retry_point {
             task.deduct_charges_of(previous);
@@ -121,6 +128,15 @@ impl TaskContinuation {
             },
             bytes,
         ))
+    }
+
+    /// Returns the side that has written the step records of an ended task.
+    async fn progress_owner_of(&self, task: &Task) -> Result<Option<Side>, Refusal> {
+        let recorded = task.queue.as_ref().and_then(|record| record.progress_owner);
+        match (recorded, task.last_working_agent()) {
+            (None, Some(worker)) => Ok(Some(self.context.side_of(worker).await?)),
+            _ => Ok(recorded),
+        }
     }
 
     /// Prepares `child` to replace the child `previous` without continuing from its step records.

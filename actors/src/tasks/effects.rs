@@ -222,11 +222,6 @@ impl BatchListener for EffectPublisher {
             }
         };
 
-        if let (JobEffect::Claimed(_), Some(author)) = (effect, job.shared_records_author) {
-            let shared_records = &self.analytics.shared_records;
-            shared_records.record(author, task.id, task.updated_at);
-        }
-
         match effect {
             JobEffect::BecameAvailable | JobEffect::Woken | JobEffect::AllowedByRules => {
                 resend_to_provider()

@@ -22,7 +22,6 @@ use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_actors::streams::{ReaderOptions, StreamEvent};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
 use muster_protocol::protocol_endpoints::follower::{
@@ -181,7 +180,7 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
             // the client.
             None => {
                 let reader = ReaderOptions {
-                    identity: ReaderIdentity::GRANTED,
+                    identity: self.client.requester().stream_identity(),
                     after: Some(after_seq),
                     reads_parts: true,
                     generation: None,
@@ -251,8 +250,9 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
                             .await?;
                     }
 
-                    self.follower
-                        .end(&self.client.requester().visible_outcome(ending))
+                    let parts = self.follower.output.parts();
+                    let ending = self.client.requester().endpoint_outcome(parts, ending);
+                    self.follower.end(&ending)
                 }
                 StreamEvent::Interrupted(refusal) => {
                     return Err(interruption_error(refusal.message_or_default()));

@@ -1,4 +1,4 @@
-//! Masks Muster's own secrets in text.
+//! Masks Muster's own secrets and JSON Web Tokens (JWTs) in text.
 //!
 //! The store keeps only hashes of credentials, but applications put secrets into their data. For
 //! example, a handler saves its callback URL in a step record, and anybody who has that URL can
@@ -22,6 +22,9 @@ const PREFIXES: [&str; 9] = [
 /// The parameter of a signed file URL, which works without any credential.
 const SIGNATURE_PARAMETER: &[u8] = b"signature=";
 
+/// The header and the payload of a JWT are encoded JSON objects, which begin like this.
+const JWT_START: &[u8] = b"eyJ";
+
 /// A preview may have cut a secret short, so this many digits after a prefix are already masked.
 const DIGITS_MIN: usize = 12;
 /// A prefix that does not start a word needs this many digits, so that ordinary names stay
@@ -31,10 +34,30 @@ const DIGITS_INSIDE_WORD_MIN: usize = 30;
 /// Overwrites the digits of each secret with asterisks. The text keeps its length, and valid JSON
 /// or HTML stays valid.
 pub fn mask_secrets(text: &mut [u8]) {
+    mask_jwts(text);
     mask_prefixed_secrets(text);
     mask_digits_after(text, SIGNATURE_PARAMETER, DIGITS_MIN);
     // A text that lost its middle may continue with the digits of a secret whose prefix is gone.
     mask_digits_after(text, GAP.as_bytes(), DIGITS_INSIDE_WORD_MIN);
+}
+
+/// Masks each JWT after its first letters. Encoded JSON that no dot follows is not a token.
+fn mask_jwts(text: &mut [u8]) {
+    let mut position = 0;
+    while let Some(offset) = memchr::memmem::find(&text[position..], JWT_START) {
+        position += offset + JWT_START.len();
+        let length = text[position..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
+            .count();
+        let token = &mut text[position..position + length];
+        position += length;
+
+        let first_dot = memchr::memchr(b'.', token);
+        if first_dot.is_some_and(|dot| length - dot > DIGITS_MIN) {
+            token.fill(b'*');
+        }
+    }
 }
 
 fn mask_digits_after(text: &mut [u8], marker: &[u8], digits_min: usize) {
@@ -124,6 +147,19 @@ mod tests {
         let url =
             |signature: &str| format!("\"/content?expires=1&signature={}\"", signature.repeat(32));
         assert_eq!(masked(&url("a")), url("*"));
+    }
+
+    #[test]
+    fn a_jwt_is_masked_but_other_encoded_json_is_not() {
+        let token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhZGEifQ.c2lnbmF0-XJl_c2lnbmF0dXJl";
+        let mask = format!("eyJ{}", "*".repeat(token.len() - 3));
+        assert_eq!(
+            masked(&format!("\"Bearer {token}\" ?token={token}&a")),
+            format!("\"Bearer {mask}\" ?token={mask}&a")
+        );
+
+        let cursor = "eyJzdWIiOiJhZGEiLCJwYWdlIjoyfQ. And keyJar.rs";
+        assert_eq!(masked(cursor), cursor);
     }
 
     #[test]

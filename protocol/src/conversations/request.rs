@@ -461,7 +461,7 @@ impl TurnInput {
     /// Returns whether the OpenAI endpoint marked the message as a mere copy of the context's last
     /// message. This matters because the copied message may be a system message, which the end user
     /// must not see.
-    pub(super) fn repeats_context(&self) -> bool {
+    pub(crate) fn repeats_context(&self) -> bool {
         let message = self
             .message
             .as_ref()

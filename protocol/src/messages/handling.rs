@@ -16,6 +16,7 @@ use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
+use crate::outsiders::errors::text_for_client;
 use crate::tasks::record::tags::{RETURNED_MESSAGE, tag_id};
 use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
@@ -25,6 +26,8 @@ use crate::tasks::triggered::TriggeredTask;
 /// Longer errors are truncated. This is separate from `limits.message_reason_chars_max`, which
 /// limits the reasons that clients send in requests.
 const REASON_CHARS_MAX: usize = 500;
+/// The reason for a rejection whose real cause the sender may not read.
+const HANDLER_FAILED: &str = "the handler has failed";
 
 /// The `reason` in the error of a task that was cancelled because its handler was removed.
 pub const HANDLER_REMOVED: &str = "handler_removed";
@@ -127,13 +130,18 @@ pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
         return None;
     }
 
+    let is_from_same_owner = task.client_owner.is_some() && task.stranger().is_none();
     let reason = match task.status {
         TaskStatus::Completed => return Some((message_id, MessageVerdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),
         // The handler failed with an unexpected error. The error's text may quote the recipient's
         // private data, so the sender gets only a generic reason.
-        _ if record.is_dead_letter => Some("the handler has failed".into()),
-        _ => task.error.as_ref().and_then(error_reason),
+        _ if record.is_dead_letter => Some(HANDLER_FAILED.into()),
+        _ if is_from_same_owner => task.error.as_ref().and_then(error_reason),
+        _ => {
+            let text = task.error.as_ref().and_then(text_for_client);
+            Some(text.unwrap_or_else(|| HANDLER_FAILED.into()))
+        }
     };
     let printable =
         |reason: String| truncate_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");

@@ -8,8 +8,8 @@
 use super::object::Object;
 use super::responses::RESPONSES;
 use crate::base::json::Json;
-use crate::conversations::end_user::without_backend_fields;
 use crate::conversations::request::TurnInput;
+use crate::outsiders::end_user;
 use crate::tasks::record::Task;
 
 /// Returns whether the task is one of this end user's chat messages. Other tasks can name the same
@@ -30,7 +30,7 @@ pub fn task_for_end_user(task: Task) -> Task {
         .then(|| TurnInput::from_task(&task).options)
         .flatten();
 
-    let visible_task = without_backend_fields(task);
+    let visible_task = end_user::task_for_end_user(task);
     let Some(options) = options else {
         return visible_task;
     };

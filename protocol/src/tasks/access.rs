@@ -10,11 +10,11 @@
 //!
 //! | | Buyer | Seller | Rule |
 //! | --- | --- | --- | --- |
-//! | Status, stream, result, error type and message | yes | yes | [`roles`] |
+//! | Status, stream, result and error type | yes | yes | [`roles`] |
 //! | Steps and deals, and a retry from a chosen step | no | yes | [`may_see_work`] |
 //! | Usage by step, cleanups | only its own | only its own | [`is_on_side`], [`may_see_cleanup`] |
 //! | Logs | no | yes | [`may_read_log`] |
-//! | Tracebacks, questions for the provider | no | yes | [`Task::view_for`] |
+//! | The whole error, questions for the provider | no | yes | [`Task::view_for`] |
 //! | The seller's children | no | yes | [`roles`], [`may_list_all_children`] |
 //! | The streams of those children | if announced | yes | [`may_follow_unannounced`] |
 //!
@@ -29,8 +29,6 @@ use serde::Deserialize;
 use super::cleanups::progress::StoredCleanup;
 use super::events::event::DEAL_PREFIX;
 use super::record::questions::{Respondent, TaskAnswer, TaskQuestion};
-use super::record::queue_record::QueueAudience;
-use super::record::warnings::NewWarning;
 use super::record::{NOBODY, Side, Task, TaskParties, TaskReader};
 use crate::agents::account::Principal;
 use crate::agents::audience::Viewer;
@@ -199,11 +197,8 @@ pub fn may_read_log(reader: TaskReader, author: Side) -> bool {
 /// shared queue, because another owner's worker may have had the task before.
 #[must_use]
 pub fn may_list_all_children(roles: &[TaskRole], parent: &Task) -> bool {
-    let audience = parent.queue.as_ref().map(|record| record.options.audience);
-    let is_shared = matches!(
-        audience,
-        Some(QueueAudience::Anybody | QueueAudience::Team(_))
-    );
+    let record = parent.queue.as_ref();
+    let is_shared = record.is_some_and(|record| record.options.audience.is_shared());
     roles.contains(&TaskRole::Provider) && !is_shared
 }
 
@@ -252,12 +247,25 @@ pub fn is_seller(worker: Side, task: &Task) -> bool {
     !worker.trusts(&task.client_viewer())
 }
 
-/// Returns the warnings for a seller's questions that go to the buyer's owner.
-#[must_use]
-pub fn warnings_for_seller(questions: &[TaskQuestion]) -> Vec<NewWarning> {
-    questions
-        .iter()
-        .filter(|question| question.to == Some(Respondent::Owner))
-        .map(|question| NewWarning::question_for_other_owner(&question.id))
-        .collect()
+/// Rejects a seller's new question with `to: "owner"`. The seller may mean its own staff, but the
+/// question would go to the buyer, who could then approve its own request.
+pub fn check_respondents(
+    worker: Side,
+    task: &Task,
+    questions: &[TaskQuestion],
+) -> Result<(), Refusal> {
+    let is_new_for_owner = |question: &TaskQuestion| {
+        let record = task.queue.as_ref();
+        let was_asked = record.is_some_and(|record| record.waits.has_asked(&question.id));
+        question.to == Some(Respondent::Owner) && !was_asked
+    };
+
+    match questions.iter().position(is_new_for_owner) {
+        Some(index) if is_seller(worker, task) => Err(Refusal::invalid(
+            "cannot be \"owner\", because another owner has submitted this task. Use to=\"provider\" to \
+             ask your own staff, or to=\"customer\" to ask the staff of that owner",
+        )
+        .for_field(format!("questions[{index}].to"))),
+        _ => Ok(()),
+    }
 }

@@ -172,17 +172,19 @@ export const DEAL_CASES = {
     );
   },
 
-  async "a stranger's team that is chosen by name is reported, and a late ballot is logged"(market) {
+  async "a stranger's team is found only by its id, and a late ballot is logged"(market) {
     const script = [
       ["gate", "ballot"],
       ["value", "yes"],
     ];
     const [chair, stranger] = await Promise.all([market.serving(PLAN), market.serving({ on: "vote", script })]);
-    await stranger.ok("POST", "/teams", { name: "desk", members: [chair.id] });
-    const task = await chair.submit(vote("desk", "Ship?"));
+    const team = await stranger.ok("POST", "/teams", { name: "desk", members: [chair.id] });
+    const byName = await chair.submit(vote("desk", "Ship?"));
+    await assert.rejects(byName.result(), /not in a team named 'desk' that its owner has created/);
+
+    const task = await chair.submit(vote(team.id, "Ship?"));
     await parked(task);
     await stranger.sees("/tasks", (tasks) => tasks.some(({ status }) => status === "in_progress"));
-    assert.deepEqual(await warningsOf(task), ["question_for_other_owner"]);
 
     await task.cancel();
     await stranger.sees("/teams", ([{ votes }]) => votes.length === 0);

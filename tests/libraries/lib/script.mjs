@@ -297,6 +297,7 @@ const INSTRUCTIONS = {
   acquire: (task, amounts) => task.acquire(amounts),
   sorry: (_, userMessage) => Promise.reject(new muster.Fatal("private", { userMessage })),
   tag: (task, name) => task.tags[name],
+  users: (task) => [task.user, task.clientUser.id, task.clientUser.client],
   fields: (task) => [task.text, task.attempt, task.user, task.claims.plan],
   all: (task, ...branches) => Promise.all(branches.map((branch) => run(task, branch))),
   /** One script in the first attempt, and the other in later ones. */

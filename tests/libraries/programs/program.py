@@ -456,6 +456,9 @@ async def execute(task, instruction):
             raise muster_agents.Fatal("private", user_message=message)
         case "tag", name:
             return task.tags.get(name)
+        case ["users"]:
+            named = task.client_user
+            return named and [task.user, named.id, named.client]
         case ["fields"]:
             return [task.text, task.attempt, task.user, task.claims.get("plan")]
         case "all", *branches:

@@ -241,7 +241,9 @@ impl ReaderDelivery<'_> {
             if reader.mode != ReaderMode::Live {
                 return true;
             }
-            if !can_share_encoding || reader.cursor + 1 != first_seq {
+            // An outsider gets its own version of the chunks.
+            let needs_own_encoding = !can_share_encoding || reader.identity.is_outsider;
+            if needs_own_encoding || reader.cursor + 1 != first_seq {
                 lagging_readers.push(reader.subscriber_id());
                 return true;
             }
@@ -411,7 +413,7 @@ impl ReaderDelivery<'_> {
                 }
                 LogRead::End => match &self.task.outcome {
                     Some(task_outcome) if !reader.has_sent_outcome => {
-                        let (event, payload) = task_outcome.stream_event();
+                        let (event, payload) = reader.outcome_event(task_outcome);
                         let outcome = reader.subscriber.push(WriteClass::Stream, event, &payload);
                         reader.has_sent_outcome = outcome == WriteOutcome::Accepted;
                         if reader.has_sent_outcome {

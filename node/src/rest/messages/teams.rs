@@ -87,16 +87,35 @@ pub async fn create(
     ApiResponse::created(&team.view())
 }
 
+/// The query parameters for listing teams.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct TeamListParams {
+    /// Returns only the teams with this name that the caller or another agent of its owner has created. A page can then be
+    /// empty and still have a cursor, and `total_count` counts all teams.
+    own_name: Option<String>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
 /// Lists the teams of the calling agent, newest first.
-#[utoipa::path(get, path = "/api/v1/teams", params(PageParams),
+#[utoipa::path(get, path = "/api/v1/teams", params(TeamListParams),
     responses((status = 200, body = Envelope<Vec<TeamView>>), ErrorResponses))]
-pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> ApiResult {
+pub async fn list(app: State, caller: Caller, Params(params): Params<TeamListParams>) -> ApiResult {
     let agent = caller.principal.acting_agent()?;
-    let page = app
-        .core
-        .teams
-        .list_for_agent(agent, page.to_page_request(&app)?)
-        .await?;
+    let request = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .to_page_request(&app)?;
+
+    let teams = &app.core.teams;
+    let page = match params.own_name {
+        Some(name) => teams.list_own_named(agent, &name, request).await?,
+        None => teams.list_for_agent(agent, request).await?,
+    };
     ApiResponse::page(&page, Team::view)
 }
 

@@ -5,7 +5,7 @@
 //! the task's final event gets 204.
 //!
 //! A stream consists of the numbered *chunks* of a worker's output. An *end user* is a person who
-//! uses an app, and is not shown the internal details of errors.
+//! uses an app.
 
 use std::sync::Arc;
 
@@ -19,7 +19,6 @@ use muster_actors::streams::{ReaderOptions, StreamEvent, stall_event};
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::end_user::redact_outcome;
 use muster_protocol::wire::event_stream::{
     ResumeCursor, write_chunk, write_event, write_in_generation, write_retry,
 };
@@ -67,11 +66,9 @@ pub async fn open(
     }
 
     let events = app.core.streams.follow(reader, task).await?;
-    let is_end_user = caller.end_user().is_some();
     let shared_app = app.clone();
     let mut generation = 0;
-    let encoded =
-        events.map(move |events| encode(&shared_app, events, is_end_user, &mut generation));
+    let encoded = events.map(move |events| encode(&shared_app, events, &mut generation));
     Ok(respond(
         app,
         caller,
@@ -144,12 +141,7 @@ impl Drop for OpenStreamGuard {
 /// `current_generation` is carried from one batch to the next. The generation is zero unless the
 /// task has continued after a restore from a backup. A generation above zero becomes part of each
 /// event's id.
-fn encode(
-    app: &App,
-    events: Vec<StreamEvent>,
-    is_end_user: bool,
-    current_generation: &mut u64,
-) -> Bytes {
+fn encode(app: &App, events: Vec<StreamEvent>, current_generation: &mut u64) -> Bytes {
     let mut out = Vec::new();
     for event in events {
         match event {
@@ -203,11 +195,6 @@ fn encode(
                 last_seq,
                 ending: outcome,
             } => {
-                let outcome = if is_end_user {
-                    redact_outcome(outcome)
-                } else {
-                    outcome
-                };
                 let (name, payload) = outcome.stream_event();
                 write_event(
                     &mut out,

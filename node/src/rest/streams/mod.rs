@@ -13,7 +13,7 @@
 //! node learned of it.
 //!
 //! A task's *parties* are the agents that submit and run it, and their owners. An *end user* is a
-//! person who uses an app. End users are not shown the internal details of errors.
+//! person who uses an app.
 
 pub mod chunk;
 pub mod chunk_lines;
@@ -28,7 +28,6 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::end_user::redact_outcome;
 use muster_protocol::streams::generation::split_event_id;
 use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::wire::event_stream::ResumeCursor;
@@ -278,10 +277,7 @@ pub async fn read_stream(
     }
 
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
-    let mut reading = app.core.streams.read_for(reader, task, bytes_max).await?;
-    if caller.end_user().is_some() {
-        reading.outcome = reading.outcome.map(redact_outcome);
-    }
+    let reading = app.core.streams.read_for(reader, task, bytes_max).await?;
     Ok(ApiResponse::ok(&Part::from(reading))?.into_response())
 }
 

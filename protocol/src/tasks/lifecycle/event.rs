@@ -228,26 +228,10 @@ pub enum Signal {
 }
 
 impl WorkerAction {
-    /// Makes a seller's failure also store the whole error for the seller's side. Warns the seller if
-    /// the buyer receives a message that was not written for it.
+    /// Makes a seller's failure also store the whole error for the seller's side.
     #[must_use]
     pub fn with_private_error(self, error: PrivateError) -> Self {
-        let is_plain_failure = matches!(
-            self,
-            Self::GiveUp(_)
-                | Self::Fail {
-                    retry: Some(true),
-                    retry_in_ms: None,
-                    ..
-                }
-        );
-        let mut warnings = Vec::new();
-        if error.has_internal_message(is_plain_failure) {
-            warnings.push(NewWarning::error_text_shared());
-        }
-
         Self::Wait(Box::new(WaitRequest {
-            warnings,
             worker_owner: error.seller.owner,
             private_error: Some(Box::new(error)),
             ..WaitRequest::new(self)

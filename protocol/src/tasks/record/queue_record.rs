@@ -24,6 +24,7 @@ use super::policy::JobPolicy;
 use super::post_chain::PostChain;
 use super::private_error::PrivateError;
 use super::questions::Respondent;
+use super::side::Side;
 use super::tags::Tags;
 use super::trigger::Trigger;
 use super::waits::TaskWaits;
@@ -61,6 +62,12 @@ pub enum QueueAudience {
 }
 
 impl QueueAudience {
+    /// Returns whether the agents of several owners may claim the task.
+    #[must_use]
+    pub const fn is_shared(self) -> bool {
+        matches!(self, Self::Anybody | Self::Team(_))
+    }
+
     /// Returns the id of the lane for this audience and a capability.
     #[must_use]
     pub fn lane(self, capability: &str) -> Lane {
@@ -305,6 +312,13 @@ pub struct QueueRecord {
     /// The error of another owner's worker, with the details that the client may not see.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_error: Option<Box<PrivateError>>,
+    /// The side whose worker has saved progress in this task from a shared queue. Only that side's
+    /// workers may claim the task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress_owner: Option<Side>,
+    /// Whether the task's worker must not rely on the task's end user and claims.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_untrusted_user: bool,
 }
 
 /// The progress of a handoff, in which one agent offers a task to another. The recipient's workers
@@ -362,6 +376,8 @@ impl QueueRecord {
             possible_loss_at: None,
             warnings: Vec::new(),
             private_error: None,
+            progress_owner: None,
+            has_untrusted_user: false,
         })
     }
 

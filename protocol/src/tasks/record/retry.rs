@@ -67,6 +67,8 @@ impl QueueRecord {
             possible_loss_at: None,
             warnings: Vec::new(),
             private_error: None,
+            progress_owner: None,
+            has_untrusted_user: false,
             retry_of: Some(task),
             first_task: None,
             attempt: 0,
@@ -105,6 +107,7 @@ impl QueueRecord {
         self.replay = keeps_records.then(|| ReplayRequirements {
             version: old_record.and_then(Self::version),
         });
+        self.has_untrusted_user = old_record.is_some_and(|record| record.has_untrusted_user);
         // These client messages were already used, so the retry must not receive them again.
         self.waits.answering_messages = old_record
             .map(|record| record.waits.answering_messages.clone())

@@ -5,6 +5,7 @@ use super::queue_record::QueueAudience;
 use super::side::Side;
 use super::tags::Tags;
 use super::task::{NOBODY, Task, TaskParties};
+use crate::agents::audience::Viewer;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 
@@ -47,6 +48,13 @@ impl Task {
             payment: Payment::default(),
             ..self
         }
+    }
+
+    /// Returns whether this worker may receive the progress that earlier workers have saved.
+    #[must_use]
+    pub fn may_continue_with(&self, worker: &Viewer) -> bool {
+        let progress_owner = self.queue.as_ref().and_then(|record| record.progress_owner);
+        progress_owner.is_none_or(|owner| owner.trusts(worker))
     }
 
     /// Returns whether this task descends from a task that another side has submitted.

@@ -102,6 +102,9 @@ pub struct TaskWaits {
     /// extra instructions (steering).
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
+    /// Those of `answering_messages` that have answered a question with `to: "owner"`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub staff_answers: Vec<MessageId>,
     /// How many times the task has asked questions.
     #[serde(rename = "count")]
     pub times_asked: u32,

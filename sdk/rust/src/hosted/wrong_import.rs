@@ -30,8 +30,8 @@ macro_rules! worker_methods {
 }
 
 worker_methods! {
-    acquire approve ask attempt call call_to charge claims client conversation defer discover
-    files history id idempotency_key input is_cancelled keep map map_to messages metadata
+    acquire approve ask attempt call call_to charge claims client client_user conversation defer
+    discover files history id idempotency_key input is_cancelled keep map map_to messages metadata
     negotiate options outcome part peer peers post publish race receive report run_blocking schedule
     send send_to_peer set_title sleep start start_to state step step_with tag text undoing url user
     vote write

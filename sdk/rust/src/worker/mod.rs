@@ -45,7 +45,7 @@ pub use self::runtime::middleware::{Invocation, InvocationKind, Next};
 pub use self::runtime::options::HandlerOptions;
 pub use self::task::background::{Post, ScheduledBy, Start};
 pub use self::task::cleanup::{Cleanup, Defer, Outcome, Undoing};
-pub use self::task::handle::Task;
+pub use self::task::handle::{ClientUser, Task};
 pub use self::task::logging::log_to_task;
 #[doc(hidden)]
 pub use self::task::raw::RawClaim;

@@ -20,7 +20,7 @@ import type { Cost } from "./usage.js";
  * Specifies who can approve tool calls. If the value is "owner", your staff or backend must approve, and the end user
  * cannot.
  */
-export type Approver = "client" | "owner";
+export type Approver = "client" | "owner" | "customer" | "provider";
 
 export const currentRun = new AsyncLocalStorage<AgentRun>();
 

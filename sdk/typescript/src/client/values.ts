@@ -20,9 +20,8 @@ export interface Question extends Fields {
   prompt?: string;
   /**
    * Specifies who can answer the question. If the value is "owner", the staff or backend that submitted the task must
-   * answer, and the end user cannot. If it is "provider", the owner of the worker's own agent must answer, and no other
-   * owner sees the question. If "owner" reaches an owner other than the worker's, the task gets the warning
-   * `question_for_other_owner`.
+   * answer. The end user can neither answer nor read the question. If it is "provider", the owner of the worker's own
+   * agent must answer, and no other owner sees the question.
    */
   to?: "client" | "owner" | "provider";
   /**

@@ -218,6 +218,10 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "acquire" => task.acquire(a.clone()).await?.into(),
         "sorry" => return Err(Error::for_user(text(a))),
         "tag" => json!(task.tag(text(a))),
+        "users" => {
+            let named = task.client_user();
+            json!(named.map(|named| (task.user(), named.id, named.client)))
+        }
         "fields" => json!([
             task.text(),
             task.attempt(),

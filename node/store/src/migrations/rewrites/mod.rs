@@ -14,6 +14,7 @@ pub mod cron_expressions;
 pub mod erasure_indexes;
 pub mod file_holds;
 mod json_object;
+pub mod progress_owners;
 pub mod rule_time_zones;
 pub mod seller_errors;
 pub mod task_records;

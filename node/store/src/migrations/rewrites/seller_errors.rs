@@ -5,9 +5,10 @@
 //! The last error of an open task is split too, because the task's error will quote it if the task
 //! runs out of tries or time.
 
+use std::collections::BTreeMap;
+
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::record::private_error::without_private_details;
 use serde::{Deserialize, Serialize};
 
 use super::json_object::JsonObject;
@@ -155,4 +156,66 @@ fn last_failing_agent(holder: &JsonObject) -> Option<AgentId> {
     let tries: Vec<Try> = holder.get("tries")?;
     let last_failure = tries.iter().rfind(|one| one.reason == "failed")?;
     Some(last_failure.agent_id)
+}
+
+/// The details that describe the worker's code. A worker writes all other details for its client.
+const PRIVATE_DETAILS: [&str; 3] = ["stack", "step", "traceback"];
+
+/// The details in which an error quotes another error. A library's `strict_stop` has a `cause`, and
+/// the error of a task that has run out of tries or time has a `last_error`.
+const QUOTED_ERRORS: [&str; 2] = ["cause", "last_error"];
+/// Each level of quotation is parsed again, so the depth is bounded. Muster's own errors need two.
+const QUOTATION_DEPTH_MAX: usize = 4;
+
+type Fields = BTreeMap<String, Json>;
+
+/// Returns the error without its private details, or `None` if the error has none.
+fn without_private_details(error: &Json) -> Option<Json> {
+    public_error_at_depth(error, 0)
+}
+
+fn public_error_at_depth(error: &Json, depth: usize) -> Option<Json> {
+    let mut fields: Fields = error.parse().ok()?;
+
+    // A JavaScript worker that serializes an `Error` puts `stack` beside `message`.
+    let mut has_changed = remove_private_fields(&mut fields);
+    if let Some(all_details) = fields.get("details") {
+        // Oversized details were cut and stored as text, so they can no longer be taken apart.
+        if all_details.as_str().starts_with("\"{") {
+            fields.remove("details");
+            has_changed = true;
+        } else if let Ok(mut details) = all_details.parse::<Fields>()
+            && remove_private_details(&mut details, depth)
+        {
+            fields.insert("details".into(), Json::from_value(&details));
+            has_changed = true;
+        }
+    }
+
+    has_changed.then(|| Json::from_value(&fields))
+}
+
+/// Returns whether there was a field to remove.
+fn remove_private_fields(fields: &mut Fields) -> bool {
+    let count = fields.len();
+    fields.retain(|name, _| !PRIVATE_DETAILS.contains(&name.as_str()));
+    fields.len() < count
+}
+
+/// Like [`remove_private_fields`], but also looks into the errors that the details quote.
+fn remove_private_details(details: &mut Fields, depth: usize) -> bool {
+    let mut has_changed = remove_private_fields(details);
+    if depth == QUOTATION_DEPTH_MAX {
+        return has_changed;
+    }
+
+    for name in QUOTED_ERRORS {
+        if let Some(quoted) = details.get_mut(name)
+            && let Some(public_error) = public_error_at_depth(quoted, depth + 1)
+        {
+            *quoted = public_error;
+            has_changed = true;
+        }
+    }
+    has_changed
 }

@@ -6,7 +6,7 @@
 
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::end_user::generic_error;
+use muster_protocol::outsiders::errors::generic_error;
 use muster_protocol::tasks::record::Task;
 
 use super::tasks;

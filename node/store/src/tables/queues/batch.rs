@@ -31,7 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, takeovers, workers};
+use super::{blocked, progress_owners, workers};
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
@@ -110,9 +110,6 @@ pub async fn apply(
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
     Box::pin(warn_originals_of_cleanups(sql, &mut jobs, batch.now)).await?;
-    if jobs.iter().any(|job| job.takeover.is_some()) {
-        Box::pin(takeovers::warn_of_shared_records(sql, &mut jobs, batch.now)).await?;
-    }
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
     // The server itself writes some output items, such as questions and answers. These "server
@@ -265,6 +262,9 @@ async fn decide(
         job.enter_era(failover);
     }
     Box::pin(steps::batch::load_step_data(sql, batch, &mut jobs)).await?;
+    if jobs.iter().any(Job::may_pass_to_other_owner) {
+        Box::pin(progress_owners::record(sql, batch, &mut jobs)).await?;
+    }
     if jobs.iter().any(|job| job.open_hold().is_some()) {
         Box::pin(holds::review(sql, &mut jobs, batch.now)).await?;
     }

@@ -12,8 +12,8 @@ mod batch;
 mod blocked;
 mod consumer_groups;
 mod firings;
+mod progress_owners;
 mod reads;
-mod takeovers;
 mod workers;
 
 use std::collections::HashMap;

@@ -354,6 +354,13 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
 
             if let Some(retried_task) = retry_of {
                 Box::pin(retries::add(sql, retried_task, job.id)).await?;
+                // A retry that any owner may claim must not get the callbacks of the last worker.
+                let is_open_to_others = job.record().is_some_and(|record| {
+                    record.options.audience.is_shared() && record.progress_owner.is_none()
+                });
+                if is_open_to_others {
+                    Box::pin(events::delete_callbacks(sql, job.id)).await?;
+                }
             }
             retried_dead_letters
                 .extend(retry_of.map(|retried_task| Vec::from(values![task.client, retried_task])));

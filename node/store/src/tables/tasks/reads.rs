@@ -28,12 +28,6 @@ pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure
     sql.one(&query, &values![id], read_task).await
 }
 
-/// Like [`without_input`], for a task that may have been deleted.
-pub async fn find_without_input(sql: &Sql<'_>, id: TaskId) -> Result<Option<Task>, SqlFailure> {
-    let query = format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT);
-    sql.optional(&query, &values![id], read_task).await
-}
-
 /// Loads the inputs and outputs that the list query omitted, and cuts the page short once it
 /// reaches [`PAGE_BYTES`].
 pub async fn load_large_tasks(

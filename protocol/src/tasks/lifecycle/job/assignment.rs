@@ -6,7 +6,7 @@
 
 use serde::Serialize;
 
-use super::Job;
+use super::{Job, JobSubject};
 use crate::base::time::Timestamp;
 use crate::step_records::record::RecordPage;
 use crate::tasks::record::TaskView;
@@ -45,14 +45,25 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub moved: bool,
-    /// True if another owner's agent chose the task's `external_client` or `claims`, and your agent takes work from everybody.
-    /// It is never set if you claim the task by its id.
+    /// True if another owner's agent chose the task's `external_client` or `claims`, and your agent's `takes_work_from`
+    /// does not list that agent. Do not base authorisation on these fields then.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub has_untrusted_user: bool,
 }
 
 impl Job {
+    /// Records whether the worker that has just claimed the task must distrust its end user. A replay
+    /// must get the same user as the attempt that wrote its step records, so they fix the value.
+    pub fn set_untrusted_user(&mut self, is_untrusted: bool) {
+        if let JobSubject::Task(task) = &mut self.subject
+            && let Some(record) = &mut task.queue
+            && record.replay.is_none()
+        {
+            record.has_untrusted_user = is_untrusted;
+        }
+    }
+
     /// Builds the payload for the worker that claimed the task.
     #[must_use]
     pub fn assignment(&self) -> Option<Assignment<'_>> {
@@ -68,7 +79,7 @@ impl Job {
             checkpoint: self.checkpoint.as_ref(),
             records: None,
             moved: self.has_changed_worker,
-            has_untrusted_user: self.state.has_untrusted_user,
+            has_untrusted_user: self.record()?.has_untrusted_user,
             conversation: self.conversation_name.as_deref(),
             check_budget: self.has_rule_budget || self.task()?.budget_task_id().is_some(),
             has_room: self.are_rule_budgets_unspent && self.task()?.budget_task_id().is_none(),

@@ -50,7 +50,6 @@ pub(super) fn begin(
     state.version = None;
     state.is_strict = false;
     state.reports_stops = None;
-    state.has_untrusted_user = false;
     state.waits.has_deferred_wakeup = false;
     state.waits.has_new_steering = false;
     state.settle_era();

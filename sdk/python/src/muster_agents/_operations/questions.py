@@ -34,7 +34,9 @@ async def ask_for_answer_part(
     attempt: Attempt, id: str | None, question: Question, timeout: Duration | None
 ) -> Answer:
     expires_ms = None if timeout is None else max(1, milliseconds(timeout))
-    question_digest = digest(checked_depth("a question", question))
+    # "customer" and "owner" reach the same people, so a parked task may change from one to the other.
+    recorded: Question = {**question, "to": "owner"} if question.get("to") == "customer" else question
+    question_digest = digest(checked_depth("a question", recorded))
     name = str(id or question_digest)
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
     operation = Operation(f"question:{name}", kind, str(id or kind), question_digest)
@@ -63,9 +65,9 @@ async def _ask_and_record(
     attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, expires_ms: int | None
 ) -> None:
     # Clients display an approval next to a tool call. If the approval has no call, write a placeholder call
-    # to the task's stream. The client reads that stream, so a question for the provider gets no placeholder.
+    # to the task's stream. End users and buyers read that stream, so a question for staff gets no placeholder.
     call: ToolCallPart | None = None
-    if question["kind"] == "approval" and "call" not in question and question.get("to") != "provider":
+    if question["kind"] == "approval" and "call" not in question and question.get("to") in (None, "client", "user"):
         suffix = f"-{scope.tries}" if scope.tries > 1 else ""
         question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
         arguments = as_text({"prompt": question["prompt"]})

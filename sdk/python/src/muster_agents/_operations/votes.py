@@ -9,10 +9,8 @@ from collections.abc import Sequence
 from typing import cast
 
 from .._attempt.attempt import Attempt
-from .._attempt.strangers import is_stranger
 from .._rest.api import path_of
 from .._rest.targets import UUID_PATTERN
-from .._shared import warnings
 from .._shared.encoding import checked_str
 from .._shared.errors import Conflict, Fatal, NotFound
 from .._shared.values import Duration, milliseconds
@@ -27,12 +25,11 @@ async def _team_id(attempt: Attempt, team: str) -> str:
     if UUID_PATTERN.fullmatch(team):
         return team
 
-    matches = [
-        candidate for candidate in await attempt.api.items("/api/v1/teams") if candidate["name"] == team
-    ]
+    matches = await attempt.api.items("/api/v1/teams", own_name=team)
     if not matches:
         raise NotFound(
-            f"this agent is not in a team named {team!r}: check the name, or add the agent to the team",
+            f"this agent is not in a team named {team!r} that its owner has created: check the name, or add the "
+            "agent to the team. For another owner's team, pass the team's id",
             "not_found",
         )
 
@@ -41,8 +38,6 @@ async def _team_id(attempt: Attempt, team: str) -> str:
             f"this agent is in {len(matches)} teams named {team!r}: pass the team's id", "ambiguous_team"
         )
 
-    if await is_stranger(attempt, matches[0]["owner_agent_id"]):
-        attempt.warn(warnings.team_of_other_owner(team))
     return str(matches[0]["id"])
 
 

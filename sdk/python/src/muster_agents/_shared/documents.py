@@ -31,6 +31,7 @@ class Question(TypedDict, total=False):
     id: str
     kind: Literal["approval", "input", "tool"]
     prompt: str
+    to: str
     call: str
     ends_step: bool
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
@@ -13,6 +14,18 @@ from .._shared.channels import ON_DIRECT, ON_DIRECT_FROM_PEERS
 from .._shared.errors import Fatal
 from .._shared.file_values import TaskFile, files_of
 from .._shared.values import Duration, Object, milliseconds
+
+
+@dataclass(frozen=True)
+class ClientUser:
+    """An end user as the task's client describes it. Another owner's agent can choose `id` and `claims` freely."""
+
+    client: str
+    """The id of the agent that submitted the task."""
+    id: str | None
+    """The client's name for the end user."""
+    claims: Object
+    """The claims in the end user's token."""
 
 
 class TaskFields:
@@ -94,26 +107,32 @@ class TaskFields:
 
     @functools.cached_property
     def user(self) -> str | None:
-        """The id of the end user that the task belongs to."""
-        user = self._attempt.task["external_client"]
-        self._attempt.has_read_user |= bool(user)
-        return user
+        """The id of the end user that the task belongs to.
+
+        It is None if another owner's agent submitted the task, unless your agent's `takes_work_from` lists that
+        agent. The value is then in `client_user`.
+        """
+        return None if self._attempt.has_untrusted_user else self._attempt.task["external_client"]
 
     @functools.cached_property
     def claims(self) -> Object:
         """The custom values (`claims`) that your backend put in the end user's token.
 
-        The end user cannot forge the values in `task.claims`, so you can use them for authorization. If other
-        owners' agents can submit tasks to your worker, also check `task.client`.
+        The end user cannot forge the values in `task.claims`, so you can use them for authorization. Like `user`,
+        they are empty for another owner's task.
         """
+        return {} if self._attempt.has_untrusted_user else self._attempt.task.get("claims") or {}
+
+    @functools.cached_property
+    def client_user(self) -> ClientUser | None:
+        """The end user that the client has named, whoever owns the client. It is None if there is no end user."""
+        user = self._attempt.task["external_client"]
         claims = self._attempt.task.get("claims") or {}
-        self._attempt.has_read_user |= bool(claims)
-        return claims
+        return ClientUser(self.client, user, claims) if user or claims else None
 
     @functools.cached_property
     def client(self) -> str:
         """The id of the agent that submitted the task."""
-        self._attempt.has_read_client = True
         return self._attempt.task["client_agent_id"]
 
     @functools.cached_property

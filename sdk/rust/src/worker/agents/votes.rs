@@ -8,13 +8,12 @@ use serde_json::{Value, json};
 
 use super::methods::deal_event;
 use crate::client::tasks::targets::is_id;
+use crate::client::transport::api::percent_encoded;
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
 use crate::time::milliseconds;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::strangers::is_stranger;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::{Handler, Task};
@@ -37,12 +36,8 @@ struct VoteEnd {
 }
 
 #[derive(Deserialize)]
-struct TeamName {
+struct ListedTeam {
     id: String,
-    #[serde(default, deserialize_with = "or_default")]
-    name: String,
-    #[serde(default, deserialize_with = "or_default")]
-    owner_agent_id: String,
 }
 
 /// The input of the task that asks a member to vote.
@@ -160,20 +155,16 @@ async fn team_id(attempt: &Attempt, name: &str) -> Result<String> {
         return Ok(name.to_owned());
     }
 
-    let listed = attempt.api.list("/api/v1/teams?limit=100").await?;
-    let mut teams: Vec<TeamName> = parse_response("the list of teams", listed.into())?;
-    teams.retain(|team| team.name == name);
+    let path = format!("/api/v1/teams?limit=100&own_name={}", percent_encoded(name));
+    let listed = attempt.api.list(&path).await?;
+    let teams: Vec<ListedTeam> = parse_response("the list of teams", listed.into())?;
     match &teams[..] {
-        [team] => {
-            if is_stranger(attempt, &team.owner_agent_id).await {
-                attempt.warn(&Warning::team_of_other_owner(name))?;
-            }
-            Ok(team.id.clone())
-        }
+        [team] => Ok(team.id.clone()),
         [] => Err(Error::coded(
             "not_found",
             format!(
-                "this agent is not in a team named '{name}': check the name, or add the agent to the team"
+                "this agent is not in a team named '{name}' that its owner has created: check the name, or \
+                 add the agent to the team. For another owner's team, pass the team's id"
             ),
         )),
         _ => Err(Error::fatal(format!(

@@ -64,8 +64,8 @@ pub struct AttemptOptions {
     /// True if another worker ran the previous attempt, or the conversation's previous task.
     #[serde(deserialize_with = "or_default")]
     pub moved: bool,
-    /// True if another owner's agent chose the task's end user, and the worker's agent takes work
-    /// from everybody.
+    /// True if the task's end user was chosen by another owner's agent that `takes_work_from` does
+    /// not list.
     #[serde(deserialize_with = "or_default")]
     pub has_untrusted_user: bool,
 }

@@ -15,6 +15,5 @@ pub mod stalls;
 pub mod state;
 pub mod step_restarts;
 pub mod stop_reason;
-pub mod strangers;
 pub mod unstopped_steps;
 pub mod warnings;

@@ -100,9 +100,11 @@ impl<T: DeserializeOwned> Question<T> {
         }
     }
 
-    /// Specifies who can answer: `client`, `owner` or `provider`. With `owner`, the staff that submitted
-    /// the task must answer, and the end user cannot. With `provider`, the owner of the worker's own
-    /// agent must answer, and no other owner sees the question.
+    /// Specifies who can answer: `client`, `owner`, `customer` or `provider`. With `owner`, the staff
+    /// that submitted the task must answer, and the end user can neither answer nor read the question.
+    /// With `provider`, the owner of the worker's own agent must answer, and no other owner sees the
+    /// question. On another owner's task, `owner` is an error: use `provider`, or `customer` to ask
+    /// that owner's staff.
     pub fn to(mut self, respondent: &str) -> Self {
         self.content.to = Some(respondent.to_owned());
         self
@@ -137,7 +139,12 @@ impl<T: DeserializeOwned> Question<T> {
     }
 
     async fn run(mut self) -> Result<T> {
-        let content_digest = digest(checked_depth("a question", json!(self.content))?);
+        // `customer` and `owner` reach the same people, so a parked task may change from one to the other.
+        let mut recorded = json!(self.content);
+        if recorded["to"] == "customer" {
+            recorded["to"] = "owner".into();
+        }
+        let content_digest = digest(checked_depth("a question", recorded)?);
         let name = self.id.clone().unwrap_or_else(|| content_digest.clone());
         let (kind, label) = if self.content.kind == "approval" {
             (RecordKind::Approval, "approval")
@@ -198,11 +205,14 @@ impl<T: DeserializeOwned> Question<T> {
             earlier,
         } = operation;
         // Chat clients display an approval as part of a tool call. If the approval refers to no
-        // tool call, write a tool call for it. The client reads the stream, so a question for the
-        // provider gets no tool call.
-        let is_for_provider = self.content.to.as_deref() == Some("provider");
+        // tool call, write a tool call for it. End users and buyers read the stream, so a question
+        // for staff gets no tool call.
+        let is_for_staff = matches!(
+            self.content.to.as_deref(),
+            Some("owner" | "customer" | "provider")
+        );
         let writes_call =
-            self.content.kind == "approval" && self.content.call.is_none() && !is_for_provider;
+            self.content.kind == "approval" && self.content.call.is_none() && !is_for_staff;
         // Each try of the question gets its own tool call id.
         let tries = attempt.state.lock().replay.scope(key).tries;
         let suffix = if tries > 1 {

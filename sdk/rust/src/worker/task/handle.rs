@@ -5,7 +5,6 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -36,6 +35,19 @@ use crate::worker::replay::records::checked_depth;
 
 /// A handler whose result has been converted to JSON.
 pub type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sync>;
+
+/// An end user as the task's client describes it. Another owner's agent can choose `id` and `claims`
+/// freely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClientUser<'a> {
+    /// The id of the agent that submitted the task.
+    pub client: &'a str,
+    /// The client's name for the end user.
+    pub id: Option<&'a str>,
+    /// The claims in the end user's token, or null.
+    pub claims: &'a Value,
+}
 
 /// The value that a handler receives. It contains the task's input, and has methods to write
 /// output, ask questions and wait.
@@ -97,22 +109,34 @@ impl Task {
         self.0.has_moved
     }
 
-    /// The id of the end user that the task belongs to.
+    /// The id of the end user that the task belongs to. It is `None` if another owner's agent
+    /// submitted the task, unless your agent's `takes_work_from` lists that agent. The value is then
+    /// in [`Self::client_user`].
     #[must_use]
     pub fn user(&self) -> Option<&str> {
-        let user = self.0.task.external_client.as_deref();
-        self.0.has_read_user.fetch_or(user.is_some(), Relaxed);
-        user
+        self.0.trusted_user()
     }
 
     /// The claims in the end user's token. The end user cannot forge these values, so you can use
-    /// them for authorization. If other owners' agents can submit tasks to your worker, also check
-    /// [`Self::client`].
+    /// them for authorization. Like [`Self::user`], they are empty for another owner's task.
     #[must_use]
     pub fn claims(&self) -> &Value {
-        let claims = &self.0.task_json["claims"];
-        self.0.has_read_user.fetch_or(!claims.is_null(), Relaxed);
-        claims
+        if self.0.has_untrusted_user {
+            &Value::Null
+        } else {
+            &self.0.task_json["claims"]
+        }
+    }
+
+    /// The end user that the client has named, whoever owns the client.
+    #[must_use]
+    pub fn client_user(&self) -> Option<ClientUser<'_>> {
+        let user = ClientUser {
+            client: &self.0.task.client_agent_id,
+            id: self.0.task.external_client.as_deref(),
+            claims: &self.0.task_json["claims"],
+        };
+        (user.id.is_some() || !user.claims.is_null()).then_some(user)
     }
 
     /// The custom metadata that the client attached to the task.

@@ -34,6 +34,12 @@ impl From<Task> for RawClaim {
 }
 
 impl RawClaim {
+    /// The end user, as [`Task::user`] returns it.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.0.trusted_user()
+    }
+
     /// The task as it was assigned.
     #[must_use]
     pub fn task(&self) -> &Value {

@@ -91,6 +91,8 @@ export type AnswerPart = Common & {
   error?: Json;
   reason?: string;
   by: string;
+  /** Set on the answer to a question for staff. End users receive such an answer without its content. */
+  to?: "owner";
   task_id?: string;
 };
 /**

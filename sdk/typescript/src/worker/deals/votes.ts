@@ -9,8 +9,6 @@ import type { Team } from "../../client/agents/accounts.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
-import { isStranger } from "../attempt/strangers.js";
-import { teamOfOtherOwner } from "../attempt/warnings.js";
 import { Fatal, isNotFound, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
@@ -38,13 +36,14 @@ export interface VoteOptions {
 
 async function teamId(attempt: Attempt, team: string): Promise<string> {
   if (isId(team)) return team;
-  const [first, second] = (await attempt.api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
+  const [first, second] = await attempt.api.list<Team>(`/api/v1/teams?own_name=${encodeURIComponent(team)}`);
   if (!first) {
-    throw new Fatal(`this agent is not in a team named '${team}': check the name, or add the agent to the team`);
+    throw new Fatal(
+      `this agent is not in a team named '${team}' that its owner has created: check the name, or add the agent to ` +
+        "the team. For another owner's team, pass the team's id",
+    );
   }
   if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
-
-  if (await isStranger(attempt, first.owner_agent_id)) attempt.warn(teamOfOtherOwner(team));
   return first.id;
 }
 

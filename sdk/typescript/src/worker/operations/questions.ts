@@ -28,7 +28,8 @@ export type SendQuestion = (question: Fields) => Promise<void>;
 export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
   const sendAlone: SendQuestion = (singleQuestion) =>
     attempt.send("renew", { questions: [singleQuestion], expires_ms: timeoutMs });
-  const questionDigest = digest(question);
+  // "customer" and "owner" reach the same people, so a parked task may change from one to the other.
+  const questionDigest = digest(question.to === "customer" ? { ...question, to: "owner" } : question);
   const name = asText(id || questionDigest);
   const kind = question.kind === "approval" ? "approval" : "question";
 
@@ -70,8 +71,9 @@ async function runQuestion(
   send: SendQuestion,
 ): Promise<void> {
   // Clients show an approval as a request to allow a tool call. So if the approval names no tool call, write a
-  // placeholder call to the stream. The client reads that stream, so a question for the provider gets no placeholder.
-  const writesCall = question.kind === "approval" && !question.call && question.to !== "provider";
+  // placeholder call to the stream. End users and buyers read that stream, so a question for staff gets no placeholder.
+  const isForStaff = ["owner", "customer", "provider"].includes(question.to as string);
+  const writesCall = question.kind === "approval" && !question.call && !isForStaff;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
   const parts: Part[] = writesCall
     ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
