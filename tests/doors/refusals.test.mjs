@@ -118,8 +118,11 @@ test("an AG-UI run with an earlier run's id is refused if it has a new message o
     (await doors.fetch(`/ag-ui/${doors.target}`, { threadId: "chat", runId: "r", ...fields })).status;
   const messages = [{ id: "m", role: "user", content: "approve" }];
   assert.deepEqual([await run({ messages }), await run({ messages })], [200, 200]);
-  assert.equal(await run({ messages: [...messages, { id: "n", role: "user", content: "hi" }] }), 422);
-  assert.equal(await run({ messages, resume: [{ interruptId: "ok", status: "resolved", payload: true }] }), 422);
+  assert.equal(await run({ messages: [...messages, { ...messages[0], id: "n" }] }), 422);
+  assert.equal(await run({ messages: [{ ...messages[0], content: "edited" }] }), 422);
+  for (const status of ["resolved", "cancelled"]) {
+    assert.equal(await run({ messages, resume: [{ interruptId: "ok", status, payload: true }] }), 422);
+  }
   assert.equal(worker.claims.length, 1);
 });
 

@@ -524,18 +524,17 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     assert.equal(racing.filter(({ data }) => !data.deduplicated).length, 1);
     await sleep(200);
     assert.equal(new Set(box.seen.map(({ id }) => id)).size, box.seen.length, "nothing twice");
-    // Under another guarantee a key is only a name.
-    const least = { delivery_guarantee: "at_least_once", dedup_key: "n" };
-    const named = [await world.send(from, to, least), await world.send(from, to, least)];
-    assert.notEqual(named[0].id, named[1].id);
 
-    const ignoredIn = async (fields) => (await world.post(from, to, fields)).body.meta.ignored;
-    assert.deepEqual(await ignoredIn(least), ["dedup_key"]);
-    assert.deepEqual(await ignoredIn(once), ["delivery_guarantee"]);
-    assert.equal(await ignoredIn({ dedup_key: "effective" }), undefined);
+    // A key needs exactly_once, and exactly_once needs a key.
+    const least = { delivery_guarantee: "at_least_once", dedup_key: "n" };
+    assertRefused(await world.post(from, to, least), 422, "VALIDATION_ERROR", { field: "dedup_key" });
+    assertRefused(await world.post(from, to, once), 422, "VALIDATION_ERROR", { field: "delivery_guarantee" });
     const messages = [{}, least].map((fields) => ({ to_agent_id: to.id, type: "note", payload: {}, ...fields }));
     const batch = await world.server.request("POST", "/api/v1/messages/batch", { key: from.key, body: { messages } });
-    assert.deepEqual(batch.body.meta.ignored, ["messages[1].dedup_key"]);
+    assert.deepEqual(
+      batch.data.map(({ error }) => error?.field),
+      [undefined, "dedup_key"],
+    );
   });
 
   test("a dedup_key alone means exactly_once, one by one, in a batch and on a socket", async () => {

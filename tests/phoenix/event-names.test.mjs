@@ -58,11 +58,6 @@ describe("names of the protocol", () => {
         body: { to_agent_id: to.id, type: "note", payload: {}, ...more },
       });
     assert.equal((await send({})).deduplicated_by, null);
-    assert.equal(
-      (await send({ dedup_key: "a", delivery_guarantee: "at_least_once" })).deduplicated_by,
-      null,
-      "at_least_once knows no keys",
-    );
     const once = { delivery_guarantee: "exactly_once", dedup_key: "b" };
     const sent = [await send(once), await send(once)];
     assert.deepEqual(

@@ -133,24 +133,24 @@ describe("events", () => {
     assert.doesNotMatch(JSON.stringify([turns, await chunksOf(fleet, turn)]), /private/);
   });
 
-  test("warn their task if a client repeats a key with another body, even after the task has ended", async () => {
-    const { fleet, worker, claimed, send, untaken, urlOf } = await working();
+  test("are rejected if they repeat a key with another body, even after the task has ended", async () => {
+    const { worker, claimed, send, untaken, urlOf } = await working();
     const claim = await claimed();
     const { task } = claim;
-    const codes = async () => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
     const url = await urlOf(task, "shipped");
     for (const body of ["try 1", "try 2"]) assert.equal(await post(url, body, { "webhook-id": "1" }), 200);
-    await send(task, "paid", { a: 1, b: 2 }, "k");
-    await send(task, "paid", { b: 2, a: 1 }, "k");
-    await send(task, "noted", "x".repeat(3_000), "k");
-    await send(task, "noted", "x".repeat(3_000), "k");
-    assert.deepEqual(await codes(), []);
+    const callBack = (body) => post(url, body, { "idempotency-key": "1" });
+    assert.deepEqual([await callBack("a"), await callBack("a"), await callBack("b")], [200, 200, 422]);
 
-    assert.equal((await send(task, "paid", { a: 1, b: 3 }, "k")).data.existed, true);
-    assert.deepEqual([await codes(), (await untaken(task)).length], [["event_ignored"], 1]);
+    await send(task, "paid", { a: 1, b: 2 }, "k");
+    assert.equal((await send(task, "paid", { b: 2, a: 1 }, "k")).data.existed, true);
+    await send(task, "noted", "x".repeat(3_000), "k");
+    assert.equal((await send(task, "noted", "x".repeat(3_000), "k")).data.existed, true);
+
+    assert.equal((await send(task, "paid", { a: 1, b: 3 }, "k")).error.code, "IDEMPOTENCY_MISMATCH");
+    assert.equal((await untaken(task)).length, 1);
     await act(worker, "complete", claim);
-    assert.equal((await send(task, "noted", "x", "k")).data.existed, true);
-    assert.deepEqual(await codes(), ["event_ignored", "event_ignored"]);
+    assert.equal((await send(task, "noted", "x", "k")).error.code, "IDEMPOTENCY_MISMATCH");
   });
 
   test("reach the caller's tasks with some tags, their children and failed ones, once for each key", async () => {
@@ -233,8 +233,7 @@ describe("events", () => {
     const { task } = await claimed({ audience: "anybody" });
     const url = await urlOf(task, "paid");
     const sent = "outcome=declined&a=1+2&a=%FC%00&flag&&token=theirs&api_key=theirs";
-    const response = await fetch(`${url}?${sent}&key=${fleet.client.key}`, { method: "POST" });
-    assert.deepEqual([response.status, (await response.json()).meta.ignored], [200, undefined]);
+    assert.equal(await post(`${url}?${sent}&key=${fleet.client.key}`), 200);
     assert.equal(await post(url, undefined, { "muster-callback-query": "a=1" }), 200);
     assert.equal(await post(`${url}?${"x".repeat(BYTES_MAX)}`), 413);
     const [first, second] = await list(task);

@@ -396,13 +396,12 @@ describe("schedules", () => {
     const task = await fleet.give({ provider_agent_id: provider.id });
     await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
 
-    // Only a task's provider can give it a child, so the parent is ignored.
-    const payload = { task: { capability: fleet.capability }, parent_task_id: task.id };
+    const payload = { task_id: task.id };
     await world.server.ok("POST", "/api/v1/messages", {
       ...credentialOf(fleet.client),
       body: { to_agent_id: recipient.id, type: "task_handoff", payload },
     });
-    assert.deepEqual(await warningsOf(fleet, task), ["option_ignored"]);
+    assert.deepEqual(await warningsOf(fleet, task), ["handoff_overlaps"]);
     assert.equal((await fleet.ok(provider, `PUT /${task.id}/complete`, { output: 1 })).status, "completed");
   });
 
@@ -435,6 +434,7 @@ describe("schedules", () => {
     const report = (body) => fleet.ask(worker.agent, `POST /${child.id}/usage`, body);
 
     await report({ id: "first", amounts: { tokens: 1 } });
+    assert.equal((await report({ id: "first", amounts: { tokens: 9 } })).error.code, "IDEMPOTENCY_MISMATCH");
     await report({ id: "check", acquire: true });
     await becomes(isShown, true);
     assert.equal((await chat.turns())[0].is_waiting_for_budget, true);

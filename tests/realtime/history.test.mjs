@@ -100,6 +100,8 @@ describe("channels that keep their messages", () => {
     const rest = (await publish("kept/3", 1, { idempotencyKey: "k" })).body;
     for (const { id, seq, ts } of [again, rest]) assert.deepEqual([id, seq, ts], [first.id, first.seq, first.ts]);
     assert.equal(rest.delivered, 0);
+    assert.equal((await publish("kept/3", 9, { idempotencyKey: "k" })).body.error, "idempotency_mismatch");
+    assert.match((await publish("kept/3", 9, { idempotencyKy: "k" })).body.message, /`idempotencyKey`/);
     // Keys are of their channel.
     assert.equal((await publish("kept/4", 1, { idempotencyKey: "k" })).body.seq, 1);
     await publish("kept/3", 2);

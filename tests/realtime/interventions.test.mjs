@@ -86,6 +86,7 @@ describe("questions to people", () => {
     };
     const { id } = await agent.ask(question);
     assert.equal((await agent.ask(question)).id, id);
+    assert.equal((await agent.ask({ ...question, question: "Stop?" })).code, "idempotency_mismatch");
     await agent.close();
     const carol = await peer("carol");
     assert.equal((await carol.next("intervention")).from, "agent");

@@ -143,22 +143,6 @@ describe("spelling", () => {
     assert.equal((await fetch(`${server.url}/ready?r=123`)).status, 200);
   });
 
-  test("a field that is given under one name is not required under another", async () => {
-    const task = await server.task(client, provider);
-    const done = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
-      key: provider.key,
-      body: { output: "a", results: 1 },
-    });
-    assert.deepEqual([done.status, done.body?.meta.ignored], [200, ["results"]], done.text);
-    const body = { url: "https://example.com/", events: ["task.completed"], event_type: "x", callbackUrl: "y" };
-    const hook = await server.request("POST", "/api/v1/webhooks", { key: client.key, body });
-    assert.deepEqual(
-      [hook.status, hook.body?.meta.ignored?.toSorted()],
-      [201, ["callbackUrl", "event_type"]],
-      hook.text,
-    );
-  });
-
   test("a field that is misspelt is refused with the name that was meant", async () => {
     const order = { provider_agent_id: provider.id, capability: "code", input: {} };
     for (const [body, field, meant] of [
@@ -184,17 +168,25 @@ describe("spelling", () => {
     assert.deepEqual([nested.status, nested.error?.details.did_you_mean], [422, "agent.base_price"]);
   });
 
-  test("other names change nothing, and are listed", async () => {
-    const body = { provider_agent_id: provider.id, capability: "code", input: { any: 1 }, trace: 1 };
-    const made = await server.request("POST", "/api/v1/tasks?debug=1", { key: client.key, body });
-    assert.equal(made.status, 201);
-    assert.deepEqual(made.body.meta.ignored.toSorted(), ["debug", "trace"]);
-    // Where an endpoint takes nothing, too.
-    const shown = await get(`tasks/${made.data.id}?fields=id`);
-    assert.deepEqual([shown.status, shown.body.meta.ignored], [200, ["fields"]]);
-    const rotated = await server.request("POST", "/api/v1/auth/authenticate", { key: client.key, body: { ttl: 5 } });
-    assert.deepEqual([rotated.status, rotated.body.meta.ignored], [200, ["ttl"]]);
-    assert.equal("ignored" in (await get("tasks")).body.meta, false);
+  test("any other name is refused before it has an effect, also where an endpoint takes nothing", async () => {
+    const task = await server.task(client, provider);
+    const order = { provider_agent_id: provider.id, capability: "code", input: { any: 1 } };
+    const count = async () => (await get("tasks")).body.meta.pagination.total_count;
+    const before = await count();
+
+    for (const [method, path, body, field] of [
+      ["POST", "tasks", { ...order, trace: 1 }, "trace"],
+      ["POST", "tasks?debug=1", order, "debug"],
+      ["GET", `tasks/${task.id}?fields=id`, undefined, "fields"],
+      ["POST", "auth/rotate-key", { dry_run: true }, "dry_run"],
+      ["PUT", "agents/me", { handlers: { code: { prise: "5" } } }, "handlers.code.prise"],
+      ["PUT", "schedules/daily", { every_ms: 60_000, task: { ...order, trace: 1 } }, "task.trace"],
+      ["PUT", "schedules/daily", { after_ms: 60_000, time_zone: "Europe/Oslo", task: order }, "time_zone"],
+    ]) {
+      const { status, error } = await server.request(method, `/api/v1/${path}`, { key: client.key, body });
+      assert.deepEqual([status, error?.field], [422, field]);
+    }
+    assert.equal(await count(), before);
   });
 
   test("a refusal names the field that was sent, and what it must be", async () => {
@@ -238,7 +230,7 @@ describe("spelling", () => {
       [`PUT /agents/${client.id}`]: { name: text, capabilities: [[""]], base_price: ["-1"], status: ["asleep"] },
     };
     const whole = {
-      "POST /messages": { to_agent_id: provider.id, type: "note", payload: {}, delivery_guarantee: "exactly_once" },
+      "POST /messages": { to_agent_id: provider.id, type: "note", payload: {}, dedup_key: "k" },
       "POST /tasks": { provider_agent_id: provider.id, capability: "code" },
       "POST /teams": { name: "Crew" },
       "POST /webhooks": { url: "https://example.com/" },

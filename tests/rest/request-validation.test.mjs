@@ -29,11 +29,7 @@ onNode("requests", [], (world) => {
     );
     for (const [path, wanted] of cases) {
       const { data, body } = await world.ask("GET", path, user);
-      assert.deepEqual(
-        [data.map(({ id }) => id), body.meta.pagination.total_count, body.meta.ignored],
-        [[wanted.id], 1, undefined],
-        path,
-      );
+      assert.deepEqual([data.map(({ id }) => id), body.meta.pagination.total_count], [[wanted.id], 1], path);
     }
     const { body: firstPage } = await world.ask("GET", "/agents?name=Second&limit=1", user);
     assert.equal(firstPage.meta.pagination.total_is_upper_bound, true);

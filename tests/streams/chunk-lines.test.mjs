@@ -100,10 +100,10 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
     const again = await send(
       world.server,
       parties,
-      ["a", "b", "c", "d"].map((text) => line(text, { usage: 1 })),
+      ["a", "b", "c", "d"].map((text) => line(text)),
       options,
     );
-    assert.deepEqual([again.data, again.meta.ignored], [{ accepted: 4, seq: 4 }, ["usage"]]);
+    assert.deepEqual(again.data, { accepted: 4, seq: 4 });
     assert.deepEqual(await contents(world.server, parties), ["a", "b", "c", "d"]);
   });
 
@@ -243,14 +243,14 @@ onNode("one chunk", [], (world) => {
     ];
     for (const request of requests) {
       const [direct, routed] = await Promise.all(
-        ["", "?v=1"].map(async (query) => {
-          const { status, data, error, headers, text } = await server.request(
+        // Even an empty query keeps a request from the fast path.
+        ["", "?&"].map(async (query) => {
+          const { status, data, error, headers } = await server.request(
             "POST",
             `/api/v1/tasks/${task.id}/chunk${query}`,
             request,
           );
-          const ignored = (JSON.parse(text).meta.ignored ?? []).filter((name) => name !== "v");
-          return { status, data, error, ignored, headers: [...headers.keys()] };
+          return { status, data, error, headers: [...headers.keys()] };
         }),
       );
       assert.deepEqual(direct, routed);

@@ -1,4 +1,4 @@
-// An answer is converted to its question's schema, rejected, or delivered with a warning.
+// An answer is converted to its question's schema, or rejected.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
@@ -36,7 +36,6 @@ describe("answers and their schemas", () => {
       answer: (value) => fleet.ask(fleet.client, `POST /${task.id}/answers`, answers(id, value)),
       reply: (content) => fleet.ask(fleet.client, `POST /${task.id}/messages`, { content }),
       received: async () => (await worker.next()).records.records[0].outcome.value,
-      warnings: async () => ((await fleet.show(claim.task)).warnings ?? []).map(({ code }) => code),
     };
   }
 
@@ -47,12 +46,12 @@ describe("answers and their schemas", () => {
       [{ type: "number", multipleOf: 0.5 }, 0.3, ".5", 0.5],
       [{ enum: ["red", "blue"] }, "green", "Blue", "blue"],
     ]) {
-      const { answer, received, warnings } = await asking({ schema });
+      const { answer, received } = await asking({ schema });
       const { error } = await answer(unclear);
       assert.deepEqual([error.code, error.details.field], ["VALIDATION_ERROR", "answers[0].value"]);
       assert.equal((await answer(typed)).status, 200);
       assert.equal((await answer(typed)).status, 200, "a repeat is no conflict");
-      assert.deepEqual([await received(), await warnings()], [expected, []]);
+      assert.equal(await received(), expected);
     }
   });
 
@@ -61,13 +60,16 @@ describe("answers and their schemas", () => {
     const worker = await fleet.worker({ records: {} });
     const task = await fleet.give();
     const claim = await worker.next();
-    const ask = (schema) => worker.say("renew", claim, { questions: [{ id: "q", kind: "input", schema }] });
+    const ask = (schema, more) =>
+      worker.say("renew", claim, { questions: [{ id: "q", kind: "input", schema, ...more }] });
 
-    for (const [schema, problem] of [
+    for (const [schema, problem, more] of [
       [{ properties: { ok: { type: "bool" } } }, /keyword `type` has an invalid value/],
       ["boolean", /must be an object/],
+      [{ unevaluatedProperties: false }, /cannot check this use of `unevaluatedProperties`/],
+      [BOOLEAN, /default must be null or yes or no/, { default: "nobody answered" }],
     ]) {
-      assert.match(JSON.stringify(await ask(schema)), problem);
+      assert.match(JSON.stringify(await ask(schema, more)), problem);
       assert.deepEqual((await fleet.show(task)).questions ?? [], []);
     }
 
@@ -89,23 +91,50 @@ describe("answers and their schemas", () => {
     assert.equal(await received(), false);
   });
 
-  test("a default is converted, and the handler's own marker is kept with a warning", async () => {
-    for (const [value, expected, codes] of [
-      ["no", false, []],
-      [null, null, []],
-      ["nobody answered", "nobody answered", ["answer_mismatch"]],
+  test("a default is converted, unless it is null", async () => {
+    for (const [value, expected] of [
+      ["no", false],
+      [null, null],
     ]) {
-      const { received, warnings } = await asking({ schema: BOOLEAN, default: value });
+      const { received } = await asking({ schema: BOOLEAN, default: value });
       await world.advance(61_000);
-      assert.deepEqual([await received(), await warnings()], [expected, codes]);
+      assert.equal(await received(), expected);
     }
   });
 
-  test("any other mismatch is delivered, and the task that asked gets a warning", async () => {
+  test("an answer that breaks any other schema is rejected, as a value and as a message", async () => {
     for (const isChild of [false, true]) {
-      const { answer, received, warnings } = await asking({ schema: FORM }, { isChild });
-      await answer({ confirm: "no" });
-      assert.deepEqual([await received(), await warnings()], [{ confirm: "no" }, ["answer_mismatch"]]);
+      const { answer, reply, received } = await asking({ schema: FORM }, { isChild });
+      assert.match((await answer({ confirm: "no" })).error.message, /\/confirm breaks `type`/);
+      assert.equal((await reply("no")).status, 422);
+      assert.equal((await reply('{"confirm": false}')).status, 201);
+      assert.deepEqual(await received(), { confirm: false });
+    }
+  });
+
+  test("a message answers none of several open questions", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const task = await fleet.give();
+    const questions = ["city", "date"].map((id) => ({ id, kind: "input" }));
+    await act(worker, "release", await worker.next(), { questions });
+    const reply = () => fleet.ask(fleet.client, `POST /${task.id}/messages`, { content: "Monday" });
+
+    assert.deepEqual((await reply()).error.details.questions, ["city", "date"]);
+    await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("city", "Oslo"));
+    assert.equal((await reply()).status, 201);
+    assert.deepEqual((await fleet.show(task)).questions ?? [], []);
+  });
+
+  test("a worker's event with an unknown field is rejected, but a record may return as it was received", async () => {
+    const { worker, answer } = await asking({ schema: BOOLEAN });
+    await answer(true);
+    const claim = await worker.next();
+    const [received] = claim.records.records;
+
+    await act(worker, "renew", claim, { records: [{ ...received, revision: received.revision + 1 }] });
+    for (const event of ["stream_chunk", "renew", "release", "complete", "fail"]) {
+      assert.equal((await worker.say(event, claim, { colour: "red" })).field, "colour", event);
     }
   });
 });

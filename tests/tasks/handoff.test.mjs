@@ -219,13 +219,11 @@ describe("a task that is handed over", () => {
     assert.deepEqual(await money(server, from), ["9", "0"]);
   });
 
-  test("a client that names its queued task as the parent gets a warning, and no child", async () => {
+  test("a client that names its queued task as the parent is rejected", async () => {
     const [from, to] = [await server.agent({ owner: await server.user() }), await server.agent()];
     const named = await api.ok("POST", "/tasks", from, { capability: "unclaimed" });
-    const { id } = await api.hand(from, to, { parent_task_id: named.id });
-    assert.equal((await api.handoff(from, id)).task.parent_task_id ?? null, null);
-    const { warnings } = await api.ok("GET", `/tasks/${named.id}`, from);
-    assert.match(warnings.find(({ code }) => code === "option_ignored").message, /parent_task_id/);
+    const { status, error } = await api.offer(from, to, { parent_task_id: named.id });
+    assert.deepEqual([status, error.field], [422, "payload.parent_task_id"]);
   });
 
   test("a client that hands off a copy of its open task is warned, but a provider that delegates is not", async () => {

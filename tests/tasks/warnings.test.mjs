@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { describe, test } from "node:test";
-import { cookieOf, list } from "../harness/admin.mjs";
+import { cookieOf } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { Chat, DAY_MS, act } from "../harness/conversations.mjs";
@@ -210,118 +210,49 @@ describe("why a task has no worker", () => {
 describe("warnings about work that changes hands or never ends", () => {
   const world = onQueues();
 
+  test("a key that is repeated for other work is rejected, even after its task has ended", async () => {
+    const fleet = await world.fleet();
+    const order = { key: "order-7", input: { a: 1, b: 2 } };
+    const task = await fleet.give(order);
+    assert.equal((await fleet.give({ ...order, input: { b: 2, a: 1 } })).id, task.id);
+
+    await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+    for (const other of [
+      { input: { a: 2 } },
+      { capability: "ship" },
+      { provider_agent_id: (await fleet.agent()).id },
+      { external_client: "bob" },
+    ]) {
+      const request = { capability: fleet.capability, ...order, ...other };
+      const { status, error } = await fleet.ask(fleet.client, "POST", request);
+      assert.deepEqual([status, error.code, error.details.task_id], [422, "IDEMPOTENCY_MISMATCH", task.id]);
+    }
+  });
+
   /** Gives a task back, and stops the worker from claiming it again. */
   async function leave(worker, claim) {
     await worker.push("work.ready", { slots: 0, records: {} });
     await act(worker, "release", claim);
   }
 
-  test("a task is warned when its step records pass to another owner's worker, also in a retry", async () => {
-    const buyer = await world.fleet();
-    const [seller, rival] = [await world.fleet(buyer.capability), await world.fleet(buyer.capability)];
-    const task = await buyer.give({ audience: "anybody", tries_max: 9 });
-    async function claimAs(fleet) {
-      const worker = await fleet.worker({ records: {} });
-      return { worker, claim: await worker.next() };
-    }
-
-    const withoutRecords = await claimAs(rival);
-    await leave(withoutRecords.worker, withoutRecords.claim);
-    const author = await claimAs(seller);
-    await commit(author.worker, author.claim, [record(1, "login", { attempt: author.claim.attempt })]);
-    await leave(author.worker, author.claim);
-    const colleague = await claimAs(seller);
-    assert.equal(codesOf(await buyer.show(task)), "");
-    await leave(colleague.worker, colleague.claim);
-
-    const stranger = await claimAs(rival);
-    assert.equal(codesOf(await buyer.show(task)), "records_shared");
-    assert.ok(stranger.claim.last_seq > 0, "the claim still says where the output continues");
-    await stranger.worker.push("work.ready", { slots: 0, records: {} });
-    await act(stranger.worker, "fail", stranger.claim, { error: { type: "Fatal" }, retry: false });
-
-    const retry = await buyer.ok(buyer.client, `POST /${task.id}/retry`);
-    await claimAs(seller);
-    assert.equal(codesOf(await buyer.show(retry)), "records_shared");
-
-    const alertedTasks = async ({ owner }) =>
-      (await list(world.server, owner, "alerts"))
-        .filter(({ type }) => type === "records_shared")
-        .flatMap(({ task_ids }) => task_ids);
-    await world.advance(10_000);
-    await until("the last author is alerted", async () => (await alertedTasks(rival)).length > 0);
-    assert.deepEqual(await Promise.all([seller, rival, buyer].map(alertedTasks)), [[task.id], [retry.id], []]);
-    await world.advance(DAY_MS + 10_000);
-    await until("the alert ends", async () => (await alertedTasks(seller)).length === 0);
-  });
-
-  test("a task is warned when only its checkpoint passes to another owner's worker", async () => {
-    const buyer = await world.fleet();
-    const [seller, rival] = [await world.fleet(buyer.capability), await world.fleet(buyer.capability)];
-    const task = await buyer.give({ audience: "anybody" });
-    const author = await seller.worker();
-    const claim = await author.next();
-    await act(author, "stream_chunk", claim, { part: { type: "step" }, checkpoint: "secret" });
-    await leave(author, claim);
-
-    assert.equal((await (await rival.worker()).next()).checkpoint.state, "secret");
-    assert.equal(codesOf(await buyer.show(task)), "records_shared");
-  });
-
-  test("a task is warned, even after its end, if its key is repeated for other work", async () => {
-    const fleet = await world.fleet();
-    const order = { key: "order-7", input: { a: 1, b: 2 } };
-    const task = await fleet.give(order);
-    assert.equal(codesOf(await fleet.give({ ...order, input: { b: 2, a: 1 } })), "");
-    assert.equal(codesOf(await fleet.give({ ...order, input: { a: 2 } })), "submission_ignored");
-
-    await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
-    await fleet.give({ ...order, capability: "ship" });
-    await fleet.give({ ...order, provider_agent_id: (await fleet.agent()).id });
-    const { warnings } = await fleet.show(task);
-    assert.deepEqual(
-      warnings.map(({ message }) => /another (\w+)/.exec(message)[1]),
-      ["input", "capability", "provider"],
-    );
-  });
-
-  test("a task is warned of an ignored chunk, and of output that a resuming attempt has left", async () => {
+  test("a chunk's key cannot be reused, and a task is warned of output that a resuming attempt has left", async () => {
     const fleet = await world.fleet();
     const first = await fleet.worker();
     const task = await fleet.give();
     await leave(first, await first.next());
     const worker = await fleet.worker();
     const claim = await worker.next();
-    for (const content of ["half a", "other"])
-      await act(worker, "stream_chunk", claim, { content, resume: true, idempotency_key: "1" });
-    await explains(fleet, task, "output_not_taken_back");
+    const send = async (chunk) =>
+      (await worker.say("stream_chunk", claim, { ...chunk, resume: true, idempotency_key: "1" })).reason;
+    assert.deepEqual([await send({ content: "half a" }), await send({ content: "half a" })], [undefined, undefined]);
+    for (const other of [{ content: "other" }, { part: { type: "reasoning", text: "half a" } }]) {
+      assert.equal(await send(other), "idempotency_mismatch");
+    }
 
     await leave(worker, claim);
     const last = await fleet.worker();
     await act(last, "complete", await last.next());
-    assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back,output_not_taken_back");
-  });
-
-  test("a seller is warned if it pays for another owner's free task", async () => {
-    const [buyer, seller, supplier] = [await world.fleet(), await world.fleet(), await world.fleet()];
-    const worker = await seller.worker({ agent: await seller.agent() });
-    const { id: provider_agent_id } = await supplier.agent();
-    for (const agent of [buyer.client, worker.agent]) await credit(world.server, agent, "10");
-
-    for (const [price, childCodes] of [
-      [undefined, "paid_for_other_owner"],
-      ["2", ""],
-    ]) {
-      const task = await buyer.give({ capability: seller.capability, provider_agent_id: worker.agent.id, price });
-      const claim = await worker.next();
-      const purchase = { capability: supplier.capability, provider_agent_id, price: "1", parent_task_id: task.id };
-      const child = await seller.ok(worker.agent, "POST", purchase);
-      await act(worker, "complete", claim);
-
-      const { warnings = [] } = await seller.ok(worker.agent, `GET /${child.id}`);
-      const stored = warnings.filter(({ code }) => code !== "no_worker");
-      assert.deepEqual([codesOf({ warnings: stored }), codesOf(await buyer.show(task))], [childCodes, ""]);
-    }
+    assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back");
   });
 
   test("a message's new task is warned of a removed handler's steps, and a strict worker stops", async () => {

@@ -158,6 +158,10 @@ impl HistoryCommitter {
             }
         }
 
-        reply.send(stored.ok_or(Problem::HistoryFull));
+        reply.send(match stored {
+            None => Err(Problem::HistoryFull),
+            Some(StoredPublication::Mismatch(_)) => Err(Problem::KeyMismatch),
+            Some(stored) => Ok(stored),
+        });
     }
 }

@@ -96,6 +96,10 @@ impl Interventions {
             .create_intervention(app, intervention.clone(), key_hash, OPEN_QUESTIONS_MAX)
             .await
             .map_err(to_problem)?;
+        if !stored.asks_the_same_as(&intervention) {
+            return Err(Problem::KeyMismatch);
+        }
+
         let is_new = stored.id == intervention.id;
         if is_new {
             reservation.charge();

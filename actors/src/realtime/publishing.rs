@@ -22,6 +22,7 @@ use muster_protocol::realtime::log::{Publication, StoredPublication, channel_id}
 use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{check_data, check_key};
+use muster_protocol::tasks::record::questions::fingerprint;
 use tokio::sync::oneshot;
 
 use super::fanout::Fanout;
@@ -161,6 +162,7 @@ impl Publisher {
                 id: MessageId::new(now, self.environment.id_entropy()),
                 now,
                 key: key.map(|key| hash(&[key.as_bytes()])),
+                data_fingerprint: key.map(|_| fingerprint(message.data)),
                 envelope: encoded,
                 group_copies,
             };

@@ -17,7 +17,7 @@
 //! declaration that arrives after the latest time therefore fires the schedule first.
 //!
 //! In a conversation, a scheduled turn has an *instruction* instead of a user's message. Only
-//! workers and the backend see the instruction. `without_backend_fields` hides it from end users,
+//! workers and the backend see the instruction. `task_for_end_user` hides it from end users,
 //! and `Turn::from` hides it from protocol endpoints.
 //!
 //! A *turn* is the task that answers one message of a conversation. An *end user* is a person who
@@ -110,7 +110,7 @@ impl Schedules {
             found => Some(found?),
         };
 
-        let mut warnings = request.warnings();
+        let mut warnings = Vec::new();
         let (definition, task) =
             request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
 

@@ -5,14 +5,14 @@
 //!
 //! * A *turn* is the task that answers one message of a conversation.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * `parse_checked` also checks the payload for unknown fields, which `parse_object` ignores.
+//! * `parse_checked` rejects unknown fields. `parse_object` reads only a part of a payload.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::json::{Json, parse_object};
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};
 use muster_protocol::conversations::attachments::InlineFileFormat;
 use muster_protocol::conversations::conversation::{Conversation, ConversationOwner};
 use muster_protocol::conversations::listing::TitleSearch;
@@ -58,6 +58,9 @@ struct TaskMessageParams {
     content: String,
 }
 
+const TASK_ID: &[&str] = &["task_id"];
+const CONVERSATION_FIELDS: &[&str] = &["conversation", "external_client"];
+
 /// The fields that identify one of an agent's conversations.
 #[derive(Deserialize)]
 struct ConversationParams {
@@ -99,13 +102,14 @@ impl AgentRequest {
         let requester = TaskRequester::Account(principal);
         let task = || parse_object::<ClaimRef>(payload).map(|named| named.task_id);
         let conversation =
-            || parse_checked::<ConversationParams>(payload)?.id(agent.id, &core.limits);
+            || parse_object::<ConversationParams>(payload)?.id(agent.id, &core.limits);
         Ok(match self {
             Self::CreateTask => {
                 let IdempotencyKeyParam { idempotency_key } = parse_object(payload)?;
+                let request = parse_checked_beside(payload, &["idempotency_key"])?;
                 let submitter = &core.tasks.submitter;
                 let created = submitter
-                    .create_with_key(agent, parse_checked(payload)?, idempotency_key.as_deref())
+                    .create_with_key(agent, request, idempotency_key.as_deref())
                     .await?;
                 let latest_retry = core.tasks.queries.latest_retry(&created.task).await?;
                 Json::from_value(&TaskView {
@@ -114,16 +118,17 @@ impl AgentRequest {
                 })
             }
             Self::Answer => {
+                let request = parse_checked_beside(payload, TASK_ID)?;
                 let open_questions = core
                     .tasks
                     .replies
-                    .answer(requester, task()?, parse_checked(payload)?)
+                    .answer(requester, task()?, request)
                     .await?;
                 Json::from_value(&open_questions)
             }
             Self::Message => {
+                let message: TaskMessageParams = parse_checked_beside(payload, TASK_ID)?;
                 let task_id = task()?;
-                let message = parse_checked::<TaskMessageParams>(payload)?;
                 let note = core
                     .tasks
                     .replies
@@ -132,10 +137,11 @@ impl AgentRequest {
                 Json::from_value(&note)
             }
             Self::Cancel => {
+                let request = parse_checked_beside(payload, TASK_ID)?;
                 let cancelled = core
                     .tasks
                     .cancellation
-                    .handle_cancel_request(requester, task()?, parse_checked(payload)?)
+                    .handle_cancel_request(requester, task()?, request)
                     .await?;
                 Json::from_value(&cancelled.client_view())
             }
@@ -157,15 +163,12 @@ impl AgentRequest {
                 ))
             }
             Self::SendTurn => {
+                let request = parse_checked_beside(payload, CONVERSATION_FIELDS)?;
                 let named: ConversationParams = parse_object(payload)?;
                 named.id(agent.id, &core.limits)?;
                 let (turn, _) = core
                     .conversations
-                    .send(
-                        TurnSender::Agent(agent),
-                        &named.conversation,
-                        parse_checked(payload)?,
-                    )
+                    .send(TurnSender::Agent(agent), &named.conversation, request)
                     .await?;
                 Json::from_value(
                     &core
@@ -175,7 +178,8 @@ impl AgentRequest {
                 )
             }
             Self::StopConversation => {
-                let cancelled = match parse_object::<ConversationStop>(payload)?.descendants {
+                let stop: ConversationStop = parse_checked_beside(payload, CONVERSATION_FIELDS)?;
+                let cancelled = match stop.descendants {
                     Some(true) => {
                         core.conversations
                             .stop_with_descendants(conversation()?)
@@ -187,16 +191,16 @@ impl AgentRequest {
             }
             Self::ListConversations => list_conversations(core, agent.id, payload).await?,
             Self::GetConversation => {
+                parse_checked::<ConversationParams>(payload)?;
                 Json::from_value(&core.conversations.get(conversation()?).await?.view())
             }
             Self::UpdateConversation => {
-                let updated = core
-                    .conversations
-                    .patch(conversation()?, parse_checked(payload)?)
-                    .await?;
+                let changes = parse_checked_beside(payload, CONVERSATION_FIELDS)?;
+                let updated = core.conversations.patch(conversation()?, changes).await?;
                 Json::from_value(&updated.view())
             }
             Self::DeleteConversation => {
+                parse_checked::<ConversationParams>(payload)?;
                 core.conversations.delete(conversation()?).await?;
                 Json::empty_object()
             }

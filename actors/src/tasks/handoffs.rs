@@ -40,18 +40,6 @@ use crate::streams::queued::WorkClaims;
 /// How many tasks of declined handoffs one run of the periodic job cancels.
 const CANCELLATIONS_PER_SWEEP: usize = 100;
 
-/// Returns the warning for an open task whose client has named it as the parent of a handoff. The
-/// handoff's own task cannot store a warning, because it has no queue record.
-fn ignored_parent_warning(now: Timestamp) -> TaskWarning {
-    TaskWarning::from_server(
-        "option_ignored",
-        "A handoff named this task in `parent_task_id`, but only the task's worker can give it children. \
-         The handoff's task does not share this task's budget, and is not cancelled with it.",
-        "Send the handoff from the task's worker, or cancel the handoff's task yourself.",
-        now,
-    )
-}
-
 /// Returns the warning for an open task whose client has handed off a copy of it.
 fn overlap_warning(copy: TaskId, now: Timestamp) -> TaskWarning {
     TaskWarning::from_server(
@@ -105,12 +93,11 @@ impl Handoffs {
         request.check_recipient(&recipient.capabilities)?;
         let mut referenced_task = None;
         let mut parent = None;
-        let mut ignored_parent = None;
         for (field, id) in request.referenced_tasks() {
             let task = self.load_own_task(message.from, field, id).await?;
             // The handoff can name a parent task. The new task becomes a real child only if the
             // sender is the agent that runs the parent, and the parent has not completed or failed.
-            // Otherwise, `parent_task_id` is only a label.
+            // If the parent has ended, `parent_task_id` is only a label.
             //
             // There is one exception. If the handoff has a price and the parent has a budget, the
             // task must become a child, and is therefore rejected if the parent has ended. The
@@ -121,7 +108,12 @@ impl Handoffs {
                 if task.provider == sender.id && (!has_ended || spends_budget) {
                     parent = Some(id);
                 } else if !task.status.is_final() {
-                    ignored_parent = Some((id, task.client_side()));
+                    return Err(Refusal::field(
+                        ErrorCode::InvalidPayload,
+                        "payload.parent_task_id",
+                        "only a task's worker can give it children. Remove the field, or send the \
+                         handoff from that worker",
+                    ));
                 }
             }
 
@@ -155,12 +147,10 @@ impl Handoffs {
             return Err(refusal);
         }
 
-        if let Some((id, client_side)) = ignored_parent {
-            let warning = ignored_parent_warning(message.inserted_at).private_to(client_side);
-            self.queues.calls.warn(id, warning).await?;
-        }
-
         self.task_files.attach_input(&task).await?;
+        let context = request.context.as_ref();
+        Box::pin(self.task_files.hold_context(&task, context)).await?;
+
         let mut handoff = request.into_handoff(
             message.id,
             task.id,

@@ -137,6 +137,7 @@ impl TaskReplies {
         let event = JobEvent::Answers(Box::new(request), respondent);
         let task = into_task(self.queues.calls.apply_and_sync_stream(id, event).await?)?;
         drop(quota_guard);
+        let task = requester.visible_task(task);
         Ok(OpenTaskQuestions {
             questions: task.open_questions().cloned().collect(),
         })
@@ -274,9 +275,8 @@ impl TaskReplies {
         Ok(requester.respondent())
     }
 
-    /// Determines which open questions a message from this caller may answer. A message answers
-    /// only the first open text question, but a concurrent request may answer that question first.
-    /// The message then answers the next one, so all open text questions are checked.
+    /// Determines which open questions a message from this caller may answer. A message is
+    /// rejected if there are several, so all open text questions are checked.
     async fn answer_authority(
         &self,
         requester: TaskRequester<'_>,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::hash;
-use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 use muster_protocol::tasks::repeated_key::RequestedWork;
@@ -25,11 +24,10 @@ use super::children::{ChildTasks, child_key};
 use super::factory::{CreatedTask, TaskFactory};
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::queues::{Queues, Submission, Submissions};
+use crate::queues::{Submission, Submissions};
 
 pub struct Submitter {
     pub(crate) context: Arc<Context>,
-    pub(crate) queues: Arc<Queues>,
     pub(crate) submissions: Arc<Submissions>,
     pub(crate) announcer: Arc<TaskAnnouncer>,
     pub(crate) admission: Arc<TaskAdmission>,
@@ -38,11 +36,11 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// Creates a task for a client agent. If the key is in use, returns the earlier task instead, and
-    /// warns that task if it does other work than was requested.
+    /// Creates a task for a client agent. If the key is in use, returns the earlier task instead.
     ///
     /// # Errors
     /// Fails if:
+    /// * The key belongs to a task that does other work.
     /// * A field is invalid.
     /// * The provider is unknown or inactive, or either agent has blocked the other.
     /// * The price exceeds the client's maximum or balance.
@@ -57,36 +55,13 @@ impl Submitter {
         }
 
         let requested_work = key.map(|_| RequestedWork::of(&request));
-        let mut created = self.create_top_level(client, request, key).await?;
+        let created = self.create_top_level(client, request, key).await?;
         if created.existed
             && let Some(requested_work) = requested_work
         {
-            Box::pin(self.warn_if_ignored(&requested_work, &mut created.task)).await;
+            requested_work.check_same_as(&created.task)?;
         }
         Ok(created)
-    }
-
-    /// Warns the `earlier` task with a submission's key, if the submission asked for other work.
-    /// A failure is only logged, because the client must still receive its task.
-    async fn warn_if_ignored(&self, requested_work: &RequestedWork, earlier: &mut Task) {
-        let now = self.context.environment.now();
-        let Some(warning) = requested_work.ignored_warning(earlier, now) else {
-            return;
-        };
-        let Some(record) = &mut earlier.queue else {
-            // A direct task has no record in which to store the warning.
-            tracing::warn!(task = %earlier.id, "a submission was ignored, because it asked for other work under this task's idempotency key");
-            return;
-        };
-        if record.is_erased || !warning.fits_beside(&record.warnings) {
-            return;
-        }
-
-        record.warnings.push(warning.clone());
-        let signal = JobEvent::Signal(Signal::WarnEvenIfEnded(Box::new(warning)));
-        if let Err(refusal) = self.queues.calls.apply(earlier.id, signal).await {
-            tracing::warn!(task = %earlier.id, ?refusal, "cannot warn a task of an ignored submission");
-        }
     }
 
     async fn create_top_level(

@@ -18,8 +18,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
 
-use super::ignored_fields::{IgnoredFields, RawRequest, unknown_parameter};
 use super::list_filters::{ListFields, ListFilters};
+use super::request_fields::{ParsedFields, RawRequest};
 use super::revealed_secret;
 use super::revealed_secret::HoldsSecret;
 
@@ -28,8 +28,6 @@ use super::revealed_secret::HoldsSecret;
 pub struct ApiResponse {
     status: StatusCode,
     content: Result<SuccessContent, Refusal>,
-    /// Request parameters and fields that the handler did not use.
-    ignored: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -147,7 +145,6 @@ impl ApiResponse {
                 pagination: Some(pagination),
                 ..SuccessContent::new(&items)
             }),
-            ignored: Vec::new(),
         })
     }
 
@@ -225,7 +222,6 @@ impl ApiResponse {
         Ok(Self {
             status,
             content: Ok(SuccessContent::new(data)),
-            ignored: Vec::new(),
         })
     }
 
@@ -236,17 +232,15 @@ impl ApiResponse {
         Self {
             status,
             content: Err(refusal),
-            ignored: Vec::new(),
         }
     }
 
-    /// Records the fields that the handler ignored, for `meta.ignored`. If an error names a field
-    /// that the client sent under an alias, the error is changed to name the alias.
-    pub fn record_ignored_fields(&mut self, request: &RawRequest, ignored_fields: &IgnoredFields) {
-        self.ignored = ignored_fields.names(request, self.content.is_ok());
+    /// If an error names a field that the client sent under an alias, changes the error to name the
+    /// alias.
+    pub fn name_field_as_sent(&mut self, request: &RawRequest, parsed: &ParsedFields) {
         if let Err(refusal) = &mut self.content
             && let Some(field) = &refusal.field
-            && let Some(name) = ignored_fields.alias_used_for(request, field)
+            && let Some(name) = parsed.alias_used_for(request, field)
         {
             *refusal = refusal.clone().for_field(name);
         }
@@ -263,27 +257,20 @@ impl ApiResponse {
         self
     }
 
-    /// Uses the query parameters that the handler ignored as filters on a list response. For
-    /// example, `?status=open` keeps only the records whose `status` is `open`. A parameter that is
-    /// not a field of the records turns the response into an error, so that the client does not take
-    /// an unfiltered list for a filtered one.
-    pub fn apply_list_filters(&mut self, request: &RawRequest, fields: ListFields) {
+    /// Uses the query parameters that the handler does not know as filters on a list response. For
+    /// example, `?status=open` keeps only the records whose `status` is `open`.
+    pub fn apply_list_filters(
+        &mut self,
+        request: &RawRequest,
+        parsed: &ParsedFields,
+        fields: ListFields,
+    ) {
         let Ok(content) = self.content.as_mut() else {
             return;
         };
-        if self.ignored.is_empty() || !fields.is_list() {
-            return;
-        }
-
-        let is_ignored = |name: &str| self.ignored.iter().any(|ignored| ignored == name);
-        let mut query_names = request.query_names().into_iter();
-        if let Some(name) = query_names.find(|name| is_ignored(name) && !fields.accepts(name)) {
-            *self = Self::refused(unknown_parameter(&name, &[]));
-            return;
-        }
 
         let filters = ListFilters::from_query(request.uri(), |name| {
-            is_ignored(name) && fields.contains(name)
+            !parsed.has_parameter(name) && fields.contains(name)
         });
         if filters.is_empty() {
             return;
@@ -307,7 +294,6 @@ impl ApiResponse {
         }
 
         content.data = Json::from_value(&records);
-        self.ignored.retain(|name| !filters.has(name));
     }
 
     /// Serializes the envelope and sets the response headers.
@@ -321,8 +307,6 @@ impl ApiResponse {
             pagination: Option<Pagination>,
             #[serde(skip_serializing_if = "Option::is_none")]
             revision: Option<&'a str>,
-            #[serde(skip_serializing_if = "<[String]>::is_empty")]
-            ignored: &'a [String],
         }
 
         #[derive(Serialize)]
@@ -348,7 +332,6 @@ impl ApiResponse {
             timestamp: now,
             pagination,
             revision,
-            ignored: &self.ignored,
         };
 
         let problem = self.content.as_ref().err().map(|refusal| Problem {

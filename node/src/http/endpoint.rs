@@ -5,17 +5,19 @@
 //! of those types, the compiler checks again that the handler's future is `Send`. These checks can
 //! take half of this crate's compile time.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::MethodFilter;
 use futures_util::future::BoxFuture;
 use utoipa::__dev::SchemaReferences;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{HttpMethod, RefOr, Schema};
 
+use super::api_response::ApiRejection;
+use super::request_fields::DocumentedInput;
 use crate::app::App;
 
 type BoxedHandlerFuture = BoxFuture<'static, Response>;
@@ -59,6 +61,26 @@ impl DocumentedHandler {
             operation: P::operation,
             add_schemas: P::schemas,
         }
+    }
+
+    /// Returns the handler, preceded by a check that rejects a query or a body that it never reads.
+    #[must_use]
+    pub fn handler_with_input_check(&self) -> BoxedHandler {
+        let operation = self.operation;
+        let input = Arc::new(LazyLock::new(move || DocumentedInput::of(&operation())));
+        let handler = self.handler.clone();
+
+        BoxedHandler(Arc::new(move |request, app| -> BoxedHandlerFuture {
+            let input = input.clone();
+            let handler = handler.clone();
+            Box::pin(async move {
+                let input: DocumentedInput = **input;
+                match input.check(request).await {
+                    Ok(request) => (handler.0)(request, app).await,
+                    Err(refusal) => ApiRejection(refusal).into_response(),
+                }
+            })
+        }))
     }
 
     pub fn method_filters(&self) -> impl Iterator<Item = MethodFilter> {

@@ -73,11 +73,6 @@ impl ListFilters {
     }
 
     #[must_use]
-    pub fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(field, _)| field == name)
-    }
-
-    #[must_use]
     pub fn matches(&self, record: &Json) -> bool {
         if self.is_empty() {
             return true;

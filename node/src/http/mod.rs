@@ -6,7 +6,7 @@
 //! * Routes: `routes` is the route table, `endpoint` pairs a handler with its OpenAPI operation,
 //!   and `route_options` says how the router treats a route's requests.
 //! * Requests: `incoming` reads bodies, `body` decodes them, `credentials` finds the caller's
-//!   secret, and `ignored_fields` tracks the input that a handler did not use.
+//!   secret, and `request_fields` rejects the input that a handler does not read.
 //! * Responses: `api_response` is the REST envelope, and `event_stream` sends server-sent events.
 //! * Sockets: `handshake` authenticates the client, `upgrade` opens a `websocket`, and `longpoll`
 //!   is the fallback for clients that cannot use WebSocket.
@@ -22,12 +22,12 @@ pub mod endpoint;
 pub mod event_stream;
 pub mod forwarded;
 pub(crate) mod handshake;
-pub mod ignored_fields;
 pub mod incoming;
 pub mod list_filters;
 pub mod longpoll;
 pub mod public_address;
 pub mod raw_body;
+pub mod request_fields;
 pub mod revealed_secret;
 pub mod route_options;
 pub mod routes;

@@ -39,6 +39,8 @@ pub struct RouteOptions {
     /// Whether this is a health probe, which is served even when the node is at its connection
     /// limit.
     pub is_probe: bool,
+    /// Whether the handler reads a query or a body that its OpenAPI operation does not list.
+    pub has_undocumented_input: bool,
     /// A faster handler for POSTs without a query string. It skips axum's extractors and does not
     /// run in its own tokio task, so it must be safe to cancel.
     pub fast_path: Option<FastPathHandler>,
@@ -183,6 +185,7 @@ impl RouteOptions {
         output_target: None,
         ending: None,
         is_probe: false,
+        has_undocumented_input: false,
         fast_path: None,
     };
     pub const API: Self = Self {

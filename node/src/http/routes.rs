@@ -77,10 +77,9 @@ impl Routes {
     ) -> Self {
         for endpoint in endpoints {
             let path = &endpoint.path;
+            let handler = endpoint.handler_with_input_check();
             for method in endpoint.method_filters() {
-                self.router = self
-                    .router
-                    .route(path, on(method, endpoint.handler.clone()));
+                self.router = self.router.route(path, on(method, handler.clone()));
             }
 
             self.by_path.insert(

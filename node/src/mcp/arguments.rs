@@ -6,7 +6,7 @@
 //! task was submitted. A hiring is a paid task that one agent has given to another.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::json::parse_object;
 use muster_protocol::tasks::record::TaskStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -68,8 +68,8 @@ impl IdField for HiringIdArgument {
 }
 
 /// Reads an id from the arguments. Fails if the field is missing or not a string; a malformed id is
-/// `not_found`.
+/// `not_found`. The caller checks the names of the arguments.
 pub fn parse_id<F: IdField, T: std::str::FromStr>(arguments: &str) -> Result<T, Refusal> {
-    let text = parse_checked::<F>(arguments)?.text();
+    let text = parse_object::<F>(arguments)?.text();
     text.parse().map_err(|_| Refusal::new(ErrorCode::NotFound))
 }

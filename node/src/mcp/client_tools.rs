@@ -20,7 +20,7 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};
 use muster_protocol::streams::chunk::ChunkHeader;
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::record::TaskView;
@@ -245,8 +245,9 @@ async fn wait_task(
         parts: Option<Json>,
     }
 
+    let wait: Wait = parse_checked_beside(arguments, &["task_id"])?;
     let task_id = parse_id::<TaskIdArgument, _>(arguments)?;
-    let seconds = parse_checked::<Wait>(arguments)?
+    let seconds = wait
         .wait_seconds
         .unwrap_or(WAIT_SECONDS_MAX)
         .clamp(0.0, WAIT_SECONDS_MAX);

@@ -7,7 +7,7 @@ use muster_actors::messages::status_payload;
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::json::Json;
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};
 use muster_protocol::messages::message::{AgentMessage, MessageVerdict};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -113,9 +113,12 @@ pub(super) async fn call(
             let messages: Vec<Json> = messages.iter().map(AgentMessage::push_payload).collect();
             return Ok(Json::from_value(&BTreeMap::from([("messages", messages)])));
         }
-        "acknowledge_message" => MessageVerdict::Acknowledged,
+        "acknowledge_message" => {
+            parse_checked::<MessageIdArgument>(arguments)?;
+            MessageVerdict::Acknowledged
+        }
         _ => MessageVerdict::rejected(
-            parse_checked::<RejectMessageArguments>(arguments)?.reason,
+            parse_checked_beside::<RejectMessageArguments>(arguments, &["message_id"])?.reason,
             &app.config.limits,
         )?,
     };

@@ -7,7 +7,7 @@
 
 use muster_actors::services::requests::IdempotencyKeyParam;
 use muster_protocol::base::json::{Json, parse_object};
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};
 use muster_protocol::queues::request::WorkRequest;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -161,12 +161,14 @@ pub(super) async fn call(
                 None => Json::from_value(&json!({ "task": null })),
             }
         }
-        "renew_task" => Json::from_value(
-            &renew_lease(app, caller, parse_task_id()?, parse_checked(arguments)?).await?,
-        ),
-        "release_task" => Json::from_value(
-            &release_task(app, caller, parse_task_id()?, parse_checked(arguments)?).await?,
-        ),
+        "renew_task" => {
+            let request = parse_checked(arguments)?;
+            Json::from_value(&renew_lease(app, caller, parse_task_id()?, request).await?)
+        }
+        "release_task" => {
+            let request = parse_checked(arguments)?;
+            Json::from_value(&release_task(app, caller, parse_task_id()?, request).await?)
+        }
         _ => {
             let IdempotencyKeyParam { idempotency_key } = parse_object(arguments)?;
             let task = app
@@ -175,7 +177,7 @@ pub(super) async fn call(
                 .submitter
                 .create_with_key(
                     caller.acting_agent()?,
-                    parse_checked(arguments)?,
+                    parse_checked_beside(arguments, &["idempotency_key"])?,
                     idempotency_key.as_deref(),
                 )
                 .await?;

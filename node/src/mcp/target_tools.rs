@@ -171,7 +171,7 @@ async fn start_call(
         .0)
 }
 
-/// Answers the question that the arguments name, or else the task's first open question.
+/// Answers the question that the arguments name, or else the only question that the task has asked.
 async fn answer_with_text(
     client: &EndpointClient,
     task: &Task,
@@ -179,6 +179,9 @@ async fn answer_with_text(
 ) -> Result<ResponseStart, Refusal> {
     let open_questions: Vec<TaskQuestion> = task.open_questions().cloned().collect();
     let first_id = first_question_for(&open_questions, client.respondent()).map(|first| &first.id);
+    if let Some(id) = first_id {
+        arguments.check_names_question(task, id)?;
+    }
     let question_id = arguments.question_id.as_ref().or(first_id);
 
     let answer = |question: &TaskQuestion| {

@@ -20,7 +20,7 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::TraceParent;
-use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::tasks::finish_requests::{
     CompleteRequest, FailRequest, FinishOptions, HiringFailure,
@@ -78,6 +78,7 @@ pub(super) struct ToolDefinition {
 }
 
 const TASK_ID_DESCRIPTION: &str = "Id of the task.";
+const HIRING_ID: &[&str] = &["hiring_id"];
 
 const TOOLS: &[ToolDefinition] = &[
     ToolDefinition {
@@ -431,6 +432,7 @@ impl AgentTools {
     }
 
     async fn show_task(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        parse_checked::<TaskIdArgument>(arguments)?;
         task_details_for(&self.app, caller, parse_id::<TaskIdArgument, _>(arguments)?).await
     }
 
@@ -481,7 +483,7 @@ impl AgentTools {
     }
 
     async fn hiring_result(&self, caller: &Caller, arguments: &str) -> ToolResult {
-        let completion: CompleteRequest = parse_checked(arguments)?;
+        let completion: CompleteRequest = parse_checked_beside(arguments, HIRING_ID)?;
         let task = self.hiring_task(arguments).await?;
         self.end_task(
             caller,
@@ -493,14 +495,14 @@ impl AgentTools {
     }
 
     async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> ToolResult {
-        let ending = parse_checked::<HiringFailure>(arguments)?.into_outcome();
+        let ending = parse_checked_beside::<HiringFailure>(arguments, HIRING_ID)?.into_outcome();
         let task = self.hiring_task(arguments).await?;
         self.end_task(caller, task, FinishOptions::default(), ending)
             .await
     }
 
     async fn hiring_message(&self, caller: &Caller, arguments: &str) -> ToolResult {
-        let HiringMessageArguments { content } = parse_checked(arguments)?;
+        let HiringMessageArguments { content } = parse_checked_beside(arguments, HIRING_ID)?;
         let task = self.hiring_task(arguments).await?;
         let (task, _) = visible_task(&self.app, caller, task).await?;
         let message = self

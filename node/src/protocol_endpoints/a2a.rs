@@ -271,9 +271,16 @@ async fn send_to_task(
     }
 
     let mut start = client.load_start(&task).await?;
-    match call.answers(&start.output.open_questions(), client.respondent())? {
-        // The client has sent this message before, so there is nothing more to do.
-        _ if call.is_repeated(start.output.parts()) => {}
+    // If the client has sent this message before, there is nothing more to do.
+    let is_repeated = call.is_repeated(start.output.parts());
+    let answers = if is_repeated {
+        Vec::new()
+    } else {
+        call.answers(&start.output.open_questions(), client.respondent())?
+    };
+
+    match answers {
+        _ if is_repeated => {}
         answers if answers.is_empty() && call.has_files() => {
             return Err(INVALID_PARAMS.with_message(
                 "a running task cannot receive files. To start a new task with these files, send the \

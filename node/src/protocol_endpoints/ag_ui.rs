@@ -181,25 +181,42 @@ async fn check_is_retry(
     run: &RunInput,
     joined: &AgUiRunStart,
 ) -> Result<(), Refusal> {
-    // A retry may change either the message's id or its text, for example if a backend adds the
-    // time. Only a message that differs in both is new.
     let conversations = &client.app.core.conversations;
     let has_other_text = match (run.last_user_text(), &joined.snapshot_task) {
         (Some(text), Some(turn)) => text != TurnInput::from_task(turn).text,
         _ => false,
     };
-    let has_new_message = has_other_text
+    let has_new_id = run.last_turn().is_some()
         && conversations
             .find_turn(conversation, run.last_turn())
             .await?
             .is_none();
 
-    if has_new_message || run.answers_own_turn(&joined.start.output.open_questions()) {
+    if has_other_text || has_new_id || Box::pin(has_new_answer(client, run, joined)).await? {
         let message = "belongs to an earlier run, so this run's new message or answer would be \
                        ignored. Send a new `runId`";
         return Err(Refusal::invalid(message).for_field("runId"));
     }
     Ok(())
+}
+
+/// Returns whether a run that has joined its own turn answers one of that turn's open questions.
+async fn has_new_answer(
+    client: &EndpointClient,
+    run: &RunInput,
+    joined: &AgUiRunStart,
+) -> Result<bool, Refusal> {
+    let open = joined.start.output.open_questions();
+    if !run.answers_own_turn(&open, &[]) {
+        return Ok(false);
+    }
+
+    let turn = joined.snapshot_task.as_ref();
+    let Some(previous_id) = turn.and_then(|turn| turn.queue.as_ref()?.links.previous) else {
+        return Ok(true);
+    };
+    let previous = join_turn(client, previous_id).await?;
+    Ok(run.answers_own_turn(&open, previous.start.output.parts()))
 }
 
 /// Answers the open questions of the current turn. Returns `None` if the run answers none of them.

@@ -107,6 +107,7 @@ const CALLBACK_URL: RouteOptions = RouteOptions {
 // For another service's callback to a task. The body stays unmodified, since it may be signed.
 const CALLBACK: RouteOptions = RouteOptions {
     body: BodyLimit::AsSent,
+    has_undocumented_input: true,
     ..CALLBACK_URL
 };
 // For requests that may wait for an agent. They take no permit for database access, so that the
@@ -162,7 +163,13 @@ fn account_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(admin::set_user_status))
         .endpoint(endpoints!(erasure::remove_user))
         .endpoint(endpoints!(admin::create_token, admin::list_tokens))
-        .endpoint(endpoints!(admin::revoke_token))
+        .endpoint_with(
+            endpoints!(admin::revoke_token),
+            RouteOptions {
+                has_undocumented_input: true,
+                ..API
+            },
+        )
         .endpoint(endpoints!(
             staff_tokens::create_staff_token,
             staff_tokens::list_staff_tokens
@@ -504,6 +511,7 @@ fn node_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(webhooks::create, webhooks::list))
         .endpoint(endpoints!(webhooks::show, webhooks::remove))
         .endpoint(endpoints!(webhooks::deliveries))
+        .endpoint(endpoints!(webhooks::enable))
         .endpoint(endpoints!(webhooks::test))
         .current_area("operations", API)
         .endpoint(endpoints!(operations::openapi))

@@ -19,6 +19,7 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::{Json, parse_object};
+use crate::base::unknown_fields::parse_checked;
 
 /// An agent's availability, self-reported while it is connected.
 #[derive(
@@ -130,7 +131,7 @@ impl DiscoveryQuery {
             #[serde(borrow, default)]
             filters: Option<&'a RawValue>,
         }
-        let query = parse_object(payload)?;
+        let query = parse_checked(payload)?;
 
         // Reject an array in `filters`. Serde would otherwise accept it, and assign its items to
         // the fields in order.

@@ -10,11 +10,13 @@ const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
 const NAME_BYTES_MAX: usize = 64;
 
 /// The body fields that affect a cost, a permission or what is stored, each with its normalised
-/// synonyms. A synonym is never accepted, but it is rejected, whereas other unknown fields of a body
-/// are ignored. Ignoring `permissions`, for example, would create a key with every scope.
+/// synonyms. A synonym is never accepted, but its error suggests the field.
 const CRITICAL_FIELDS: &[(&str, &str)] = &[
     ("base_price", "price"),
-    ("dedup_key", "deduplicationkey deduplicationid dedupid"),
+    (
+        "dedup_key",
+        "deduplicationkey deduplicationid dedupid idempotencykey",
+    ),
     (
         "expires_at",
         "expires expiry expiration expiresin ttl validuntil",
@@ -23,6 +25,7 @@ const CRITICAL_FIELDS: &[(&str, &str)] = &[
         "input",
         "payload prompt params parameters arguments args data",
     ),
+    ("key", "idempotencykey"),
     ("max_price", "budget maxcost pricemax pricelte maxbudget"),
     ("member_agent_ids", "memberids agentids agents"),
     ("output", "response answer content text data value"),

@@ -1,4 +1,4 @@
-//! Finds unknown fields in a request, at any depth.
+//! Rejects unknown fields in a request, at any depth.
 //!
 //! This module learns the known fields from the request's type, so nobody has to maintain a list of
 //! them. A derived `Deserialize` implementation passes its field names to the deserializer. The
@@ -16,11 +16,21 @@ use serde_json::value::RawValue;
 
 use super::error_code::{ErrorCode, Refusal, with_field_name};
 use super::json::{Json, parse_object};
-use super::spelling::{suggest_body_field, suggest_name};
+use super::spelling::suggest_body_field;
 
-/// Limits on how many unknown names are reported, and on the length of each name.
-const REPORTED_NAMES_MAX: usize = 20;
+/// The limit on the length of a name that an error repeats.
 const REPORTED_NAME_CHARS_MAX: usize = 80;
+
+/// The fields that a worker may send back as it has received them, by the name of the request's
+/// struct. The server does not read them from that struct.
+const ECHOED_FIELDS: &[(&str, &[&str])] = &[
+    ("BegunTask", &["attempt"]),
+    ("CompleteRequest", &["task_id"]),
+    ("FailRequest", &["task_id"]),
+    ("ReleaseRequest", &["task_id"]),
+    ("RenewRequest", &["task_id"]),
+    ("StepRecord", &["answered_at", "outcome"]),
+];
 
 /// Pairs of fields that a request can use in place of each other. Each pair consists of two
 /// separate struct fields, not of a field and its serde alias. The pairs therefore cannot be
@@ -45,13 +55,31 @@ enum PathSegment {
 /// A JSON object whose values have not been parsed.
 type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 
+/// What a struct tells its deserializer about itself.
+#[derive(Clone, Copy)]
+struct StructShape {
+    name: &'static str,
+    fields: &'static [&'static str],
+}
+
+impl StructShape {
+    fn echoed_fields(self) -> &'static [&'static str] {
+        let entry = ECHOED_FIELDS.iter().find(|(name, _)| *name == self.name);
+        entry.map(|(_, fields)| *fields).unwrap_or_default()
+    }
+}
+
+/// Finds the struct at a path in a request's type. It is a function pointer, so that the search is
+/// compiled once instead of once for each type.
+type StructAt = fn(&[PathSegment]) -> Option<StructShape>;
+
 /// Returns a struct's field names, including aliases. Returns `None` if `T` is not a struct.
 #[must_use]
 pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
-    fields_at::<T>(&[])
+    struct_at::<T>(&[]).map(|shape| shape.fields)
 }
 
-fn fields_at<T: DeserializeOwned>(path: &[PathSegment]) -> Option<&'static [&'static str]> {
+fn struct_at<T: DeserializeOwned>(path: &[PathSegment]) -> Option<StructShape> {
     let found = Cell::new(None);
     // Deserializing from the probe always fails. Only the field names that the probe records
     // matter.
@@ -62,24 +90,6 @@ fn fields_at<T: DeserializeOwned>(path: &[PathSegment]) -> Option<&'static [&'st
     found.get()
 }
 
-/// The operations that the search needs from a request type. They are function pointers, so that
-/// the search is compiled once instead of once for each type.
-#[derive(Clone, Copy)]
-struct RequestType {
-    fields_at: fn(&[PathSegment]) -> Option<&'static [&'static str]>,
-    /// Deserializes the type from a text and returns the error, if any.
-    parse_error: fn(&str) -> Option<serde_json::Error>,
-}
-
-impl RequestType {
-    fn of<T: DeserializeOwned>() -> Self {
-        Self {
-            fields_at: fields_at::<T>,
-            parse_error: |text| serde_json::from_str::<T>(text).err(),
-        }
-    }
-}
-
 /// A fake deserializer that discovers a struct's field names. When serde deserializes a struct, it
 /// passes the struct's field names to the deserializer. The probe saves those names in `found`.
 ///
@@ -88,7 +98,7 @@ impl RequestType {
 #[derive(Clone, Copy)]
 struct FieldProbe<'a> {
     path: &'a [PathSegment],
-    found: &'a Cell<Option<&'static [&'static str]>>,
+    found: &'a Cell<Option<StructShape>>,
 }
 
 impl FieldProbe<'_> {
@@ -114,12 +124,12 @@ impl<'de> Deserializer<'de> for FieldProbe<'_> {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
         if self.path.is_empty() {
-            self.found.set(Some(fields));
+            self.found.set(Some(StructShape { name, fields }));
         }
         self.descend(visitor)
     }
@@ -154,113 +164,130 @@ impl<'de> IntoDeserializer<'de, Error> for FieldProbe<'_> {
     }
 }
 
-/// Returns the paths of the fields that deserializing `T` would ignore.
+/// Parses a request.
 ///
 /// # Errors
-/// Fails with `invalid_payload` and a `did_you_mean` hint if an unknown field looks like a misnamed
-/// known field.
-pub fn ignored_fields<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
-    let mut ignored = Vec::new();
-    collect_ignored_fields(RequestType::of::<T>(), text, &mut Vec::new(), &mut ignored)?;
-    Ok(ignored)
+/// Fails with `invalid_payload` if a field is unknown, or if [`parse_object`] fails.
+pub fn parse_checked<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
+    parse_checked_beside(text, &[])
 }
 
-fn collect_ignored_fields(
-    shape: RequestType,
+/// Like [`parse_checked`], for a request that also has `other_fields`, which other code reads.
+pub fn parse_checked_beside<T: DeserializeOwned>(
+    text: &str,
+    other_fields: &[&str],
+) -> Result<T, Refusal> {
+    // The names come first, because a misspelt field would otherwise be reported as missing.
+    check_value(struct_at::<T>, text, &mut Vec::new(), other_fields)?;
+    parse_object(text)
+}
+
+/// Fails if the text is an object with another field than `known_fields`.
+pub fn check_field_names(text: &str, known_fields: &[&str]) -> Result<(), Refusal> {
+    let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
+    match sent
+        .keys()
+        .find(|name| !known_fields.contains(&name.as_str()))
+    {
+        Some(name) => Err(unknown_field(&[], name, known_fields, &[])),
+        None => Ok(()),
+    }
+}
+
+/// Checks the names in the value at `path`.
+fn check_value(
+    struct_at: StructAt,
     text: &str,
     path: &mut Vec<PathSegment>,
-    ignored: &mut Vec<String>,
+    other_fields: &[&str],
 ) -> Result<(), Refusal> {
     let text = text.trim_start();
-    if text.starts_with('[') {
-        path.push(PathSegment::Item(0));
-        let items_are_structs = (shape.fields_at)(path).is_some();
-        path.pop();
+    let mut members: Vec<(PathSegment, &RawValue)> = Vec::new();
 
-        // Parse the items only if they are structs, because free-form JSON may be large.
-        let items = if items_are_structs {
-            serde_json::from_str(text).unwrap_or_default()
-        } else {
-            Vec::new()
-        };
-
+    // Only structs, and lists and maps of structs, are parsed, because free-form JSON may be large.
+    if text.starts_with('[') && has_struct_at(struct_at, path, PathSegment::Item(0)) {
+        let items: Vec<&RawValue> = serde_json::from_str(text).unwrap_or_default();
         for (index, item) in items.into_iter().enumerate() {
-            let item: &RawValue = item;
-            path.push(PathSegment::Item(index));
-            collect_ignored_fields(shape, item.get(), path, ignored)?;
-            path.pop();
+            members.push((PathSegment::Item(index), item));
+        }
+    } else if text.starts_with('{') {
+        let shape = struct_at(path);
+        if shape.is_none() && !has_struct_at(struct_at, path, PathSegment::Field(String::new())) {
+            return Ok(());
         }
 
-        return Ok(());
-    }
-
-    let known_fields = if text.starts_with('{') {
-        (shape.fields_at)(path)
-    } else {
-        None
-    };
-    let Some(known_fields) = known_fields else {
-        return Ok(());
-    };
-    let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
-
-    // Collects the known fields that the client has sent under an alias. These fields are already
-    // present, so they are never suggested as the correction for an unknown name.
-    let mut aliased_fields: Vec<&str> = Vec::new();
-    for (name, value) in &sent {
-        if known_fields.contains(&name.as_str()) {
-            path.push(PathSegment::Field(name.clone()));
-            collect_ignored_fields(shape, value.get(), path, ignored)?;
-            path.pop();
-            continue;
-        }
-
-        loop {
-            let is_absent =
-                |field: &&str| !sent.contains_key(*field) && !aliased_fields.contains(field);
-            let Some(suggestion) =
-                suggest_body_field(name, known_fields.iter().copied().filter(is_absent))
-            else {
-                break;
-            };
-
-            if alias_used_at(shape, path, &sent, known_fields, suggestion).is_none() {
-                return Err(did_you_mean(
-                    &format_path(path, name),
-                    &format_path(path, suggestion),
-                ));
+        let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
+        for (name, value) in sent {
+            match shape {
+                Some(shape) if !shape.fields.contains(&name.as_str()) => {
+                    let unread_fields = [other_fields, shape.echoed_fields()].concat();
+                    if !unread_fields.contains(&name.as_str()) {
+                        return Err(unknown_field(path, &name, shape.fields, &unread_fields));
+                    }
+                }
+                _ => members.push((PathSegment::Field(name), value)),
             }
-
-            aliased_fields.push(suggestion);
-        }
-
-        if ignored.len() < REPORTED_NAMES_MAX {
-            ignored.push(format_path(path, name));
         }
     }
 
+    for (segment, value) in members {
+        path.push(segment);
+        check_value(struct_at, value.get(), path, &[])?;
+        path.pop();
+    }
     Ok(())
+}
+
+fn has_struct_at(struct_at: StructAt, path: &mut Vec<PathSegment>, member: PathSegment) -> bool {
+    path.push(member);
+    let shape = struct_at(path);
+    path.pop();
+    shape.is_some()
+}
+
+/// Builds the error for an unknown field. It suggests the nearest valid name, or else lists
+/// `known_fields`.
+fn unknown_field(
+    path: &[PathSegment],
+    name: &str,
+    known_fields: &[&str],
+    other_fields: &[&str],
+) -> Refusal {
+    let field = format_path(path, name);
+    let valid_names = known_fields.iter().chain(other_fields).copied();
+    if let Some(suggestion) = suggest_body_field(name, valid_names) {
+        return did_you_mean(&field, &format_path(path, suggestion));
+    }
+
+    let mut message = "unknown name. Remove it".to_owned();
+    if !known_fields.is_empty() {
+        message = format!("{message}, or use one of: {}", known_fields.join(", "));
+    }
+    let refusal = Refusal::invalid(with_field_name(&field, &message));
+    Refusal {
+        field: Some(field.into()),
+        ..refusal
+    }
 }
 
 /// Returns the alias under which the client sent `field`, if it used one.
 #[must_use]
 pub fn alias_used<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
+    let parse_error = |text: &str| serde_json::from_str::<T>(text).err();
+    find_alias(text, field, fields::<T>()?, parse_error)
+}
+
+fn find_alias(
+    text: &[u8],
+    field: &str,
+    known_fields: &[&str],
+    parse_error: fn(&str) -> Option<serde_json::Error>,
+) -> Option<String> {
     let sent: RawObject<'_> = serde_json::from_slice(text).ok()?;
-    let known_fields = fields::<T>()?;
     if !known_fields.contains(&field) || sent.contains_key(field) {
         return None;
     }
-    alias_used_at(RequestType::of::<T>(), &[], &sent, known_fields, field).map(str::to_owned)
-}
 
-/// Works like [`alias_used`] for the object at `path`.
-fn alias_used_at<'a>(
-    shape: RequestType,
-    path: &[PathSegment],
-    sent: &'a RawObject<'_>,
-    known_fields: &[&str],
-    field: &str,
-) -> Option<&'a str> {
     let is_interchangeable = |name: &str| {
         INTERCHANGEABLE_FIELDS
             .iter()
@@ -276,16 +303,7 @@ fn alias_used_at<'a>(
             value.get(),
             Json::from_value(field).as_str()
         );
-        let document = path
-            .iter()
-            .rev()
-            .fold(object_with_both, |inner, segment| match segment {
-                PathSegment::Field(name) => {
-                    format!("{{{}:{inner}}}", Json::from_value(name).as_str())
-                }
-                PathSegment::Item(_) => format!("[{inner}]"),
-            });
-        let error_message = (shape.parse_error)(&document).map(|error| error.to_string());
+        let error_message = parse_error(&object_with_both).map(|error| error.to_string());
         error_message.is_some_and(|message| message.starts_with("duplicate field"))
     };
 
@@ -293,7 +311,7 @@ fn alias_used_at<'a>(
         .iter()
         .filter(|(name, _)| known_fields.contains(&name.as_str()));
     let found = names.find(|(name, value)| is_interchangeable(name) || is_same_field(name, value));
-    found.map(|(name, _)| name.as_str())
+    found.map(|(name, _)| name.clone())
 }
 
 /// Formats a field's full path for an error message.
@@ -324,32 +342,6 @@ pub fn truncate_name(name: &str) -> String {
     }
 }
 
-/// Improves a "field is missing" error. If one of the unknown fields was probably meant as the
-/// missing field, returns a "did you mean" error instead.
-#[must_use]
-pub fn explain_missing_field(refusal: Refusal, ignored: &[String]) -> Refusal {
-    let is_missing = refusal
-        .message
-        .as_deref()
-        .is_some_and(|message| message.ends_with(" is missing"));
-    if !is_missing {
-        return refusal;
-    }
-    let Some(field) = refusal.field.as_deref() else {
-        return refusal;
-    };
-
-    let (parent_path, missing) = field.rsplit_once('.').unwrap_or(("", field));
-    let is_misspelling = |sent: &&String| {
-        let (sent_parent_path, name) = sent.rsplit_once('.').unwrap_or(("", sent));
-        sent_parent_path == parent_path && suggest_name(name, std::iter::once(missing)).is_some()
-    };
-    match ignored.iter().find(is_misspelling) {
-        Some(sent) => did_you_mean(sent, field),
-        None => refusal,
-    }
-}
-
 /// Builds the error for a misnamed field.
 #[must_use]
 pub fn did_you_mean(sent: &str, suggested: &str) -> Refusal {
@@ -363,16 +355,6 @@ pub fn did_you_mean(sent: &str, suggested: &str) -> Refusal {
         ..refusal
     }
     .with_detail("did_you_mean", suggested)
-}
-
-/// Parses a channel payload or the arguments of an MCP tool with the same checks as a REST body.
-///
-/// # Errors
-/// Fails if [`parse_object`] fails, or if a field is misnamed and would otherwise be dropped
-/// silently.
-pub fn parse_checked<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
-    let ignored = ignored_fields::<T>(text)?;
-    parse_object(text).map_err(|refusal| explain_missing_field(refusal, &ignored))
 }
 
 #[cfg(test)]
@@ -391,6 +373,7 @@ mod tests {
         to: Option<Address>,
         #[serde(default)]
         items: Vec<Item>,
+        stock: Option<BTreeMap<String, Option<Item>>>,
     }
 
     #[derive(Deserialize)]
@@ -410,7 +393,7 @@ mod tests {
     fn a_type_tells_its_fields_at_every_depth() {
         assert_eq!(
             fields::<Order>().unwrap().len(),
-            6,
+            7,
             "with the other name of one"
         );
         assert!(fields::<Order>().unwrap().contains(&"note"));
@@ -418,30 +401,43 @@ mod tests {
         assert_eq!(fields::<Vec<Order>>(), None);
     }
 
-    #[test]
-    fn what_nobody_reads_is_named_by_its_path() {
-        let read = |text: &str| ignored_fields::<Order>(text).unwrap();
-        assert_eq!(
-            read(r#"{"price":1,"note":"x","input":{"any":1},"items":[{"weight":1}]}"#),
-            [""; 0]
-        );
-        assert_eq!(
-            read(
-                r#"{"zeal":1,"to":{"street":"a","floor":2},"items":[{},{"colour":[]}],"input":[{"a":1}]}"#
-            ),
-            ["items[1].colour", "to.floor", "zeal"]
-        );
+    fn refusal(text: &str) -> Refusal {
+        parse_checked::<Order>(text).err().unwrap()
+    }
 
-        assert_eq!(read("[1]"), [""; 0]);
-        assert_eq!(read("7"), [""; 0]);
-        let many: Vec<String> = (0..99)
-            .map(|n| format!("\"{}{n}\":0", "z".repeat(200)))
-            .collect();
-        let listed = read(&format!("{{{}}}", many.join(",")));
+    #[test]
+    fn an_unknown_field_is_rejected_at_every_depth() {
+        let valid = r#"{"price":1,"note":"x","input":{"any":1},"items":[{"mass":1}]}"#;
+        assert!(parse_checked::<Order>(valid).is_ok());
+
+        for (text, field) in [
+            (r#"{"price":1,"zeal":1}"#, "zeal"),
+            (r#"{"to":{"street":"a","floor":2}}"#, "to.floor"),
+            (r#"{"items":[{},{"colour":[]}]}"#, "items[1].colour"),
+            (r#"{"stock":{"a":null,"b":{"tint":1}}}"#, "stock.b.tint"),
+        ] {
+            assert_eq!(refusal(text).field.unwrap(), field);
+        }
+
         assert_eq!(
-            (listed.len(), listed[0].chars().count()),
-            (REPORTED_NAMES_MAX, REPORTED_NAME_CHARS_MAX + 1)
+            refusal(r#"{"to":{"floor":2}}"#).message.unwrap(),
+            "`to.floor`: unknown name. Remove it, or use one of: street"
         );
+        let long = refusal(&format!(r#"{{"{}":0}}"#, "z".repeat(200)));
+        assert_eq!(
+            long.field.unwrap().chars().count(),
+            REPORTED_NAME_CHARS_MAX + 1
+        );
+    }
+
+    #[test]
+    fn another_readers_field_is_accepted_only_at_the_top() {
+        let parse = |text| parse_checked_beside::<Order>(text, &["id"]).is_ok();
+        assert!(parse(r#"{"price":1,"id":7}"#));
+        assert!(!parse(r#"{"price":1,"items":[{"id":7}]}"#));
+
+        assert!(check_field_names(r#"{"id":7}"#, &["id"]).is_ok());
+        assert!(check_field_names(r#"{"ttl":7}"#, &["id"]).is_err());
     }
 
     #[test]
@@ -458,71 +454,20 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_was_meant_is_asked_for() {
-        let refusal = |text: &str| {
-            let refusal = ignored_fields::<Order>(text).unwrap_err();
+    fn the_error_names_the_nearest_spelling() {
+        for (text, field, meant) in [
+            (r#"{"prize":5}"#, "prize", "price"),
+            (r#"{"price":1,"prize":5}"#, "prize", "price"),
+            (r#"{"to":{"Street":"x"}}"#, "to.Street", "to.street"),
             (
-                refusal.field.unwrap().into_owned(),
-                refusal.details[0].1.as_str().to_owned(),
-            )
-        };
-        assert_eq!(
-            refusal(r#"{"prize":5}"#),
-            ("prize".into(), "\"price\"".into())
-        );
-
-        assert_eq!(
-            refusal(r#"{"items":[{},{"wieght":5}]}"#),
-            ("items[1].wieght".into(), "\"items[1].weight\"".into())
-        );
-        assert_eq!(refusal(r#"{"to":{"Street":"x"}}"#).0, "to.Street");
-        let missing = |field: &'static str| {
-            Refusal::field(
-                ErrorCode::InvalidPayload,
-                field,
-                format!("{field}: is missing"),
-            )
-        };
-
-        let left = ["a.contents".to_owned(), "contents".to_owned()];
-        assert_eq!(
-            explain_missing_field(missing("content"), &left)
-                .field
-                .unwrap(),
-            "contents"
-        );
-        assert_eq!(
-            explain_missing_field(missing("a.content"), &left)
-                .field
-                .unwrap(),
-            "a.contents"
-        );
-
-        assert_eq!(
-            explain_missing_field(missing("price"), &left)
-                .field
-                .unwrap(),
-            "price"
-        );
-        assert_eq!(
-            ignored_fields::<Order>(r#"{"price":1,"prize":5}"#).unwrap(),
-            ["prize"],
-            "it is there as well"
-        );
-
-        // Under its other name, too, and at every depth.
-        assert_eq!(
-            ignored_fields::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(),
-            ["remarks"]
-        );
-        assert_eq!(
-            ignored_fields::<Order>(r#"{"items":[{},{"mass":5,"weights":1}]}"#).unwrap(),
-            ["items[1].weights"]
-        );
-
-        assert_eq!(
-            refusal(r#"{"items":[{"weights":1}]}"#).0,
-            "items[0].weights"
-        );
+                r#"{"items":[{},{"wieght":5}]}"#,
+                "items[1].wieght",
+                "items[1].weight",
+            ),
+        ] {
+            let refusal = refusal(text);
+            assert_eq!(refusal.details[0].1, Json::from_value(meant));
+            assert_eq!(refusal.field.unwrap(), field);
+        }
     }
 }

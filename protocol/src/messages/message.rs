@@ -373,7 +373,7 @@ pub struct MessageRequest {
     pub delivery_guarantee: Option<DeliveryGuarantee>,
     /// A deduplication key. If a message is sent again with the same key, the server returns the
     /// first message and creates no new one. Setting a key implies the `exactly_once` guarantee.
-    /// If you ask for another guarantee, the key discards nothing, and `meta.ignored` lists it.
+    /// It cannot be combined with another guarantee.
     pub dedup_key: Option<String>,
     /// The sender's Ed25519 signature of the message's statement, which is the standard text that
     /// describes the message. Required in protocol version 2.0.0.
@@ -385,14 +385,32 @@ pub struct MessageRequest {
 }
 
 impl MessageRequest {
-    /// Returns the field with which the sender asks for duplicates to be discarded, if any.
-    #[must_use]
-    pub fn deduplication_field(&self) -> Option<&'static str> {
-        if self.dedup_key.is_some() {
-            return Some("dedup_key");
+    /// Returns the key by which duplicates of the message are discarded. `header_key` is the
+    /// request's `Idempotency-Key`.
+    ///
+    /// # Errors
+    /// Fails if the request has a key but asks for another guarantee than `exactly_once`, or asks for
+    /// that guarantee without a key.
+    pub fn deduplication_key<'a>(
+        &'a self,
+        header_key: Option<&'a str>,
+    ) -> Result<Option<&'a str>, Refusal> {
+        let invalid =
+            |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        let key = self.dedup_key.as_deref();
+        match self.delivery_guarantee {
+            None => Ok(key),
+            Some(DeliveryGuarantee::ExactlyOnce) if key.or(header_key).is_none() => invalid(
+                "delivery_guarantee",
+                "`exactly_once` needs a key to recognise a duplicate. Add a `dedup_key`",
+            ),
+            Some(DeliveryGuarantee::ExactlyOnce) => Ok(key.or(header_key)),
+            Some(_) if key.is_some() => invalid(
+                "dedup_key",
+                "applies only to `exactly_once` delivery. Remove it, or remove `delivery_guarantee`",
+            ),
+            Some(_) => Ok(None),
         }
-        (self.delivery_guarantee == Some(DeliveryGuarantee::ExactlyOnce))
-            .then_some("delivery_guarantee")
     }
 
     /// Runs the checks that do not need to look up the sender or the recipient.

@@ -19,12 +19,13 @@ use serde::Serialize;
 
 use self::typed::TypedInput;
 use super::follower::{INTERRUPTED, TaskOutput, error_type_and_message};
-use super::history::{ChatMessage, data_part, split_base64_url, text_or_data};
+use super::history::{ChatMessage, data_part, split_base64_url};
 use super::object::{Object, as_text, object};
 use super::questions::{
     WAITS_FOR_OWNER, describe_questions, differs_from_stored, error_answer, questions_for,
     questions_in, stored_answers, text_answer, value_answer,
 };
+use super::result::{answer_text, is_result_part};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::TaskId;
@@ -167,6 +168,24 @@ impl ToolCallArguments {
         })
     }
 
+    /// Fails if the text could be meant for another of the task's questions than `open_id`, for
+    /// example because the client has resent an earlier answer.
+    pub fn check_names_question(&self, task: &Task, open_id: &str) -> Result<(), Refusal> {
+        let has_asked_several = task.open_questions().count() > 1
+            || task.queue.as_ref().is_some_and(|record| {
+                record.waits.has_stored_answers || !record.waits.answer_fingerprints.is_empty()
+            });
+        if self.text.is_none() || self.question_id.is_some() || !has_asked_several {
+            return Ok(());
+        }
+
+        Err(Refusal::invalid(format!(
+            "the task has asked more than one question, so an answer needs {QUESTION_ARGUMENT}. Call \
+             this tool with no text to read the open question, whose id is {}",
+            Json::from_value(open_id).as_str()
+        )))
+    }
+
     #[must_use]
     pub fn to_turn_request(&self) -> TurnRequest {
         let needs_data_part = self.text.is_none() || !self.other_arguments.is_empty();
@@ -261,6 +280,31 @@ fn file_content(part: &StreamPart) -> Option<Object> {
     )
 }
 
+/// Returns the tool result of a completed task. The handler's result is sent as text too, because
+/// many clients show a model only the `content`.
+fn completed_result(parts: &[StreamPart]) -> Object {
+    let text = answer_text(parts);
+    let files = parts.iter().filter_map(file_content);
+    let result_part = parts.iter().rfind(|part| is_result_part(part));
+    let Some(result) = result_part.and_then(|part| part.get("data")) else {
+        return text_result(&text, false, files);
+    };
+
+    let tool_result = if text.is_empty() {
+        text_result(&as_text(result), false, files)
+    } else {
+        let result_as_text = object! { "type": "text", "text": as_text(result) };
+        text_result(&text, false, [result_as_text].into_iter().chain(files))
+    };
+
+    // Structured content must be an object.
+    if result.as_str().starts_with('{') {
+        tool_result.with("structuredContent", result)
+    } else {
+        tool_result.with("structuredContent", &object! { "result": result })
+    }
+}
+
 /// Returns the result of a tool call. If the task is still open, the result tells the model how to
 /// continue.
 #[must_use]
@@ -273,18 +317,7 @@ pub fn call_result(task_id: TaskId, output: &TaskOutput, respondent: Respondent)
         (Some(ending), _) if ending.status != TaskStatus::Completed => {
             return text_result(&error_type_and_message(ending).1, true, []);
         }
-        (Some(_), _) => {
-            let is_output = |part: &StreamPart| {
-                part.kind == PartKind::Data && part.string("name").as_deref() == Some("output")
-            };
-            let text: String = output
-                .parts()
-                .iter()
-                .filter(|part| part.is_answer_text() || is_output(part))
-                .filter_map(text_or_data)
-                .collect();
-            return text_result(&text, false, output.parts().iter().filter_map(file_content));
-        }
+        (Some(_), _) => return completed_result(output.parts()),
         (None, None) if !all_questions.is_empty() => {
             format!("{WAITS_FOR_OWNER} {call_again} and no text later.")
         }

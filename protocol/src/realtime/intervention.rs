@@ -182,6 +182,17 @@ impl InterventionRequest {
 }
 
 impl Intervention {
+    /// Returns whether both put the same question, with the same options, to the same peer.
+    #[must_use]
+    pub fn asks_the_same_as(&self, other: &Self) -> bool {
+        // A client that serializes its question again may change the order of the fields.
+        let content = |asked: &Self| {
+            let content = Json::from_value(&(&asked.question, &asked.options));
+            content.parse::<serde_json::Value>().ok()
+        };
+        self.to == other.to && content(self) == content(other)
+    }
+
     /// Builds the substitute for an open question whose stored text is damaged. The substitute can
     /// expire, which ends the wait for it. It has no default answer, because that is unknown.
     #[must_use]

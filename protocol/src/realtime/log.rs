@@ -66,6 +66,8 @@ pub struct Publication {
     pub now: Timestamp,
     /// Hash of the idempotency key.
     pub key: Option<Hash>,
+    /// Hash of the message's data, if the message has an idempotency key.
+    pub data_fingerprint: Option<u64>,
     /// The message's envelope, as sent between nodes.
     pub envelope: Json,
     /// The copies to add to the work queues of the channel's groups, unless the message is a
@@ -114,15 +116,25 @@ pub enum StoredPublication {
     New(MessageStamp),
     /// The message is a duplicate of this earlier message, which had the same idempotency key.
     Duplicate(MessageStamp),
+    /// This earlier message had the same idempotency key, but other data.
+    Mismatch(MessageStamp),
 }
 
 impl StoredPublication {
     #[must_use]
     pub const fn stamp(self) -> MessageStamp {
         match self {
-            Self::New(stamp) | Self::Duplicate(stamp) => stamp,
+            Self::New(stamp) | Self::Duplicate(stamp) | Self::Mismatch(stamp) => stamp,
         }
     }
+}
+
+/// A stored message that has an idempotency key.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyedMessage {
+    pub stamp: MessageStamp,
+    /// `None` if the key was stored without a hash of the data.
+    pub data_fingerprint: Option<u64>,
 }
 
 /// The stored state that a batch of publications reads and updates.
@@ -130,7 +142,7 @@ impl StoredPublication {
 pub struct PublicationBatch {
     pub positions: HashMap<ChannelId, ChannelHead>,
     /// Messages already stored under the batch's idempotency keys.
-    pub by_idempotency_key: HashMap<(ChannelId, Hash), MessageStamp>,
+    pub by_idempotency_key: HashMap<(ChannelId, Hash), KeyedMessage>,
 }
 
 impl PublicationBatch {
@@ -146,7 +158,13 @@ impl PublicationBatch {
             ..
         } = publication;
         if let Some(original) = key.and_then(|key| self.by_idempotency_key.get(&(*channel, key))) {
-            return StoredPublication::Duplicate(*original);
+            let has_other_data = original.data_fingerprint.is_some()
+                && original.data_fingerprint != publication.data_fingerprint;
+            return if has_other_data {
+                StoredPublication::Mismatch(original.stamp)
+            } else {
+                StoredPublication::Duplicate(original.stamp)
+            };
         }
 
         let position = self.positions.entry(*channel).or_default();
@@ -159,7 +177,11 @@ impl PublicationBatch {
         };
 
         if let Some(key) = key {
-            self.by_idempotency_key.insert((*channel, *key), stamp);
+            let message = KeyedMessage {
+                stamp,
+                data_fingerprint: publication.data_fingerprint,
+            };
+            self.by_idempotency_key.insert((*channel, *key), message);
         }
         StoredPublication::New(stamp)
     }
@@ -339,6 +361,7 @@ mod tests {
             id: MessageId::from_bytes([n; 16]),
             now: Timestamp::from_unix_ms(i64::from(n)),
             key: key.map(|key| [key; 32]),
+            data_fingerprint: key.map(u64::from),
             envelope: Json::null(),
         };
 

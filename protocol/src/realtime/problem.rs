@@ -36,7 +36,7 @@ macro_rules! problems {
 
 problems! {
     MalformedMessage = "malformed_message", 400, "The frame is malformed. Send a JSON object with a `type`. If you include `requestId`, use a string of 1 to 128 characters.";
-    UnknownType = "unknown_type", 400, "The frame's type is unknown. Use `subscribe`, `unsubscribe`, `publish`, `send`, `ping`, `done`, `release`, `renew`, `intervention` or `intervention_reply`.";
+    UnknownType = "unknown_type", 400, "The frame's type is unknown. Use `subscribe`, `unsubscribe`, `publish`, `send`, `ping`, `acknowledge`, `done`, `release`, `renew`, `intervention` or `intervention_reply`.";
     InvalidChannel = "invalid_channel", 400, "The channel name is invalid. Use 1 to 256 characters, without control characters.";
     InvalidPeerId = "invalid_peer_id", 400, "The peer id is invalid. Use 1 to 128 bytes of printable characters.";
     ChannelNotAuthorized = "channel_not_authorized", 403, "The token or key does not allow this channel. Use a credential whose channel patterns include it.";
@@ -55,6 +55,7 @@ problems! {
     AlreadyAnswered = "already_answered", 409, "The question is closed: it was answered, was cancelled or has expired. Do not retry the answer.";
     NoSuchOption = "invalid_answer", 400, "The answer is not valid for this question. Send one of the question's options.";
     TooManyQuestions = "too_many_interventions", 429, "The app has reached its limit of open questions. Answer or cancel some questions first.";
+    KeyMismatch = "idempotency_mismatch", 422, "This idempotency key was used for a request with other content. Use a new key for each new request.";
     ClaimLost = "claim_lost", 409, "This message is no longer assigned to you, so stop processing it. The message was already processed, or will be delivered again.";
     QueueFull = "queue_full", 429, "Too many messages are waiting for the app's subscriber groups. Retry after the subscribers have processed some messages.";
     RecipientBusy = "recipient_busy", 409, "The agent has too many unfinished or stored messages from this sender. Send the message again after the agent has handled some.";

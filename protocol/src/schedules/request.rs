@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::cron::Cron;
 use super::timing::ScheduleTiming;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::json::{Json, given};
+use crate::base::json::{Json, given, parse_object};
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::base::{time_zone, unknown_fields};
 use crate::limit;
@@ -148,8 +148,9 @@ impl ScheduleRequest {
             inherited_tags,
         };
 
-        let task = definition
-            .task_request()
+        // Only a new definition is checked for unknown fields, so that a stored one keeps running.
+        let task = unknown_fields::parse_checked::<TaskRequest>(definition.task.as_str())
+            .and_then(|_| definition.task_request())
             .and_then(|task| task.check(limits).map(|()| task));
         Ok((
             definition,
@@ -157,22 +158,15 @@ impl ScheduleRequest {
         ))
     }
 
-    /// Returns warnings about fields that have no effect.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if self.after_ms.is_some() && self.zone().is_ok_and(|zone| !is_utc(&zone)) {
-            warnings.push(
-                "`time_zone` does not apply to a delay (`after_ms`). To run at a local time, set the `at` \
-                field instead"
-                    .to_owned(),
-            );
-        }
-        warnings
-    }
-
     fn zone(&self) -> Result<TimeZone, Refusal> {
-        time_zone::parse(self.time_zone.as_deref().unwrap_or("UTC"))
+        let zone = time_zone::parse(self.time_zone.as_deref().unwrap_or("UTC"))?;
+        if self.after_ms.is_some() && !is_utc(&zone) {
+            return Err(invalid(
+                "time_zone",
+                "does not apply to a delay (`after_ms`). Remove it, or set `at` to run at a local time",
+            ));
+        }
+        Ok(zone)
     }
 
     fn latest_at(&self, now: Timestamp) -> Result<Option<Timestamp>, Refusal> {
@@ -268,7 +262,7 @@ impl ScheduleDefinition {
             ));
         }
 
-        let task: TaskRequest = unknown_fields::parse_checked(self.task.as_str())?;
+        let task: TaskRequest = parse_object(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
             let field = if task.key.is_some() {
                 "key"

@@ -1,20 +1,17 @@
-//! Notices a submission that repeats an idempotency key, but asks for other work. Such a submission
-//! gets the earlier task, so its own work is never done.
-//!
-//! The submission is not rejected, because a correct client may repeat a request with a new timestamp
-//! in its input.
+//! Rejects a submission that repeats an idempotency key, but asks for other work. It would otherwise
+//! get the earlier task's result, and its own work would never be done.
 
 use super::record::questions::fingerprint;
-use super::record::warnings::TaskWarning;
 use super::record::{Task, TaskRequest};
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
-use crate::base::time::Timestamp;
 
 /// The fields of a submission that say which work it asks for.
 pub struct RequestedWork {
     capability: String,
     provider: Option<AgentId>,
+    end_user: Option<String>,
     input: Json,
 }
 
@@ -24,24 +21,25 @@ impl RequestedWork {
         Self {
             capability: request.capability.clone(),
             provider: request.provider_agent_id,
+            end_user: request.external_client.clone(),
             input: request.input.clone().unwrap_or_else(Json::null),
         }
     }
 
-    /// Returns the warning for the `earlier` task with the same key, if that task does other work.
-    #[must_use]
-    pub fn ignored_warning(&self, earlier: &Task, now: Timestamp) -> Option<TaskWarning> {
-        let field = self.differing_field(earlier)?;
-        let warning = TaskWarning::from_server(
-            "submission_ignored",
-            format!(
-                "A later submission had this task's idempotency key, but another {field}. It received \
-                 this task, and no task was created for it."
-            ),
-            "If the submission was meant as new work, submit it again with a key of its own.",
-            now,
+    /// Fails if the `earlier` task with the same key does other work. The error has that task's id,
+    /// for a client whose input differs only in a time.
+    pub fn check_same_as(&self, earlier: &Task) -> Result<(), Refusal> {
+        let Some(field) = self.differing_field(earlier) else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "the idempotency key belongs to the task {}, which has another {field}. Use a new key \
+             for new work, or follow that task by its id",
+            earlier.id
         );
-        Some(warning.private_to(earlier.client_side()))
+        let refusal = Refusal::with_message(ErrorCode::IdempotencyMismatch, message);
+        Err(refusal.with_detail("task_id", &earlier.id))
     }
 
     fn differing_field(&self, earlier: &Task) -> Option<&'static str> {
@@ -55,6 +53,18 @@ impl RequestedWork {
             .is_some_and(|provider| provider != earlier.provider)
         {
             return Some("provider");
+        }
+
+        // An erased task has nothing more to compare.
+        if earlier
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.is_erased)
+        {
+            return None;
+        }
+        if self.end_user != earlier.external_client {
+            return Some("end user");
         }
 
         // A client that serializes its input again may change the order of the fields.

@@ -34,7 +34,7 @@ const WAIT_MS_MAX: i64 = 60_000;
 /// Amounts that a task has used, or is about to use.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct UsageReport {
-    /// An id that is unique within the task. A report with a duplicate id is ignored.
+    /// An id that is unique within the task. A repeated report counts once, and is rejected if its amounts differ.
     pub id: String,
     #[serde(default)]
     #[schema(required = false)]

@@ -19,6 +19,7 @@ use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
@@ -168,7 +169,7 @@ impl AgentChannel {
                 .await;
         }
 
-        let chunk: ChunkRequest = parse_object(payload.original_text()?)?;
+        let chunk: ChunkRequest = parse_checked(payload.original_text()?)?;
         let task_id = chunk.parse_task_id()?;
         let core = &socket.core;
         socket

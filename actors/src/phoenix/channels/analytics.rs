@@ -7,7 +7,8 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::join_rules;
 use muster_protocol::reports::analytics::{
     AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, MetricsView,
@@ -154,12 +155,13 @@ impl AnalyticsChannel {
                 let CounterScope::Agent(agent) = self.scope else {
                     return Err(ErrorCode::UnknownEvent.into());
                 };
-                let BenchmarksPayload { capability } = parse_object(payload.json()?.as_str())?;
-                let period = parse_period(payload)?;
+                let BenchmarksPayload { capability, period } =
+                    parse_checked(payload.json()?.as_str())?;
+                let period = AnalyticsPeriod::parse(period.as_deref())?;
                 Json::from_value(&analytics.benchmarks(agent, capability, period).await?)
             }
             event::REQUEST_TIME_SERIES => {
-                let TimeSeriesPayload { metric, opts } = parse_object(payload.json()?.as_str())?;
+                let TimeSeriesPayload { metric, opts } = parse_checked(payload.json()?.as_str())?;
                 let metric = AnalyticsMetric::parse(&metric)?;
                 if metric == AnalyticsMetric::Revenue {
                     self.require_revenue_access()?;
@@ -203,12 +205,13 @@ struct PeriodPayload {
 }
 
 fn parse_period(payload: &OwnedPayload) -> Result<AnalyticsPeriod, Refusal> {
-    let PeriodPayload { period } = parse_object(payload.json()?.as_str())?;
+    let PeriodPayload { period } = parse_checked(payload.json()?.as_str())?;
     AnalyticsPeriod::parse(period.as_deref())
 }
 
 #[derive(Deserialize)]
 struct BenchmarksPayload {
+    period: Option<String>,
     capability: Option<String>,
 }
 

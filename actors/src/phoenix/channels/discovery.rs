@@ -23,7 +23,8 @@ use muster_protocol::agents::discovery::{
 };
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::{Deserialize, Serialize};
 
@@ -199,7 +200,7 @@ struct AnnouncePayload {
 }
 
 async fn announce(socket: &PhoenixSocket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    let AnnouncePayload { capabilities } = parse_object(payload.json()?.as_str())?;
+    let AnnouncePayload { capabilities } = parse_checked(payload.json()?.as_str())?;
     check_capabilities(&capabilities, &socket.core.limits)?;
     let core = &socket.core;
     let update = |agent| {
@@ -222,7 +223,7 @@ struct UpdateMetadataPayload {
 }
 
 async fn update_metadata(socket: &PhoenixSocket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    let UpdateMetadataPayload { metadata } = parse_object(payload.json()?.as_str())?;
+    let UpdateMetadataPayload { metadata } = parse_checked(payload.json()?.as_str())?;
     let core = &socket.core;
     let update = |agent: Agent| {
         let metadata = merge_metadata(&agent.metadata, &metadata, &core.limits)?;

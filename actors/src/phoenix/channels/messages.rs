@@ -14,7 +14,8 @@
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::messages::message::{MessageReceipt, MessageRequest, MessageVerdict};
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
@@ -89,7 +90,7 @@ impl MessagesChannel {
         let messages = &socket.core.messages;
         let is_rejection = match event_name {
             event::SEND_MESSAGE => {
-                let request: MessageRequest = parse_object(payload.json()?.as_str())?;
+                let request: MessageRequest = parse_checked(payload.json()?.as_str())?;
                 let response = |receipt: &MessageReceipt| Json::from_value(receipt);
                 let reply = push.reply_later(response);
                 messages.send(&socket.principal, request, None, reply).await;
@@ -104,7 +105,7 @@ impl MessagesChannel {
             message_id,
             reason,
             received_only,
-        } = parse_object(payload.json()?.as_str())?;
+        } = parse_checked(payload.json()?.as_str())?;
         let verdict = if is_rejection {
             MessageVerdict::rejected(reason, &socket.core.limits)?
         } else if received_only {

@@ -7,7 +7,8 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::join_rules::may_join_between;
 use muster_protocol::money::negotiation::request::{OfferRequest, RejectRequest};
 use muster_protocol::wire::topic::event;
@@ -93,15 +94,15 @@ impl NegotiationChannel {
         let agent = current_agent(socket).await?;
         let core = &socket.core;
         let command = match event_name {
-            event::OFFER => parse_object::<OfferRequest>(payload)?.command(&agent),
+            event::OFFER => parse_checked::<OfferRequest>(payload)?.command(&agent),
             event::ACCEPT => {
                 let accepting = core
                     .negotiations
-                    .accept(self.id, &agent, parse_object(payload)?);
+                    .accept(self.id, &agent, parse_checked(payload)?);
                 let (negotiation, agreement) = Box::pin(accepting).await?;
                 return Ok(PushReply::Now(completed_payload(&negotiation, &agreement)));
             }
-            _ => parse_object::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
+            _ => parse_checked::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
         };
 
         let negotiation = core

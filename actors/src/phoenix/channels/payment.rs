@@ -9,7 +9,8 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::join_rules;
 use muster_protocol::money::payment_channel::ChannelView;
 use muster_protocol::money::payment_channel::machine::PaymentChannelAction;
@@ -70,18 +71,18 @@ impl PaymentChannel {
         } = push;
         let action = match event_name {
             event::PROPOSE_TRANSFER => {
-                PaymentChannelAction::Propose(parse_object(payload.json()?.as_str())?)
+                PaymentChannelAction::Propose(parse_checked(payload.json()?.as_str())?)
             }
             event::ACKNOWLEDGE_TRANSFER => {
-                PaymentChannelAction::Acknowledge(parse_object(payload.json()?.as_str())?)
+                PaymentChannelAction::Acknowledge(parse_checked(payload.json()?.as_str())?)
             }
             event::REJECT_TRANSFER => {
-                PaymentChannelAction::Reject(parse_object(payload.json()?.as_str())?)
+                PaymentChannelAction::Reject(parse_checked(payload.json()?.as_str())?)
             }
             event::DISPUTE => {
-                PaymentChannelAction::Dispute(parse_object(payload.json()?.as_str())?)
+                PaymentChannelAction::Dispute(parse_checked(payload.json()?.as_str())?)
             }
-            event::CLOSE => PaymentChannelAction::Close(parse_object(payload.json()?.as_str())?),
+            event::CLOSE => PaymentChannelAction::Close(parse_checked(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
 

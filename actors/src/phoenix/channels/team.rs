@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TeamId, VoteId};
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::teams::{TeamAction, VoteChoice};
 use muster_protocol::wire::topic::{event, team_member_topic};
 use serde::Deserialize;
@@ -88,21 +89,21 @@ impl TeamChannel {
         let environment = &socket.core.environment;
         let action = match event_name {
             event::TEAM_MESSAGE => {
-                TeamAction::SendMessage(parse_object::<TeamMessagePayload>(payload)?.content)
+                TeamAction::SendMessage(parse_checked::<TeamMessagePayload>(payload)?.content)
             }
             event::VOTE_OPEN => {
                 let id = VoteId::new(environment.now(), environment.id_entropy());
-                TeamAction::OpenVote(id, parse_object(payload)?)
+                TeamAction::OpenVote(id, parse_checked(payload)?)
             }
             event::VOTE_CAST => {
-                let cast: CastVotePayload = parse_object(payload)?;
+                let cast: CastVotePayload = parse_checked(payload)?;
                 TeamAction::CastBallot(cast.vote_id, cast.option)
             }
-            event::KNOWLEDGE_ADD => TeamAction::AddKnowledge(parse_object(payload)?),
-            event::ESCALATE => TeamAction::Escalate(parse_object(payload)?),
-            event::ESCALATION_RESOLVE => TeamAction::Resolve(parse_object(payload)?),
+            event::KNOWLEDGE_ADD => TeamAction::AddKnowledge(parse_checked(payload)?),
+            event::ESCALATE => TeamAction::Escalate(parse_checked(payload)?),
+            event::ESCALATION_RESOLVE => TeamAction::Resolve(parse_checked(payload)?),
             event::KNOWLEDGE_REWARD => {
-                let request = parse_object(payload)?;
+                let request = parse_checked(payload)?;
                 let core = &socket.core;
                 let rewarded = core
                     .teams

@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
+use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::limit;
 use muster_protocol::streams::chunk::{Chunk, ChunkClaim, ChunkPart, NewChunk, ServerPart};
 use muster_protocol::streams::log::StreamLog;
@@ -29,6 +30,7 @@ use super::LoadedStream;
 use super::cached_task::CachedTask;
 use super::io::StreamIo;
 use crate::context::settings::Acknowledge;
+use crate::files::holding::hold_in_background;
 use crate::ports::store::{CommitUrgency, StepData, TaskSteps};
 use crate::runtime;
 use crate::streams::ack::{AckBatch, ChunkAck};
@@ -63,11 +65,11 @@ pub(super) struct ChunkWriter {
     /// The latest attempt that asked to continue the earlier output, or 0 if none has.
     resuming_attempt: u32,
     appended_at_ms: Option<u64>,
+    /// The unfinished references to files with which the stream ends.
+    references: StreamReferences,
     /// Whether the store had lost chunks, and the task's queue had not been told yet. This is the
     /// result of the last check.
     has_unreported_loss: bool,
-    /// Whether this node has reported a chunk that repeated a key with other text.
-    has_reported_changed_repeat: bool,
 }
 
 impl ChunkWriter {
@@ -238,9 +240,15 @@ impl ChunkAppender<'_> {
         match chunk.idempotency_key.as_ref().and_then(original_seq) {
             None => {}
             Some(LOOKUP_FAILED) => return ack.refuse(&ErrorCode::StoreUnavailable.into()),
+            Some(seq) if self.log.has_other_content(seq, &chunk) => {
+                return ack.refuse(&Refusal::with_message(
+                    ErrorCode::IdempotencyMismatch,
+                    "an earlier chunk has this idempotency key, but other content. Use a new key \
+                     for each new chunk",
+                ));
+            }
             Some(seq) => {
                 metrics.chunks_deduplicated.inc();
-                self.report_changed_repeat(seq, &chunk);
                 return self.acknowledge(ack, seq);
             }
         }
@@ -263,38 +271,15 @@ impl ChunkAppender<'_> {
         }
 
         metrics.chunks.inc();
+
+        // A model writes a file's reference as many tokens. Only here do the tokens come once and in
+        // order, whichever nodes the worker has sent them to.
+        let files = self.writer.references.scan_next(self.log, &chunk);
+        hold_in_background(&self.io.registry.context, &self.task.record, files);
+
         self.collect_step_writes(by, &mut chunk);
         self.append(chunk);
         self.acknowledge(ack, self.log.last_seq());
-    }
-
-    /// Warns the task if `repeat` has the key of the chunk `seq`, but other text. The repeat is not
-    /// rejected, because the stored output may already be complete.
-    fn report_changed_repeat(&mut self, seq: u64, repeat: &NewChunk) {
-        if self.writer.has_reported_changed_repeat || !self.log.has_other_text(seq, repeat) {
-            return;
-        }
-        self.writer.has_reported_changed_repeat = true;
-
-        let task = self.task.record.id;
-        let has_queue_record = self.task.record.queue.is_some();
-        let Some(queues) = self.io.registry.queues().filter(|_| has_queue_record) else {
-            tracing::warn!(%task, seq, "a chunk was ignored, because a chunk with other text has the same idempotency key");
-            return;
-        };
-
-        let warning = TaskWarning::from_server(
-            "output_not_taken_back",
-            "A chunk was ignored because an earlier chunk has the same idempotency key, although their \
-             texts differ. The output may be a mix of two answers.",
-            "Resend only the same text under a key. Give new text new keys.",
-            self.io.context().environment.now(),
-        );
-        runtime::spawn(async move {
-            if let Err(refusal) = queues.warn(task, warning).await {
-                tracing::warn!(%task, seq, ?refusal, "cannot warn a task of an ignored chunk");
-            }
-        });
     }
 
     /// Checks that the sender may write, and settles whether its attempt continues earlier output.

@@ -4,7 +4,6 @@
 //! holds its identity and permissions. A *tenant* is a user with all of their agents. The operator
 //! is the person who runs the server. A *DID* is an agent's unique public name.
 
-use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -21,8 +20,8 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
-use muster_protocol::base::unknown_fields::{explain_missing_field, fields, ignored_fields};
+use muster_protocol::base::json::is_nested_deeper_than;
+use muster_protocol::base::unknown_fields::{fields, parse_checked, parse_checked_beside};
 use muster_protocol::limit;
 use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Deserialize;
@@ -37,8 +36,8 @@ use crate::http::api_response::ApiRejection;
 use crate::http::body::media_type;
 use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::ignored_fields::{IgnoredFields, unknown_parameter};
 use crate::http::list_filters::ListFields;
+use crate::http::request_fields::{IDEMPOTENCY_KEY_FIELDS, ParsedFields, reject_parameters};
 use crate::http::route_options::RouteOptions;
 
 pub type State = axum::extract::State<Arc<App>>;
@@ -277,29 +276,26 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
         request: Request<axum::body::Body>,
         app: &Arc<App>,
     ) -> Result<Self, ApiRejection> {
-        let (content_type, bytes, ignored_fields) = receive_body(request).await?;
-        Ok(Self::parse(
-            app,
-            content_type.as_ref(),
-            &bytes,
-            &ignored_fields,
-        )?)
+        let (content_type, bytes, parsed_fields) = receive_body(request).await?;
+        let body = Self::parse(app, content_type.as_ref(), &bytes)?;
+        parsed_fields.record_body::<T>();
+        Ok(body)
     }
 }
 
 async fn receive_body(
     request: Request<axum::body::Body>,
-) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), ApiRejection> {
-    let ignored_fields = request
+) -> Result<(Option<HeaderValue>, Bytes, ParsedFields), ApiRejection> {
+    let parsed_fields = request
         .extensions()
-        .get::<IgnoredFields>()
+        .get::<ParsedFields>()
         .cloned()
         .unwrap_or_default();
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
     let bytes = Bytes::from_request(request, &())
         .await
         .map_err(|_| ErrorCode::MalformedRequest)?;
-    Ok((content_type, bytes, ignored_fields))
+    Ok((content_type, bytes, parsed_fields))
 }
 
 impl<T: DeserializeOwned> Body<T> {
@@ -307,15 +303,12 @@ impl<T: DeserializeOwned> Body<T> {
         app: &App,
         content_type: Option<&HeaderValue>,
         bytes: &[u8],
-        ignored_fields: &IgnoredFields,
     ) -> Result<Self, Refusal> {
-        let parsed = parse_with_unknown_fields(bytes, app.config.limits.json_depth_max);
         let content_type = content_type.and_then(|value| value.to_str().ok());
-        let (body, unknown_fields) = parsed.map_err(|refusal| {
+        let text = json_text(bytes, app.config.limits.json_depth_max).map_err(|refusal| {
             explain_wrong_media_type(refusal, &media_type(content_type), bytes)
         })?;
-        ignored_fields.record_body::<T>(unknown_fields);
-        Ok(Self(body))
+        parse_checked_beside(text, IDEMPOTENCY_KEY_FIELDS).map(Self)
     }
 }
 
@@ -345,28 +338,15 @@ fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -
 /// Parses a JSON body.
 ///
 /// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`.
-/// Also rejects misspelled field names, and everything that [`parse_object`] rejects.
+/// Also rejects everything that [`parse_checked`] rejects.
 pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, Refusal> {
-    parse_with_unknown_fields(bytes, depth_max).map(|(body, _)| body)
+    parse_checked(json_text(bytes, depth_max)?)
 }
 
 /// Parses the fields of a console form in the same way as a REST endpoint parses its body, so that
 /// the errors are the same.
 pub fn parse_body<T: DeserializeOwned>(fields: &serde_json::Value) -> Result<Body<T>, Refusal> {
     read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
-}
-
-/// Like [`read_body`], but also returns the unknown field names.
-fn parse_with_unknown_fields<T: DeserializeOwned>(
-    bytes: &[u8],
-    depth_max: usize,
-) -> Result<(T, Vec<String>), Refusal> {
-    let text = json_text(bytes, depth_max)?;
-    // Check names first: a misspelled field would otherwise be reported as missing.
-    let unknown_fields = ignored_fields::<T>(text)?;
-    let body =
-        parse_object(text).map_err(|refusal| explain_missing_field(refusal, &unknown_fields))?;
-    Ok((body, unknown_fields))
 }
 
 fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
@@ -465,11 +445,7 @@ pub fn idempotency_key_text(app: &App, headers: &HeaderMap) -> Result<Option<Str
     request_key(headers, app.config.limits.idempotency_key_bytes_max)
 }
 
-/// The parsed query string.
-///
-/// The REST API rejects an unknown parameter, because ignoring it could give a wrong result, such as
-/// an unfiltered list or another end user's conversation. Event streams, probes and the endpoints of
-/// other protocols ignore it, because their clients add parameters of their own.
+/// The parsed query string. [`reject_parameters`] decides about unknown parameters.
 pub struct Params<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
@@ -483,31 +459,13 @@ impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
             unknown_names,
         } = query::parse_query(&parts.uri, &is_filter)?;
 
-        handle_unknown_parameters(parts, unknown_names, fields::<T>().unwrap_or_default())?;
+        let known_names = fields::<T>().unwrap_or_default();
+        reject_parameters(parts, unknown_names.iter(), known_names)?;
+        if let Some(parsed_fields) = parts.extensions.get::<ParsedFields>() {
+            parsed_fields.record_parameters(known_names);
+        }
         Ok(Self(params))
     }
-}
-
-/// Rejects the parameters that a handler does not know, or records them as ignored (see [`Params`]).
-fn handle_unknown_parameters(
-    parts: &Parts,
-    unknown_names: BTreeSet<String>,
-    known_names: &[&str],
-) -> Result<(), Refusal> {
-    let options = RouteOptions::from_extensions(&parts.extensions);
-    let is_strict = parts.uri.path().starts_with("/api/")
-        && !options.is_probe
-        && !options.opens_event_stream(&parts.method, &parts.headers);
-    let list_fields = parts.extensions.get::<ListFields>();
-    let is_accepted = |name: &str| list_fields.is_some_and(|fields| fields.accepts(name));
-
-    if is_strict && let Some(name) = unknown_names.iter().find(|name| !is_accepted(name)) {
-        return Err(unknown_parameter(name, known_names));
-    }
-    if let Some(ignored_fields) = parts.extensions.get::<IgnoredFields>() {
-        ignored_fields.record_query(unknown_names);
-    }
-    Ok(())
 }
 
 /// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form but never echoes the

@@ -189,9 +189,6 @@ pub struct Meta {
     /// The list's revision. Present for lists that support waiting for changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
-    /// Paths of query parameters and body fields that were ignored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ignored: Option<Vec<String>>,
 }
 
 /// An error that explains why a request was rejected.

@@ -8,16 +8,15 @@
 pub mod handoffs;
 pub mod teams;
 
-use axum::Extension;
 use http::HeaderMap;
 use muster_actors::messages::status_payload;
 use muster_actors::ports::store::{MessageFilter, MessageParty};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, MessageId};
-use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::base::unknown_fields::ignored_fields;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::limit;
 use muster_protocol::messages::message::{
     MessageReceipt, MessageRequest, MessageStatus, MessageVerdict, MessageView, SettledMessage,
@@ -31,7 +30,6 @@ use super::common::views::{Envelope, ErrorResponses, Meta, Problem, VersionBlock
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
-use crate::http::ignored_fields::IgnoredFields;
 use crate::http::route_options::{IdempotencyMode, RouteOptions};
 
 /// Sends a message to another agent.
@@ -39,28 +37,22 @@ use crate::http::route_options::{IdempotencyMode, RouteOptions};
 /// The server responds once the message is stored. Setting `dedup_key` implies `exactly_once`
 /// delivery. If you repeat the key of an `exactly_once` message, the server returns the first
 /// message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used as the
-/// key. If you ask for deduplication but the message gets none, `meta.ignored` lists the field that
-/// had no effect.
+/// key. `exactly_once` without a key is rejected, and so is `dedup_key` with another guarantee.
 #[utoipa::path(post, path = "/api/v1/messages", request_body = MessageRequest,
     responses((status = 201, body = Envelope<MessageReceipt>), VersionBlocked, ErrorResponses))]
 pub async fn send(
     app: State,
     caller: Caller,
     headers: HeaderMap,
-    Extension(ignored): Extension<IgnoredFields>,
     Body(request): Body<MessageRequest>,
 ) -> ApiResult {
     let key = idempotency_key_text(&app, &headers)?;
-    let deduplication_field = request.deduplication_field();
     let (reply, pending_reply) = Reply::channel();
     app.core
         .messages
         .send(&caller.principal, request, key.as_deref(), reply)
         .await;
     let mut receipt = pending_reply.await?;
-    if let (Some(field), None) = (deduplication_field, &receipt.deduplicated_by) {
-        ignored.record_body::<MessageRequest>(vec![field.to_owned()]);
-    }
 
     // The receipt says which key protects the message against duplicates. If the message has no
     // `dedup_key`, report the request's `Idempotency-Key`. That header prevents a duplicate too,
@@ -114,7 +106,6 @@ pub struct BatchItem {
 pub async fn send_batch(
     app: State,
     caller: Caller,
-    Extension(ignored): Extension<IgnoredFields>,
     Body(batch): Body<MessageBatchRequest>,
 ) -> ApiResult {
     let limit = limit!(app.config.limits, message_batch_max);
@@ -127,13 +118,7 @@ pub async fn send_batch(
     let mut pending_replies = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
         let (reply, pending_reply) = Reply::channel();
-        let parsed = ignored_fields::<MessageRequest>(message.as_str())
-            .and_then(|_| parse_object::<MessageRequest>(message.as_str()));
-        let deduplication_field = parsed
-            .as_ref()
-            .ok()
-            .and_then(MessageRequest::deduplication_field);
-        match parsed {
+        match parse_checked::<MessageRequest>(message.as_str()) {
             Ok(request) => {
                 app.core
                     .messages
@@ -143,19 +128,12 @@ pub async fn send_batch(
             Err(refusal) => reply.send(Err(refusal)),
         }
 
-        pending_replies.push((pending_reply, deduplication_field));
+        pending_replies.push(pending_reply);
     }
 
     let mut items = Vec::with_capacity(pending_replies.len());
-    for (index, (pending_reply, deduplication_field)) in pending_replies.into_iter().enumerate() {
-        let result = pending_reply.await;
-        if let (Some(field), Ok(receipt)) = (deduplication_field, &result)
-            && receipt.deduplicated_by.is_none()
-        {
-            ignored.record_body::<MessageBatchRequest>(vec![format!("messages[{index}].{field}")]);
-        }
-
-        items.push(match result {
+    for pending_reply in pending_replies {
+        items.push(match pending_reply.await {
             Ok(receipt) => BatchItem {
                 data: Some(receipt),
                 error: None,

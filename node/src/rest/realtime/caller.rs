@@ -16,7 +16,8 @@ use muster_actors::ports::store::StoreResult;
 use muster_actors::realtime::keys::KeyWithApp;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::AppId;
-use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
+use muster_protocol::base::json::is_nested_deeper_than;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::{
@@ -291,7 +292,7 @@ pub(super) fn parse_body<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<
     }
 
     let text = std::str::from_utf8(body).map_err(|_| invalid("the body is not UTF-8".into()))?;
-    Ok(parse_object(text)?)
+    Ok(parse_checked(text)?)
 }
 
 #[cfg(test)]

@@ -26,7 +26,6 @@ use utoipa::ToSchema;
 use crate::app::App;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::connection_info::RequestOrigin;
-use crate::http::ignored_fields::{IgnoredFields, RawRequest};
 use crate::http::route_options::{IdempotencyMode, RouteOptions};
 use crate::rest::common::extract::{Body, Id, ProducerCaller, State, idempotency_key_text};
 use crate::rest::common::views::{Envelope, ErrorResponses};
@@ -72,22 +71,14 @@ async fn emit_chunk_fast_path(
     task: TaskId,
 ) -> ApiResponse {
     let headers = request.headers();
-    let ignored_fields = IgnoredFields::default();
     let handled = async {
         let ProducerCaller(principal) = ProducerCaller::authenticate(app, headers, origin).await?;
-        let Body(chunk) = Body::parse(
-            app,
-            headers.get(CONTENT_TYPE),
-            request.body(),
-            &ignored_fields,
-        )?;
+        let Body(chunk) = Body::parse(app, headers.get(CONTENT_TYPE), request.body())?;
         emit_and_respond(app, principal, headers, task, chunk).await
     };
-    let mut response = handled
+    handled
         .await
-        .unwrap_or_else(|ApiRejection(refusal)| ApiResponse::refused(refusal));
-    response.record_ignored_fields(&RawRequest::from_request(request), &ignored_fields);
-    response
+        .unwrap_or_else(|ApiRejection(refusal)| ApiResponse::refused(refusal))
 }
 
 async fn emit_and_respond(

@@ -43,11 +43,10 @@ use crate::admission::SMALL_BYTES;
 use crate::app::App;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::body::to_utf8;
-use crate::http::ignored_fields::IgnoredFields;
 use crate::http::route_options;
 use crate::http::route_options::{BodyLimit, RouteOptions};
 use crate::http::streaming_body::{StreamingBody, StreamingBodySlot};
-use crate::rest::common::extract::{Body, Id, Params, ProducerCaller, State};
+use crate::rest::common::extract::{Id, Params, ProducerCaller, State, read_body};
 use crate::rest::common::request_key::request_key;
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
@@ -82,32 +81,24 @@ pub struct EmittedLines {
     seq: u64,
 }
 
-pub struct LinesBody(StreamingBody, IgnoredFields);
+pub struct LinesBody(StreamingBody);
 
 impl FromRequest<Arc<App>> for LinesBody {
     type Rejection = ApiRejection;
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiRejection> {
-        let ignored_fields = request
-            .extensions()
-            .get::<IgnoredFields>()
-            .cloned()
-            .unwrap_or_default();
         if let Some(body) = request
             .extensions()
             .get::<StreamingBodySlot>()
             .and_then(StreamingBodySlot::take)
         {
-            return Ok(Self(body, ignored_fields));
+            return Ok(Self(body));
         }
 
         let full_body = Bytes::from_request(request, app)
             .await
             .map_err(|_| ErrorCode::MalformedRequest)?;
-        Ok(Self(
-            StreamingBody::from_buffered(full_body),
-            ignored_fields,
-        ))
+        Ok(Self(StreamingBody::from_buffered(full_body)))
     }
 }
 
@@ -129,7 +120,7 @@ pub async fn emit_chunks(
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(LineDefaults { attempt }): Params<LineDefaults>,
-    LinesBody(body, ignored_fields): LinesBody,
+    LinesBody(body): LinesBody,
 ) -> ApiResult {
     let limits = &app.config.limits;
     let key = request_key(
@@ -158,7 +149,6 @@ pub async fn emit_chunks(
         headers: &headers,
         key,
         attempt,
-        ignored_fields,
         upload,
         progress: EmittedLines::default(),
         position: ChunkPosition::default(),
@@ -275,7 +265,6 @@ struct LineEmitter<'a> {
     headers: &'a HeaderMap,
     key: Option<String>,
     attempt: Option<u32>,
-    ignored_fields: IgnoredFields,
     upload: Arc<ChunkUpload>,
     progress: EmittedLines,
     position: ChunkPosition,
@@ -442,7 +431,7 @@ impl LineEmitter<'_> {
     fn parse(&self, line: &[u8]) -> Result<ChunkRequest, Refusal> {
         let content_type = self.headers.get(CONTENT_TYPE);
         let text = to_utf8(line, content_type.and_then(|value| value.to_str().ok()));
-        let Body(chunk) = Body::<ChunkRequest>::parse(self.app, None, &text, &self.ignored_fields)
+        let chunk = read_body::<ChunkRequest>(&text, self.app.config.limits.json_depth_max)
             .map_err(|refusal| {
                 // If the line is not a single object, the client probably sent an array or indented
                 // JSON. Explain the expected format.

@@ -7,7 +7,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::Extension;
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
 use muster_actors::files::holding::party_of;
@@ -26,10 +25,10 @@ use super::steps::inspectable_task;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiResponse, ApiResult, encode_cursor};
 use crate::http::credentials::contains_credential;
-use crate::http::ignored_fields::IgnoredFields;
 use crate::http::public_address::PublicAddress;
 use crate::http::revealed_secret::RevealedSecret;
 use crate::rest::common::extract::{Body, Id, PageParams, Params, State, idempotency_key_text};
+use crate::rest::common::request_key::callback_key;
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Sends an event to a task.
@@ -222,16 +221,10 @@ pub struct CallbackReceipt {
 pub async fn call_back(
     app: State,
     Id(secret): Id<String>,
-    Extension(ignored_fields): Extension<IgnoredFields>,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 ) -> ApiResult {
-    // A callback accepts any body and any query, so the response must not list any of their fields
-    // as ignored.
-    ignored_fields.record_body::<Json>(Vec::new());
-    ignored_fields.record_query([]);
-
     // Headers and parameters that contain a Muster credential are not passed on to the task.
     let mut forwarded_headers = Vec::new();
     for (name, value) in &headers {
@@ -251,7 +244,7 @@ pub async fn call_back(
         body: body.to_vec(),
         headers: forwarded_headers,
         query,
-        key: idempotency_key_text(&app, &headers)?,
+        key: callback_key(&headers, app.config.limits.idempotency_key_bytes_max)?,
     };
 
     let receipt = Box::pin(app.core.tasks.events.handle_callback(secret, callback)).await?;

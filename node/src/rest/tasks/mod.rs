@@ -24,7 +24,8 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::end_user::redact_error;
+use muster_protocol::outsiders::end_user::messages_for_end_user;
+use muster_protocol::outsiders::errors::error_for_outsider;
 use muster_protocol::queues::view::QueueOutlook;
 use muster_protocol::tasks::access::{self as policy, Actor};
 use muster_protocol::tasks::damage;
@@ -389,7 +390,6 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         // its input, metadata, tags and payment.
         let outline = task.clone().into_outline();
         Json::from_value(&TaskView {
-            held_by: None,
             warnings: Vec::new(),
             ..outline.view()
         })
@@ -553,7 +553,7 @@ pub async fn cancel(
     match party {
         AccountOrEndUser::Account(caller) => ApiResponse::ok(&task_view_for(&caller, &task)),
         AccountOrEndUser::EndUser(_) => ApiResponse::ok(
-            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(redact_error) }),
+            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(error_for_outsider) }),
         ),
     }
 }
@@ -654,13 +654,10 @@ pub async fn list_messages(
 
     ApiResponse::ok(&match party {
         AccountOrEndUser::Account(caller) => hide_other_user_ids(&caller, messages),
-        AccountOrEndUser::EndUser(_) => messages
-            .into_iter()
-            .map(|message| TaskMessage {
-                from_user_id: None,
-                ..message
-            })
-            .collect(),
+        AccountOrEndUser::EndUser(_) => {
+            // The task is read again, because staff may have answered since the first read.
+            messages_for_end_user(&tasks.queries.get(id).await?, messages)
+        }
     })
 }
 
@@ -675,7 +672,8 @@ pub struct NewMessage {
 /// Sends a message about a task.
 ///
 /// The other parties receive the message as a `new_message` event. If the task's client sends the
-/// message and the task has an open `input` question, the message answers the first such question.
+/// message and the task has an open `input` question, the message answers it. With several such questions, the
+/// message is rejected.
 ///
 /// A task can also be a turn of a conversation, which means that it handles one of the
 /// conversation's messages. If a turn has no open `input` question, the worker receives your

@@ -24,6 +24,7 @@ fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
         id: MessageId::new(now, entropy(n)),
         now,
         key: key.map(|key| [key; 32]),
+        data_fingerprint: key.map(u64::from),
         envelope: Json::from_value(&format!("{n} \u{0}")),
     }
 }
@@ -155,6 +156,15 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
     assert_eq!(
         publish(vec![publication(9, 1, Some(7))]).await,
         [StoredPublication::Duplicate(kept(1, 1))]
+    );
+
+    let with_other_data = Publication {
+        data_fingerprint: Some(8),
+        ..publication(10, 1, Some(7))
+    };
+    assert_eq!(
+        publish(vec![with_other_data]).await,
+        [StoredPublication::Mismatch(kept(1, 1))]
     );
 }
 

@@ -3,7 +3,10 @@
 //! The crate has no such bound. A schema of under a kilobyte keeps it busy for minutes, with nested
 //! `unevaluatedProperties` or with a pattern that ignores case. So it gets a copy that has no
 //! references, and only as many keywords as the size of the value allows. Whatever is *omitted* from
-//! the copy makes it accept more values, never fewer.
+//! the copy makes it accept more values, never fewer. The copy says what it lacks, so that the caller
+//! can reject a schema or a value that cannot be checked completely.
+//!
+//! The *subjects* of a subschema are the parts of the value to which it may apply.
 
 use jsonschema::{PatternOptions, Validator, draft202012};
 use serde_json::{Map, Value, json};
@@ -29,9 +32,7 @@ const ASSERTIONS: [&str; 17] = [
     "dependentRequired",
 ];
 /// The keywords that restrict a value, but are never checked.
-const ALWAYS_OMITTED: [&str; 11] = [
-    "format",
-    "patternProperties",
+const UNSUPPORTED: [&str; 9] = [
     "unevaluatedProperties",
     "unevaluatedItems",
     "additionalItems",
@@ -52,8 +53,8 @@ const COPY_BYTES_MAX: usize = 128 * 1024;
 const ENTRY_BYTES: usize = 64;
 const TEXT_BYTES_PER_WEIGHT: usize = 64;
 
-const PATTERNS_MAX: usize = 8;
-/// The limit on the number of patterns, multiplied by the bytes of the value.
+const PATTERNS_MAX: usize = 32;
+/// The limit on the bytes of text that all patterns together are matched against.
 const MATCHED_BYTES_MAX: usize = 4 * 1024;
 const PATTERN_BYTES_MAX: usize = 512;
 const COMPILED_PATTERN_BYTES_MAX: usize = 64 * 1024;
@@ -85,44 +86,87 @@ fn may_set_flag(pattern: &str) -> bool {
     groups.any(|group| group.starts_with(|first: char| first.is_ascii_alphabetic() || first == '-'))
 }
 
+/// Returns the bytes that a pattern may be matched against: a text, or the names of an object's fields.
+fn text_bytes(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len(),
+        Value::Object(fields) => fields.keys().map(String::len).sum(),
+        _ => 0,
+    }
+}
+
+/// Returns the items of an array, or the values of an object.
+fn members(value: &Value) -> Vec<&Value> {
+    match value {
+        Value::Array(items) => items.iter().collect(),
+        Value::Object(fields) => fields.values().collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The reasons why a copy lacks parts of its schema.
+#[derive(Default)]
+pub(super) struct CopyGaps {
+    /// A keyword whose value is invalid.
+    pub invalid_keyword: Option<&'static str>,
+    /// A keyword that cannot be checked, whatever the value is.
+    pub unsupported_keyword: Option<&'static str>,
+    /// Whether the copy has reached a limit on its size, its depth or its patterns.
+    pub is_cut_short: bool,
+}
+
 pub(super) struct BoundedSchema {
     pub schema: Value,
-    /// A keyword that was omitted because its value is invalid.
-    pub invalid_keyword: Option<&'static str>,
+    pub gaps: CopyGaps,
 }
 
 impl BoundedSchema {
+    /// Copies the parts of a schema that apply to a value.
     pub fn for_value(root: &Value, value: &Value) -> Self {
-        let patterns_max = match value {
-            Value::Null | Value::Bool(_) | Value::Number(_) => 0,
-            _ => (MATCHED_BYTES_MAX / value.to_string().len()).min(PATTERNS_MAX),
-        };
+        let bytes_max = (WORK_MAX / weight(value)).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX);
+        Self::new(root, Some(vec![value]), bytes_max)
+    }
+
+    /// Returns the gaps that even the copy for a small value may have.
+    pub fn gaps_of(root: &Value) -> CopyGaps {
+        Self::new(root, None, COPY_BYTES_MAX).gaps
+    }
+
+    fn new<'a>(root: &'a Value, subjects: Option<Vec<&'a Value>>, bytes_max: usize) -> Self {
         let mut copier = SchemaCopier {
             root,
-            bytes_left: (WORK_MAX / weight(value)).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX),
-            patterns_left: patterns_max,
+            subjects,
+            value_depth: 0,
+            bytes_left: bytes_max,
+            patterns_left: PATTERNS_MAX,
+            matched_bytes_left: MATCHED_BYTES_MAX,
             open_references: Vec::new(),
             omissions: 0,
-            invalid_keyword: None,
+            gaps: CopyGaps::default(),
         };
 
         Self {
             schema: copier.copy(root, 0),
-            invalid_keyword: copier.invalid_keyword,
+            gaps: copier.gaps,
         }
     }
 }
 
 struct SchemaCopier<'a> {
     root: &'a Value,
+    /// The subjects of the subschema that is being copied, or `None` if there is no value yet.
+    subjects: Option<Vec<&'a Value>>,
+    /// How deep the subjects are in the value.
+    value_depth: usize,
     /// Once this is zero, everything else is omitted. So a keyword such as `items` is never copied
     /// without the earlier keyword that limits its reach.
     bytes_left: usize,
     patterns_left: usize,
-    /// The references whose targets are being copied. A recursive reference is omitted.
-    open_references: Vec<&'a str>,
+    matched_bytes_left: usize,
+    /// The references whose targets are being copied, each with its `value_depth`.
+    open_references: Vec<(&'a str, usize)>,
     omissions: usize,
-    invalid_keyword: Option<&'static str>,
+    gaps: CopyGaps,
 }
 
 impl<'a> SchemaCopier<'a> {
@@ -130,13 +174,21 @@ impl<'a> SchemaCopier<'a> {
         if schema.is_boolean() {
             return schema.clone();
         }
+        if self.subjects.as_ref().is_some_and(Vec::is_empty) {
+            return Value::Bool(true);
+        }
         if depth == DEPTH_MAX || self.bytes_left == 0 {
-            self.omissions += 1;
+            self.cut_short();
             return Value::Bool(true);
         }
 
-        let has_omitted_keyword = ALWAYS_OMITTED.iter().any(|name| schema.get(name).is_some());
-        self.omissions += usize::from(has_omitted_keyword);
+        for keyword in UNSUPPORTED {
+            if schema.get(keyword).is_some() {
+                self.omit_unsupported(keyword);
+            }
+        }
+        // `format` only annotates a value, but authors also use it to tell alternatives apart.
+        self.omissions += usize::from(schema.get("format").is_some());
 
         let mut parts = vec![self.assertions(schema)];
         parts.push(self.member_schemas(schema, depth + 1));
@@ -155,13 +207,43 @@ impl<'a> SchemaCopier<'a> {
     fn spend(&mut self, bytes: usize) -> bool {
         let is_allowed = bytes <= self.bytes_left;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        self.omissions += usize::from(!is_allowed);
+        if !is_allowed {
+            self.cut_short();
+        }
         is_allowed
+    }
+
+    fn cut_short(&mut self) {
+        self.omissions += 1;
+        self.gaps.is_cut_short = true;
+    }
+
+    fn omit_unsupported(&mut self, keyword: &'static str) {
+        self.omissions += 1;
+        self.gaps.unsupported_keyword.get_or_insert(keyword);
+    }
+
+    /// Runs `copy` for the members that `select` finds in each subject.
+    fn for_members<T>(
+        &mut self,
+        select: impl Fn(&'a Value) -> Vec<&'a Value>,
+        copy: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let outer_subjects = self.subjects.take();
+        self.subjects = outer_subjects
+            .as_ref()
+            .map(|subjects| subjects.iter().copied().flat_map(select).collect());
+
+        self.value_depth += 1;
+        let copied = copy(self);
+        self.value_depth -= 1;
+        self.subjects = outer_subjects;
+        copied
     }
 
     fn omit_invalid<T>(&mut self, keyword: &'static str) -> Option<T> {
         self.omissions += 1;
-        self.invalid_keyword.get_or_insert(keyword);
+        self.gaps.invalid_keyword.get_or_insert(keyword);
         None
     }
 
@@ -182,7 +264,7 @@ impl<'a> SchemaCopier<'a> {
         let value = schema.get(keyword)?;
         // In draft 4, these keywords are booleans that modify `minimum` and `maximum`.
         if keyword.starts_with("exclusive") && value.is_boolean() {
-            self.omissions += 1;
+            self.omit_unsupported(keyword);
             return None;
         }
         if !self.spend(ENTRY_BYTES + value.to_string().len()) {
@@ -199,13 +281,27 @@ impl<'a> SchemaCopier<'a> {
             return self.omit_invalid("pattern");
         };
 
-        let is_checked = self.patterns_left > 0
-            && pattern.len() <= PATTERN_BYTES_MAX
+        self.admit_pattern(pattern, "pattern").then_some(pattern)
+    }
+
+    /// Returns whether the subjects can be matched against a pattern of `keyword`.
+    fn admit_pattern(&mut self, pattern: &str, keyword: &'static str) -> bool {
+        let subjects = self.subjects.iter().flatten().copied();
+        let matched_bytes: usize = subjects.map(text_bytes).sum();
+        if self.patterns_left == 0 || matched_bytes > self.matched_bytes_left {
+            self.cut_short();
+            return false;
+        }
+        self.patterns_left -= 1;
+        self.matched_bytes_left -= matched_bytes;
+
+        let is_supported = pattern.len() <= PATTERN_BYTES_MAX
             && !may_set_flag(pattern)
             && compile(&json!({ "pattern": pattern })).is_some();
-        self.patterns_left = self.patterns_left.saturating_sub(1);
-        self.omissions += usize::from(!is_checked);
-        is_checked.then_some(pattern)
+        if !is_supported {
+            self.omit_unsupported(keyword);
+        }
+        is_supported
     }
 
     /// Copies the keywords that apply to the fields of an object or the items of an array.
@@ -214,25 +310,38 @@ impl<'a> SchemaCopier<'a> {
         if let Some(properties) = self.properties(schema, depth) {
             copy.insert("properties".into(), properties);
         }
-        if let Some(items) = self.subschema_list(schema, "prefixItems", depth) {
+        if let Some(properties) = self.pattern_properties(schema, depth) {
+            copy.insert("patternProperties".into(), properties);
+        }
+        if let Some(names) = self.subschema(schema, "propertyNames", depth) {
+            copy.insert("propertyNames".into(), names);
+        }
+        if schema.get("prefixItems").is_some()
+            && let Some(items) = self.for_members(members, |copier| {
+                copier.subschema_list(schema, "prefixItems", depth)
+            })
+        {
             copy.insert("prefixItems".into(), items.into());
         }
 
         // These keywords would be too strict without the omitted ones beside them. Up to draft 7,
         // a list in `items` describes a tuple.
+        let has_all_patterns =
+            schema.get("patternProperties").is_none() || copy.contains_key("patternProperties");
         let keywords = [
-            (
-                "additionalProperties",
-                schema.get("patternProperties").is_none(),
-            ),
+            ("additionalProperties", has_all_patterns),
             ("contains", schema.get("minContains").is_none()),
             ("items", !schema["items"].is_array()),
-            ("propertyNames", true),
         ];
         for (keyword, is_checked) in keywords {
+            if schema.get(keyword).is_none() {
+                continue;
+            }
             if !is_checked {
-                self.omissions += 1;
-            } else if let Some(subschema) = self.subschema(schema, keyword, depth) {
+                self.omit_unsupported(keyword);
+            } else if let Some(subschema) =
+                self.for_members(members, |copier| copier.subschema(schema, keyword, depth))
+            {
                 copy.insert(keyword.into(), subschema);
             }
         }
@@ -247,10 +356,13 @@ impl<'a> SchemaCopier<'a> {
         if let Some(alternatives) = self.subschema_list(schema, "anyOf", depth) {
             parts.push(json!({ "anyOf": alternatives }));
         }
-        // Generators use `oneOf` for alternatives that overlap, and an omission can make them overlap.
+
+        // An omission can make the alternatives of `oneOf` overlap.
+        let earlier_omissions = self.omissions;
         if let Some(alternatives) = self.subschema_list(schema, "oneOf", depth) {
-            self.omissions += 1;
-            parts.push(json!({ "anyOf": alternatives }));
+            let is_complete = self.omissions == earlier_omissions;
+            let keyword = if is_complete { "oneOf" } else { "anyOf" };
+            parts.push(json!({ keyword: alternatives }));
         }
 
         if let Some(forbidden) = self.complete_subschema(schema, "not", depth) {
@@ -276,31 +388,62 @@ impl<'a> SchemaCopier<'a> {
         let target = reference
             .strip_prefix('#')
             .and_then(|path| self.root.pointer(path));
-        let Some(target) = target.filter(|_| !self.open_references.contains(&reference)) else {
-            self.omissions += 1;
+        let is_endless = self
+            .open_references
+            .contains(&(reference, self.value_depth));
+        let Some(target) = target.filter(|_| !is_endless) else {
+            self.omit_unsupported("$ref");
             return None;
         };
 
-        self.open_references.push(reference);
+        // A recursion ends where the value ends. Without a value, one copy of the target is enough.
+        let mut open_references = self.open_references.iter();
+        if self.subjects.is_none() && open_references.any(|(open, _)| *open == reference) {
+            return None;
+        }
+
+        self.open_references.push((reference, self.value_depth));
         let copy = self.copy(target, depth);
         self.open_references.pop();
         Some(copy)
     }
 
     fn properties(&mut self, schema: &'a Value, depth: usize) -> Option<Value> {
-        let properties = schema.get("properties")?.as_object();
-        let names = properties.into_iter().flat_map(Map::keys);
+        let mut copies = Map::new();
+        for (name, property) in self.subschema_map(schema, "properties")? {
+            let field = |subject: &'a Value| Vec::from_iter(subject.get(name));
+            let copy = self.for_members(field, |copier| copier.copy(property, depth));
+            copies.insert(name.clone(), copy);
+        }
+        Some(copies.into())
+    }
+
+    fn pattern_properties(&mut self, schema: &'a Value, depth: usize) -> Option<Value> {
+        let mut copies = Map::new();
+        for (pattern, property) in self.subschema_map(schema, "patternProperties")? {
+            if !self.admit_pattern(pattern, "patternProperties") {
+                return None;
+            }
+            let copy = self.for_members(members, |copier| copier.copy(property, depth));
+            copies.insert(pattern.clone(), copy);
+        }
+        Some(copies.into())
+    }
+
+    /// Returns the value of a keyword that maps names to subschemas.
+    fn subschema_map(
+        &mut self,
+        schema: &'a Value,
+        keyword: &'static str,
+    ) -> Option<&'a Map<String, Value>> {
+        let subschemas = schema.get(keyword)?.as_object();
+        let names = subschemas.into_iter().flat_map(Map::keys);
         if !self.spend(names.map(|name| ENTRY_BYTES + name.len()).sum()) {
             return None;
         }
-        let Some(properties) = properties.filter(|all| all.values().all(is_schema)) else {
-            return self.omit_invalid("properties");
-        };
-
-        let copies = properties
-            .iter()
-            .map(|(name, property)| (name.clone(), self.copy(property, depth)));
-        Some(Value::Object(copies.collect()))
+        subschemas
+            .filter(|all| all.values().all(is_schema))
+            .or_else(|| self.omit_invalid(keyword))
     }
 
     fn subschema_list(
@@ -341,8 +484,12 @@ impl<'a> SchemaCopier<'a> {
         depth: usize,
     ) -> Option<Value> {
         let earlier_omissions = self.omissions;
-        self.subschema(schema, keyword, depth)
-            .filter(|_| self.omissions == earlier_omissions)
+        let copy = self.subschema(schema, keyword, depth)?;
+        if self.omissions > earlier_omissions {
+            self.omit_unsupported(keyword);
+            return None;
+        }
+        Some(copy)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{fits, invalid_keyword, parse_for_schema};
+use super::{SchemaProblem, ValueProblem, check_schema, check_value, fits, parse_for_schema};
 
 fn nested(levels: usize, innermost: Value, wrap: impl Fn(Value) -> Value) -> Value {
     (0..levels).fold(innermost, |inner, _| wrap(inner))
@@ -15,7 +15,13 @@ fn each_kind_of_keyword_is_checked() {
     let condition = json!({ "if": { "type": "string" }, "then": { "minLength": 2 } });
     let pair = json!({ "prefixItems": [{ "type": "string" }], "items": { "type": "number" } });
     let nullable = json!({ "type": "boolean", "nullable": true });
+    let either = json!({ "oneOf": [{ "minimum": 1 }, { "maximum": 2 }] });
+    let tree = json!({ "items": { "$ref": "#" }, "maximum": 5 });
+    let open = json!({ "patternProperties": { "^x": {} }, "additionalProperties": false });
     let cases = [
+        (either, json!(3), json!(2)),
+        (tree, json!([[[5]]]), json!([[[6]]])),
+        (open, json!({ "x": 1 }), json!({ "y": 1 })),
         (size, json!(5), json!(6)),
         (zip, json!({ "zip": "10115" }), json!({ "zip": "1011" })),
         (condition, json!(1), json!("a")),
@@ -33,21 +39,48 @@ fn each_kind_of_keyword_is_checked() {
             json!([2, 1]),
             json!([2]),
         ),
-        (json!({ "oneOf": [{ "const": 1 }] }), json!(1), json!(2)),
     ];
 
     for (schema, valid, invalid) in cases {
-        assert!(fits(&schema, &valid), "{schema}");
+        assert_eq!(check_value(&schema, &valid), Ok(()), "{schema}");
         assert!(!fits(&schema, &invalid), "{schema}");
-        assert_eq!(invalid_keyword(&schema), None, "{schema}");
+        assert_eq!(check_schema(&schema), Ok(()), "{schema}");
     }
 }
 
 #[test]
-fn an_omitted_keyword_rejects_no_valid_value() {
+fn annotations_are_accepted() {
+    let formats = json!([{ "format": "date" }, { "format": "email" }]);
+    let schema =
+        json!({ "$schema": "http://127.0.0.1:1/meta", "title": "Contact", "oneOf": formats });
+    assert_eq!(check_schema(&schema), Ok(()));
+    assert_eq!(check_value(&schema, &json!("any text")), Ok(()));
+}
+
+#[test]
+fn padding_does_not_let_a_value_pass_unchecked() {
+    let properties = json!({ "euros": { "maximum": 50 }, "zip": { "pattern": "^[0-9]+$" } });
+    let schema = json!({ "type": "object", "properties": properties });
+    let check = |value: Value| check_value(&schema, &value);
+    let mismatch = ValueProblem::Mismatch {
+        path: "/zip".into(),
+        keyword: "pattern".into(),
+    };
+
+    let note = "a".repeat(10_000);
+    assert_eq!(check(json!({ "zip": "1", "note": note })), Ok(()));
+    assert_eq!(check(json!({ "zip": "a", "note": note })), Err(mismatch));
+    assert_eq!(check(json!({ "zip": note })), Err(ValueProblem::TooLarge));
+    assert_eq!(
+        check(json!({ "euros": 5_000, "padding": vec![0; 50_000] })),
+        Err(ValueProblem::TooLarge)
+    );
+}
+
+#[test]
+fn an_unsupported_keyword_is_reported_and_rejects_no_valid_value() {
     let lookahead = json!({ "pattern": "^(?!a)" });
-    let open = json!({ "patternProperties": { "^x": {} }, "additionalProperties": false });
-    let formats = json!({ "oneOf": [{ "format": "date" }, { "format": "email" }] });
+    let open = json!({ "patternProperties": { "^(?!a)": {} }, "additionalProperties": false });
     let tuple = json!({ "items": [{ "type": "number" }], "additionalItems": false });
     let cases = [
         (json!({ "not": lookahead }), json!("a")),
@@ -56,15 +89,15 @@ fn an_omitted_keyword_rejects_no_valid_value() {
         (json!({ "contains": false, "minContains": 0 }), json!([])),
         (json!({ "minimum": 1, "exclusiveMinimum": true }), json!(2)),
         (json!({ "$ref": "http://127.0.0.1:1/schema" }), json!(1)),
-        (json!({ "$schema": "http://127.0.0.1:1/meta" }), json!(1)),
+        (json!({ "$ref": "#" }), json!(1)),
         (open, json!({ "x": 1 })),
-        (formats, json!("2027-01-01")),
         (tuple, json!([1])),
     ];
 
     for (schema, valid) in cases {
-        assert!(fits(&schema, &valid), "{schema}");
-        assert_eq!(invalid_keyword(&schema), None, "{schema}");
+        assert_eq!(check_value(&schema, &valid), Ok(()), "{schema}");
+        let problem = check_schema(&schema).unwrap_err();
+        assert!(matches!(problem, SchemaProblem::Unsupported(_)), "{schema}");
     }
 }
 
@@ -75,11 +108,14 @@ fn the_keywords_beside_an_omitted_or_invalid_one_are_still_checked() {
     assert!(!fits(&form, &json!({ "email": "a" })));
 
     let invalid = json!({ "type": "boolean", "required": true });
-    assert_eq!(invalid_keyword(&invalid), Some("required"));
+    assert_eq!(
+        check_schema(&invalid),
+        Err(SchemaProblem::Invalid("required"))
+    );
     assert_eq!(parse_for_schema(&invalid, "no"), Some(json!(false)));
 
     let misspelt = json!({ "properties": { "ok": { "type": "bool" } } });
-    assert_eq!(invalid_keyword(&misspelt), Some("type"));
+    assert_eq!(check_schema(&misspelt), Err(SchemaProblem::Invalid("type")));
     assert!(fits(&misspelt, &json!({ "ok": true })));
 }
 
@@ -89,7 +125,8 @@ fn a_schema_that_exceeds_the_bounds_rejects_no_valid_value() {
     let properties: Value = names().map(|name| (name, json!({}))).collect();
     let closed =
         json!({ "type": "object", "properties": properties, "additionalProperties": false });
-    assert!(fits(&closed, &json!({ "field4999": 1 })));
+    assert_eq!(check_schema(&closed), Err(SchemaProblem::TooLarge));
+    assert_eq!(check_value(&closed, &json!({ "field4999": 1 })), Ok(()));
     assert!(!fits(&closed, &json!(1)));
 
     let deep = nested(120, json!({ "const": 1 }), |inner| json!({ "not": inner }));

@@ -23,7 +23,9 @@ use crate::base::time::Timestamp;
 use crate::conversations::request::TurnRequest;
 use crate::protocol_endpoints::history::{ChatMessage, text_or_data};
 use crate::protocol_endpoints::object::{Object, as_text, invalid_field_error, object};
-use crate::protocol_endpoints::questions::{first_question_for, text_answer, value_answer};
+use crate::protocol_endpoints::questions::{
+    first_question_for, questions_for, text_answer, value_answer,
+};
 use crate::protocol_endpoints::target::TaskTarget;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::Task;
@@ -288,6 +290,12 @@ impl SendCall {
         let Some(question) = first_question_for(open, respondent) else {
             return Ok(Vec::new());
         };
+        if questions_for(open, respondent).len() > 1 {
+            return Err(Refusal::invalid(
+                "the task is waiting for several answers. Send a data part whose `answers` field \
+                 names each question by its id",
+            ));
+        }
 
         // Google's Agent Development Kit (ADK) marks the parts that the person typed. It also adds
         // unmarked parts that repeat what other agents have said. So if any part is marked, use

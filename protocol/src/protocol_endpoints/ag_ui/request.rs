@@ -219,20 +219,24 @@ impl RunInput {
 
     /// Returns whether the run answers one of the open questions of the turn that its id has
     /// created. If the run ends with a follow-up message, it may be a retry whose answers were meant
-    /// for the previous turn. Those answers do not count, because turns can share question ids.
+    /// for the previous turn, because turns can share question ids. An answer that fits
+    /// `previous_output` therefore does not count.
     #[must_use]
-    pub fn answers_own_turn(&self, open: &[TaskQuestion]) -> bool {
+    pub fn answers_own_turn(&self, open: &[TaskQuestion], previous_output: &[StreamPart]) -> bool {
         let has_follow_up =
             self.messages.len() > 1 && self.messages.last().is_some_and(starts_turn);
         // A page dismisses the previous turn's questions along with a follow-up. When it reconnects,
         // the start of the new answer may already follow that message.
         let is_dismissal = !self.resume.is_empty() && self.cancels_all_interrupts();
 
-        !has_follow_up
-            && !is_dismissal
-            && open
-                .iter()
-                .any(|question| self.answer_for(question).is_some())
+        let previous_questions = asked_questions(previous_output);
+        let unmatched_ids = self.ignored_interrupt_ids(&[previous_output], &[]);
+        let is_resent = |id: &String| {
+            previous_questions.contains_key(id)
+                && (is_dismissal || has_follow_up && !unmatched_ids.contains(id))
+        };
+        open.iter()
+            .any(|question| self.answer_for(question).is_some() && !is_resent(&question.id))
     }
 
     /// Returns the run's answer to a question, if it has one.

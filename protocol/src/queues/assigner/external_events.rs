@@ -30,12 +30,6 @@ impl Assigner<'_> {
         let inbox = self.inboxes.entry(task_id).or_default();
         let arrival = inbox.add(event, task, &self.batch.limits)?;
 
-        // The sender still gets success, because it may only have repeated the event with a new
-        // timestamp.
-        if matches!(arrival, EventArrival::Repeated(_)) && inbox.has_other_body(event) {
-            job.warn_of_ignored_event(&event.name, self.batch.now);
-        }
-
         if matches!(arrival, EventArrival::New(_)) {
             job.apply_signal(
                 Signal::ExternalEventStored(event.name.clone()),

@@ -12,12 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::{ChannelChunk, ChannelDirection, Checksum, SEQ_MAX, StreamTrailer};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, LossyString, parse_object};
+use crate::base::unknown_fields::{parse_checked, parse_checked_beside};
 use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::streams::piece::{self, HighSurrogate, TextPiece};
 use crate::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
 use crate::tasks::record::TaskOutcome;
 use crate::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
+
+/// The fields with which a worker names its claim. The channel reads them.
+const CLAIM_FIELDS: &[&str] = &["attempt", "resume"];
 
 fn invalid_field(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
@@ -149,7 +153,7 @@ pub fn parse_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal>
         chunk,
         seq,
         encoding,
-    } = parse_object(payload)?;
+    } = parse_checked_beside(payload, CLAIM_FIELDS)?;
     let chunk = chunk.ok_or_else(|| invalid_field("chunk", "chunk: expected a string"))?;
     let is_base64 = match encoding.as_deref() {
         None => false,
@@ -254,7 +258,7 @@ pub fn parse_trailer(payload: &str) -> Result<StreamTrailer, Refusal> {
     let Push {
         checksum,
         total_size,
-    } = parse_object(payload)?;
+    } = parse_checked_beside(payload, CLAIM_FIELDS)?;
     let checksum = Checksum::parse(&checksum).ok_or_else(|| {
         invalid_field(
             "checksum",
@@ -275,7 +279,7 @@ pub fn parse_progress(payload: &str, limits: &Limits) -> Result<TaskProgress, Re
         percent: f64,
         message: Option<LossyString>,
     }
-    let Push { percent, message } = parse_object(payload)?;
+    let Push { percent, message } = parse_checked_beside(payload, CLAIM_FIELDS)?;
     let percent = Percent::new(percent)
         .ok_or_else(|| invalid_field("percent", "must be a number from 0 to 100"))?;
     let chars_max = limits.progress_message_chars_max;
@@ -306,7 +310,7 @@ pub fn parse_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Re
         state: Json,
         seq: u64,
     }
-    let Push { state, seq } = parse_object(payload)?;
+    let Push { state, seq } = parse_checked_beside(payload, CLAIM_FIELDS)?;
     check_document(&state, "state", limit!(limits, task_checkpoint_bytes_max))?;
     Ok(Checkpoint {
         seq: check_seq(seq)?,
@@ -316,15 +320,15 @@ pub fn parse_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Re
 
 /// Parses a task's result. Fails if the payload is not an object.
 pub fn parse_result(payload: &str) -> Result<TaskOutcome, Refusal> {
-    parse_object(payload).map(CompleteRequest::into_outcome)
+    parse_checked(payload).map(CompleteRequest::into_outcome)
 }
 
 /// Parses the provider's error. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_error(payload: &str) -> Result<TaskOutcome, Refusal> {
-    parse_object(payload).map(FailRequest::into_outcome)
+    parse_checked(payload).map(FailRequest::into_outcome)
 }
 
 /// Parses the client's cancellation reason. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_cancel_reason(payload: &str) -> Result<Option<String>, Refusal> {
-    parse_object(payload).map(CancelRequest::reason)
+    parse_checked(payload).map(CancelRequest::reason)
 }

@@ -117,6 +117,12 @@ fn hash_idempotency_key(source: &[u8], name: &str, key: Option<&str>) -> Option<
         .map(|key| derive_id(&[source, &name, key.as_bytes()]))
 }
 
+fn delivery_id(headers: &BTreeMap<String, String>) -> Option<&String> {
+    DELIVERY_ID_HEADERS
+        .into_iter()
+        .find_map(|header| headers.get(header).filter(|id| !id.is_empty()))
+}
+
 impl NewEvent {
     /// Creates an event from a task's client.
     pub fn from_client(
@@ -166,6 +172,13 @@ impl NewEvent {
         self.name.starts_with(DEAL_PREFIX)
     }
 
+    /// Returns whether a repeat of the event may have another body. That is so for the server's own
+    /// events, and for a service's webhook that has a delivery id.
+    pub(super) fn may_change_when_repeated(&self) -> bool {
+        let headers = self.headers.as_ref().and_then(|json| json.parse().ok());
+        self.is_from_deal() || delivery_id(&headers.unwrap_or_default()).is_some()
+    }
+
     /// Creates an event from a request to a callback URL. The header names must be in lower case.
     pub fn from_callback(
         name: String,
@@ -195,14 +208,8 @@ impl NewEvent {
 
         // The sender's own delivery id takes precedence, because a proxy may add a different
         // `Idempotency-Key` to each retry.
-        let delivery_id = DELIVERY_ID_HEADERS
-            .into_iter()
-            .find_map(|header| stored_headers.get(header).filter(|id| !id.is_empty()));
-        let key = hash_idempotency_key(
-            b"callback",
-            &name,
-            delivery_id.or(key.as_ref()).map(String::as_str),
-        );
+        let key = delivery_id(&stored_headers).or(key.as_ref());
+        let key = hash_idempotency_key(b"callback", &name, key.map(String::as_str));
 
         let event = Self {
             name,

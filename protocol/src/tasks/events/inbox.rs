@@ -23,9 +23,8 @@ pub struct EventInbox {
     /// Maps idempotency keys to the numbers of stored events. Contains only the keys that this
     /// transaction's new events use.
     pub numbers_by_key: HashMap<EventKey, u32>,
-    /// The bodies of those events in `numbers_by_key` that a client has sent. Callbacks are omitted,
-    /// because a service may change a body when it repeats a delivery.
-    pub client_bodies_by_key: HashMap<EventKey, Vec<u8>>,
+    /// The bodies of the events in `numbers_by_key`. A far longer body than the new event's is cut.
+    pub bodies_by_key: HashMap<EventKey, Vec<u8>>,
     /// Maps event names to the number of the newest event with that name. The store loads only the
     /// names that a worker asks to wait for in this transaction.
     pub last_number_by_name: HashMap<String, u32>,
@@ -55,7 +54,7 @@ pub struct EventDelivery {
 
 impl EventInbox {
     /// Accepts an event. A duplicate succeeds even after the task has ended, because its sender may
-    /// have missed the first response.
+    /// have missed the first response. An event that repeats a key with another body is rejected.
     pub fn add(
         &mut self,
         event: &NewEvent,
@@ -66,6 +65,13 @@ impl EventInbox {
             return Ok(EventArrival::ForRetry(retry));
         }
         if let Some(number) = event.key.and_then(|key| self.numbers_by_key.get(&key)) {
+            if self.has_other_body(event) && !event.may_change_when_repeated() {
+                return Err(Refusal::with_message(
+                    ErrorCode::IdempotencyMismatch,
+                    "an earlier event has this name and key, but another body. Use a new key for \
+                     each new event",
+                ));
+            }
             return Ok(EventArrival::Repeated(*number));
         }
 
@@ -90,24 +96,23 @@ impl EventInbox {
         self.last_number += 1;
         self.numbers_by_key
             .extend(event.key.map(|key| (key, self.last_number)));
+        self.bodies_by_key
+            .extend(event.key.map(|key| (key, event.body.clone())));
         self.last_number_by_name
             .insert(event.name.clone(), self.last_number);
         Ok(EventArrival::New(self.last_number))
     }
 
-    /// Returns whether a client has already sent an event with this key, but with another body.
-    #[must_use]
-    pub fn has_other_body(&self, event: &NewEvent) -> bool {
-        let Some(stored_body) = event
-            .key
-            .and_then(|key| self.client_bodies_by_key.get(&key))
-        else {
+    /// Returns whether an earlier event has this key, but another body.
+    fn has_other_body(&self, event: &NewEvent) -> bool {
+        let Some(stored_body) = event.key.and_then(|key| self.bodies_by_key.get(&key)) else {
             return false;
         };
 
         // A sender that serializes its event again may change the order of the fields.
         let parse = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).ok();
-        *stored_body != event.body && parse(stored_body) != parse(&event.body)
+        *stored_body != event.body
+            && parse(stored_body).is_none_or(|stored| Some(stored) != parse(&event.body))
     }
 
     /// Looks for an awaited event that has arrived, but that the worker has not seen yet. Returns

@@ -1,21 +1,24 @@
 //! Checks the value of an answer against the schema of its question.
 //!
-//! A handler uses a boolean, a number or a choice without validating it, so the text "no" would
-//! count as true. An answer to such a *scalar schema* is therefore converted or rejected. An answer
-//! to any other schema is delivered as it is, and a mismatch only adds a warning to the task.
+//! A handler uses an answer without validating it, so an answer that does not match is rejected. If
+//! the schema allows only a boolean, a number or a choice (a *scalar schema*), other spellings such as
+//! "no" are converted first.
 
 use serde_json::Value;
 
 use super::questions::{QuestionKind, TaskQuestion, fingerprint};
 use crate::base::error_code::Refusal;
 use crate::base::json::Json;
-use crate::base::schema_input::{self, ScalarSchema};
+use crate::base::schema_input::{self, ScalarSchema, SchemaProblem, ValueProblem};
 
-/// A larger answer is not parsed, because parsed JSON takes many times the memory of its text.
-const PARSED_BYTES_MAX: usize = 256 * 1024;
+/// An answer with more commas is not parsed, because each parsed value takes many times the memory of
+/// its text.
+const PARSED_COMMAS_MAX: usize = 128 * 1024;
 
 /// Some protocols can send only objects, so their clients wrap a value in one of these fields.
 const WRAPPER_FIELDS: [&str; 5] = ["answer", "value", "result", "approved", "confirmed"];
+
+const INVALID_SCHEMA: &str = "the question's schema is not a valid JSON Schema";
 
 impl TaskQuestion {
     /// Returns the value that the worker receives for an answer.
@@ -30,19 +33,32 @@ impl TaskQuestion {
             );
         }
 
+        // The default comes from the handler, which therefore expects it.
+        match self.converted_to_schema(value) {
+            Err(_) if self.is_default(value) => Ok(value.clone()),
+            checked => checked,
+        }
+    }
+
+    fn converted_to_schema(&self, value: &Json) -> Result<Json, String> {
         let schema = self.answer_schema();
-        let Some(scalar) = ScalarSchema::of(&schema) else {
-            return Ok(value.clone());
-        };
-        if parse_if_small(value).is_some_and(|parsed| schema_input::fits(&schema, &parsed)) {
+        if schema.is_null() {
             return Ok(value.clone());
         }
 
+        let checked = match parse_if_small(value) {
+            Some(parsed) => schema_input::check_value(&schema, &parsed),
+            None => Err(ValueProblem::TooLarge),
+        };
+        let Err(problem) = checked else {
+            return Ok(value.clone());
+        };
+        let Some(scalar) = ScalarSchema::of(&schema) else {
+            return Err(describe_valid_values(problem));
+        };
+
         match typed_text(value).and_then(|text| scalar.parse(&text)) {
             Some(converted) => Ok(Json::from_value(&converted)),
-            // A handler may choose a default outside its schema, in order to recognise that nobody
-            // has answered.
-            None if self.is_default(value) => Ok(value.clone()),
             None => Err(scalar.describe()),
         }
     }
@@ -53,31 +69,28 @@ impl TaskQuestion {
         self.checked_answer(value).unwrap_or_else(|_| value.clone())
     }
 
-    /// Returns whether the value certainly does not match the question's schema. A default of null
-    /// is the usual way to say that nobody has answered, so it is not a mismatch.
-    #[must_use]
-    pub fn is_mismatch(&self, value: &Json) -> bool {
-        let schema = self.answer_schema();
-        if schema.is_null() || (*value == Json::null() && self.is_default(value)) {
-            return false;
-        }
-        parse_if_small(value).is_some_and(|parsed| !schema_input::fits(&schema, &parsed))
-    }
-
-    /// Fails if the question's schema is not a valid JSON Schema. Only a new question is checked,
-    /// because an open one must stay answerable.
+    /// Fails if answers cannot be checked against the question's schema, or if its default breaks the
+    /// schema. Only a new question is checked, because an open one must stay answerable.
     pub(crate) fn check_schema(&self) -> Result<(), Refusal> {
-        let problem = match self.answer_schema() {
-            Value::Null | Value::Bool(_) => return Ok(()),
-            schema @ Value::Object(_) => match schema_input::invalid_keyword(&schema) {
-                Some(keyword) => format!("its keyword `{keyword}` has an invalid value"),
-                None => return Ok(()),
-            },
-            _ => "it must be an object".to_owned(),
-        };
+        let invalid = |message: String| Refusal::invalid(message).with_detail("question", &self.id);
+        match self.answer_schema() {
+            Value::Null | Value::Bool(_) => {}
+            schema @ Value::Object(_) => schema_input::check_schema(&schema)
+                .map_err(|problem| invalid(describe_schema_problem(&problem)))?,
+            _ => return Err(invalid(format!("{INVALID_SCHEMA}: it must be an object"))),
+        }
 
-        let message = format!("the question's schema is not a valid JSON Schema: {problem}");
-        Err(Refusal::invalid(message).with_detail("question", &self.id))
+        // A default of null is the usual way to say that nobody has answered.
+        if let Some(default) = &self.default
+            && *default != Json::null()
+            && let Err(expected) = self.converted_to_schema(default)
+        {
+            return Err(invalid(format!(
+                "the question's default must be null or {expected}. Use null to recognise that \
+                 nobody has answered"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the parsed schema, or null if there is none. An approval is always a boolean,
@@ -98,8 +111,36 @@ impl TaskQuestion {
     }
 }
 
+/// Returns the words that follow "must be" in the error for an answer.
+fn describe_valid_values(problem: ValueProblem) -> String {
+    match problem {
+        ValueProblem::Mismatch { path, keyword } => {
+            let place = if path.is_empty() { "it" } else { path.as_str() };
+            format!("a value that matches the question's schema, but {place} breaks `{keyword}`")
+        }
+        ValueProblem::TooLarge => {
+            "a value that is small enough to be checked against the question's schema".to_owned()
+        }
+    }
+}
+
+fn describe_schema_problem(problem: &SchemaProblem) -> String {
+    match problem {
+        SchemaProblem::Invalid(keyword) => {
+            format!("{INVALID_SCHEMA}: its keyword `{keyword}` has an invalid value")
+        }
+        SchemaProblem::Unsupported(keyword) => format!(
+            "Muster cannot check this use of `{keyword}` in the question's schema. Remove the \
+             keyword, and check that part of the answer in the handler"
+        ),
+        SchemaProblem::TooLarge => "the question's schema is too large for Muster to check. \
+            Shorten it, and check the rest of the answer in the handler"
+            .to_owned(),
+    }
+}
+
 fn parse_if_small(value: &Json) -> Option<Value> {
-    if value.as_bytes().len() > PARSED_BYTES_MAX {
+    if value.as_str().matches(',').count() > PARSED_COMMAS_MAX {
         return None;
     }
     value.parse().ok()
@@ -157,44 +198,28 @@ mod tests {
     }
 
     #[test]
-    fn a_default_outside_the_schema_is_kept_and_only_null_is_no_mismatch() {
-        for (default, is_mismatch) in [(json!("timeout"), true), (json!(null), false)] {
+    fn a_default_outside_the_schema_is_rejected_when_it_is_asked_unless_it_is_null() {
+        for (default, is_valid) in [(json!("timeout"), false), (json!(null), true)] {
             let asked = question(&json!({ "enum": ["a", "b"] }), Some(default.clone()));
-            assert_eq!(asked.is_mismatch(&Json::from_value(&default)), is_mismatch);
-            assert_eq!(checked(&asked, &default), Ok(default));
+            assert_eq!(asked.check_schema().is_ok(), is_valid);
+            assert_eq!(checked(&asked, &default), Ok(default), "once it is stored");
         }
     }
 
     #[test]
-    fn an_answer_to_another_schema_is_unchanged_even_if_it_does_not_match() {
-        let schema = json!({ "type": "object", "properties": { "ok": { "type": "boolean" } } });
-        let form = question(&schema, None);
-        let answer = json!({ "ok": "no" });
-        assert!(form.is_mismatch(&Json::from_value(&answer)));
-        assert_eq!(checked(&form, &answer), Ok(answer));
-        assert!(!form.is_mismatch(&Json::from_value(&json!({ "ok": false }))));
-    }
-
-    #[test]
-    fn a_wrong_length_or_a_forbidden_field_is_a_mismatch_but_is_not_rejected() {
+    fn an_answer_to_another_schema_must_match_it() {
         let closed = json!({ "properties": { "a": {} }, "additionalProperties": false });
+        let form = json!({ "properties": { "ok": { "type": "boolean" } } });
+        let text = json!({ "type": "string", "maxLength": 2 });
         for (schema, valid, invalid) in [
-            (
-                json!({ "type": "string", "maxLength": 2 }),
-                json!("éé"),
-                json!("abc"),
-            ),
-            (
-                json!({ "type": "array", "minItems": 1 }),
-                json!([1]),
-                json!([]),
-            ),
+            (text.clone(), json!("éé"), json!("abc")),
+            (text, json!(""), json!(",".repeat(PARSED_COMMAS_MAX + 1))),
             (closed, json!({ "a": 1 }), json!({ "b": 1 })),
+            (form, json!({ "ok": false }), json!({ "ok": "no" })),
         ] {
             let asked = question(&schema, None);
-            assert!(!asked.is_mismatch(&Json::from_value(&valid)), "{valid}");
-            assert!(asked.is_mismatch(&Json::from_value(&invalid)), "{invalid}");
-            assert_eq!(checked(&asked, &invalid), Ok(invalid));
+            assert_eq!(checked(&asked, &valid), Ok(valid));
+            assert!(checked(&asked, &invalid).is_err(), "{schema}");
         }
     }
 }

@@ -40,8 +40,10 @@ pub enum Respondent {
     /// The client agent, its owner, or the end user.
     #[serde(alias = "user")]
     Client,
-    /// Only the client agent or its owner.
+    /// Only the client agent or its owner. A worker of another owner must say `customer` instead.
     Owner,
+    /// Like `owner`, whoever owns the worker. The question is stored and shown with `owner`.
+    Customer,
     /// Only the worker's agent, its owner or that owner's other agents. Nobody else sees the question.
     Provider,
 }
@@ -87,11 +89,12 @@ pub struct TaskQuestion {
     /// The text to show to a person.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prompt: Option<String>,
-    /// A JSON Schema of the value. If it allows only booleans, numbers or listed choices, the server converts or rejects
-    /// an answer that does not match. Any other mismatch adds a warning to the task.
+    /// A JSON Schema of the value. The server rejects an answer that does not match it. If it allows only booleans,
+    /// numbers or listed choices, the server first converts other spellings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<Json>,
-    /// The answer to use if the question expires. Without a default, expiry fails the task.
+    /// The answer to use if the question expires. It must be null or match the schema. Without a default, expiry fails
+    /// the task.
     #[serde(
         default,
         deserialize_with = "given",

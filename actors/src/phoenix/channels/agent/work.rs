@@ -17,7 +17,7 @@ use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::json::Json;
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
 use muster_protocol::queues::testimony::HeldClaim;
@@ -335,9 +335,13 @@ impl AgentChannel {
             return self.handle_ready(push, &parse_checked(payload)?).await;
         }
 
-        let task_id = parse_checked::<ClaimRef>(payload)?.task_id;
+        if event_name == event::TASK_CLAIM {
+            let task_id = parse_checked::<ClaimRef>(payload)?.task_id;
+            return Ok(push.claim(caller, task_id).await);
+        }
+
+        let task_id = parse_object::<ClaimRef>(payload)?.task_id;
         match event_name {
-            event::TASK_CLAIM => Ok(push.claim(caller, task_id).await),
             event::TASK_RENEW => {
                 let mut renewal: RenewRequest = parse_checked(payload)?;
                 if let Some(claim) = renewal.take_testimony(task_id) {

@@ -18,8 +18,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::frame::with_stamp;
 use muster_protocol::realtime::log::{
-    CHANNEL_BYTES_MAX, ChannelHead, ChannelId, GroupMessage, MessageStamp, Publication,
-    PublicationBatch, StoredPublication,
+    CHANNEL_BYTES_MAX, ChannelHead, ChannelId, GroupMessage, KeyedMessage, MessageStamp,
+    Publication, PublicationBatch, StoredPublication,
 };
 use muster_protocol::realtime::namespace::HistoryRetention;
 
@@ -139,8 +139,16 @@ pub async fn publish(
 
     // Read the keys after locking the channels, to see keys that another transaction has just
     // added.
-    let select_known_keys = "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
-    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_message_stamp(row)?));
+    let select_known_keys = "SELECT channel, key, id, seq, published_at, data_fingerprint
+        FROM app_message_keys WHERE channel = ?1 AND key = ?2";
+    let read = |row: &mut Row<'_>| {
+        let key = (row.take()?, row.take()?);
+        let message = KeyedMessage {
+            stamp: read_message_stamp(row)?,
+            data_fingerprint: row.take()?,
+        };
+        Ok((key, message))
+    };
     let known_keys = sql
         .query_for_each(select_known_keys, &idempotency_keys, read)
         .await?
@@ -178,9 +186,10 @@ pub async fn publish(
             .get(channel)
             .map_or(0, |position| position.bytes);
         message_rows.push(Vec::from(values![*channel, seq, id, ts, bytes, message]));
+        let fingerprint = publication.data_fingerprint;
         key_rows.extend(
             key.as_ref()
-                .map(|key| Vec::from(values![*channel, key.to_vec(), id, seq, ts])),
+                .map(|key| Vec::from(values![*channel, key.to_vec(), id, seq, ts, fingerprint])),
         );
         last_publications.insert(*channel, publication);
     }
@@ -188,7 +197,9 @@ pub async fn publish(
     let insert = "INSERT INTO app_messages (channel, seq, id, published_at, bytes_end, said)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.execute_for_each(insert, &message_rows).await?;
-    let insert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert =
+        "INSERT INTO app_message_keys (channel, key, id, seq, published_at, data_fingerprint)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.execute_for_each(insert, &key_rows).await?;
 
     let mut position_rows = Vec::new();

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use futures_util::future::try_join3;
 use muster_actors::ports::store::{StoreError, StoreResult, TaskUsageReport};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::limit_counter::{
@@ -157,10 +158,22 @@ impl<'a> ResolvedReport<'a> {
 struct RunningTotals {
     limit_counters: BTreeMap<LimitCounterId, LimitCounterRow>,
     budgets: BTreeMap<TaskId, MeterAmounts>,
-    recorded_keys: HashSet<ReportKey>,
+    recorded_amounts: HashMap<ReportKey, MeterAmounts>,
 }
 
 impl RunningTotals {
+    /// Fails if an earlier report has the same id, but other amounts.
+    fn check_id(&self, reported: &TaskUsageReport) -> StoreResult<()> {
+        let recorded = self.recorded_amounts.get(&report_key(reported));
+        if recorded.is_none_or(|amounts| amounts.iter().eq(reported.report.amounts.iter())) {
+            return Ok(());
+        }
+
+        let message = "belongs to a report with other amounts. Use a new id for each new report";
+        let refusal = Refusal::field(ErrorCode::IdempotencyMismatch, "id", message);
+        Err(StoreError::Refused(Box::new(refusal)))
+    }
+
     /// Applies a report to the totals. Returns the verdict for the worker, and whether the report
     /// was counted for the first time.
     fn apply(&mut self, report: &ResolvedReport<'_>, now: Timestamp) -> (UsageVerdict, bool) {
@@ -191,7 +204,7 @@ impl RunningTotals {
             root: root.clone(),
             used: self.budgets.remove(&root.id).unwrap_or_default(),
         });
-        let is_duplicate = self.recorded_keys.contains(&report_key(reported));
+        let is_duplicate = self.recorded_amounts.contains_key(&report_key(reported));
         let verdict = reported
             .report
             .decide(task, is_duplicate, &mut metered, tree.as_mut(), now);
@@ -204,8 +217,11 @@ impl RunningTotals {
 
         self.budgets
             .extend(tree.map(|tree| (tree.root.id, tree.used)));
-        let is_new = matches!(verdict, UsageVerdict::Counted { .. })
-            && self.recorded_keys.insert(report_key(reported));
+        let is_new = matches!(verdict, UsageVerdict::Counted { .. }) && !is_duplicate;
+        if is_new {
+            self.recorded_amounts
+                .insert(report_key(reported), reported.report.amounts.clone());
+        }
         (verdict, is_new)
     }
 }
@@ -225,12 +241,8 @@ pub async fn record_reports(
         reports.iter().map(|reported| reported.task).collect(),
         locks,
     );
-    let (rules, (), recorded_keys) = try_join3(
-        cache.refresh(sql),
-        locking,
-        stored_report_keys(sql, reports),
-    )
-    .await?;
+    let (rules, (), recorded_amounts) =
+        try_join3(cache.refresh(sql), locking, stored_amounts(sql, reports)).await?;
 
     let budget_task_ids = reports
         .iter()
@@ -249,7 +261,7 @@ pub async fn record_reports(
     }
 
     let mut stored_totals = RunningTotals {
-        recorded_keys,
+        recorded_amounts,
         ..RunningTotals::default()
     };
     let affects_counters = resolved_reports
@@ -270,7 +282,8 @@ pub async fn record_reports(
     let mut verdicts = Vec::new();
     let mut rows = Vec::new();
     for resolved in resolved_reports {
-        verdicts.push(resolved.map(|resolved| {
+        verdicts.push(resolved.and_then(|resolved| {
+            totals.check_id(resolved.reported)?;
             let (verdict, is_new) = totals.apply(&resolved, now);
             let TaskUsageReport { report, .. } = resolved.reported;
             let (task, key) = report_key(resolved.reported);
@@ -291,7 +304,7 @@ pub async fn record_reports(
             if is_new {
                 rows.extend(report.amounts.iter().map(row));
             }
-            verdict
+            Ok(verdict)
         }));
     }
 
@@ -299,22 +312,29 @@ pub async fn record_reports(
     Ok(verdicts)
 }
 
-/// Returns the keys of the reports that are already stored.
-async fn stored_report_keys(
+/// Returns the amounts of the reports that are already stored.
+async fn stored_amounts(
     sql: &Sql<'_>,
     reports: &[TaskUsageReport],
-) -> Result<HashSet<ReportKey>, SqlFailure> {
-    let keys: Vec<_> = reports
-        .iter()
-        .map(report_key)
+) -> Result<HashMap<ReportKey, MeterAmounts>, SqlFailure> {
+    let distinct_keys: HashSet<ReportKey> = reports.iter().map(report_key).collect();
+    let keys: Vec<_> = distinct_keys
+        .into_iter()
         .map(|(task, key)| Vec::from(values![task, key]))
         .collect();
-    let query = "SELECT task, report FROM task_usage WHERE task IN (?1) AND report = ?2";
-    Ok(sql
-        .query_for_each(query, &keys, |row| Ok((row.take()?, row.take()?)))
-        .await?
-        .into_iter()
-        .collect())
+    let query =
+        "SELECT task, report, meter, amount FROM task_usage WHERE task IN (?1) AND report = ?2";
+    let rows: Vec<(ReportKey, String, i64)> = sql
+        .query_for_each(query, &keys, |row| {
+            Ok(((row.take()?, row.take()?), row.take()?, row.take()?))
+        })
+        .await?;
+
+    let mut amounts: HashMap<ReportKey, MeterAmounts> = HashMap::new();
+    for (key, meter, amount) in rows {
+        amounts.entry(key).or_default().add(meter, amount);
+    }
+    Ok(amounts)
 }
 
 fn required_counters(reports: &[StoreResult<ResolvedReport<'_>>]) -> Vec<(LimitCounterId, UserId)> {
@@ -402,10 +422,10 @@ async fn lock_counters(
     let used = sql.query_for_each(budget_query, &meters, |row| {
         Ok((row.take()?, row.take()?, row.take()?))
     });
-    let (found, used, recorded_keys) = try_join3(
+    let (found, used, recorded_amounts) = try_join3(
         limit_counters.read(sql, ids.into_iter().collect()),
         used,
-        stored_report_keys(sql, reports),
+        stored_amounts(sql, reports),
     )
     .await?;
 
@@ -416,7 +436,7 @@ async fn lock_counters(
     let mut totals = RunningTotals {
         limit_counters: counter_rows,
         budgets: BTreeMap::new(),
-        recorded_keys,
+        recorded_amounts,
     };
 
     for (root, meter, amount) in used {

@@ -152,10 +152,14 @@ fn a_refusal_that_a2a_leaves_to_http_keeps_its_status() {
 }
 
 #[test]
-fn text_or_data_answers_the_first_question_and_a_list_answers_several() {
+fn text_or_data_answers_the_only_question_and_a_list_answers_several() {
     let open = || json!([approval(), input()]);
+    let several: Vec<TaskQuestion> = parsed(open());
+    let ambiguous = message("m", json!({ "text": "Yes" })).answers(&several, Respondent::Client);
+    assert!(ambiguous.is_err());
+
     assert_eq!(
-        answers(json!({ "text": "Yes" }), open()),
+        answers(json!({ "text": "Yes" }), json!([approval()])),
         [json!({ "question": "ok", "value": true })]
     );
     assert_eq!(
@@ -164,7 +168,7 @@ fn text_or_data_answers_the_first_question_and_a_list_answers_several() {
     );
 
     assert_eq!(
-        answers(json!({ "data": { "amount": 10 } }), open())[0]["value"],
+        answers(json!({ "data": { "amount": 10 } }), json!([approval()]))[0]["value"],
         false
     );
     let list = [

@@ -228,6 +228,9 @@ fn a_resent_dismissal_is_no_answer_to_the_runs_own_turn() {
         let resume = json!([{ "interruptId": "ok", "status": status }]);
         let body = json!({ "threadId": "t", "runId": "r", "resume": resume });
         let run = RunInput::parse(&parsed(body)).unwrap();
-        assert_eq!(run.answers_own_turn(&[parsed(approval())]), is_answer);
+        let open: [TaskQuestion; 1] = [parsed(approval())];
+        let previous = [StreamPart::new(PartKind::Wait).with("questions", &open)];
+        assert_eq!(run.answers_own_turn(&open, &previous), is_answer);
+        assert!(run.answers_own_turn(&open, &[]));
     }
 }

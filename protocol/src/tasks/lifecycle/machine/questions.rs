@@ -24,7 +24,6 @@ use crate::tasks::record::questions::{
 };
 use crate::tasks::record::queue_record::SenderSettings;
 use crate::tasks::record::waits::OpenQuestion;
-use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Side, TaskMessage};
 
 /// Opens the new questions of a worker's request.
@@ -140,11 +139,11 @@ pub(super) fn apply_client_answers(
     Ok(())
 }
 
-/// Uses a client's message as the answer to the oldest open `input` question. If there is no such
+/// Uses a client's message as the answer to the open `input` question. If there is no such
 /// question, the message becomes a steering message, which is an extra instruction for the worker.
 ///
 /// # Errors
-/// Fails if the question needs a boolean, a number or a choice, and the message is none of those.
+/// Fails if the message could answer several questions, or does not match the question's schema.
 pub(super) fn apply_client_message(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -153,24 +152,37 @@ pub(super) fn apply_client_message(
     authority: &AnswerPermissions,
     sender: &SenderSettings,
 ) -> Result<(), Refusal> {
-    let question = state
+    let questions: Vec<&TaskQuestion> = state
         .waits
         .text_questions()
-        .find(|question| authority.may_answer(question));
-    if let Some(question) = question {
+        .filter(|question| authority.may_answer(question))
+        .collect();
+    if questions.len() > 1 {
+        let ids: Vec<&String> = questions.iter().map(|question| &question.id).collect();
+        let reason = "the task is waiting for several answers, so text cannot say which question it \
+                      answers. Answer each question by its id";
+        return Err(Refusal::invalid(reason).with_detail("questions", &ids));
+    }
+
+    if let Some(&question) = questions.first() {
+        let is_for_staff = question.to == Some(Respondent::Owner);
         let text = Json::from_value(&message.content);
-        if let Err(expected) = question.checked_answer(&text) {
+        let value = question.coerce_value(&text).unwrap_or(text);
+        if let Err(expected) = question.checked_answer(&value) {
             let reason = format!("the task is waiting for an answer, which must be {expected}");
             return Err(Refusal::invalid(reason).with_detail("question", &question.id));
         }
 
         let answer = TaskAnswer {
             question: question.id.clone(),
-            value: Some(question.coerce_value(&text).unwrap_or(text)),
+            value: Some(value),
             ..TaskAnswer::default()
         };
         apply_answer(state, effects, now, &answer, AnsweredBy::Client);
         state.waits.answering_messages.push(message.id);
+        if is_for_staff {
+            state.waits.staff_answers.push(message.id);
+        }
     } else {
         add_steering_message(state, message, sender);
         parking::on_steering_message(state, effects);
@@ -230,16 +242,6 @@ pub(super) fn apply_answer(
     let mut answer = answer.clone();
     answer.value = answer.value.map(|value| question.converted_answer(&value));
     let answer = &answer;
-    let is_mismatch = |value: &Json| question.is_mismatch(value);
-    if descendant.is_none() && answer.value.as_ref().is_some_and(is_mismatch) {
-        let mut warning = mismatch_warning(&question, now);
-        if question.is_for_provider()
-            && let Some(side) = state.waits.asked_provider
-        {
-            warning = warning.private_to(side);
-        }
-        effects.push(JobEffect::Warned(Box::new(warning)));
-    }
 
     // After an outage, the server notices an expired question late. Record the time at which the
     // question actually expired, because the handler may depend on which of several waits ended
@@ -248,6 +250,10 @@ pub(super) fn apply_answer(
     let mut part = answer.to_stream_part(by);
     if let Some(task_id) = &descendant {
         part = part.with("task_id", task_id);
+    }
+    // A reader may receive this part without the question, so the part says whom it is for.
+    if question.to == Some(Respondent::Owner) {
+        part = part.with("to", &Respondent::Owner);
     }
     if let Some(ends_step) = &question.ends_step {
         part = part.with("ends_step", ends_step);
@@ -297,16 +303,6 @@ fn keep_provider_answer(
     {
         claim.last_seen_at = now;
     }
-}
-
-fn mismatch_warning(question: &TaskQuestion, now: Timestamp) -> TaskWarning {
-    TaskWarning::from_server(
-        "answer_mismatch",
-        format!("The answer to '{}' does not match its schema.", question.id),
-        "Validate the answer in the handler. Muster converts or rejects only the answers that people give to a \
-         boolean, number or enum schema.",
-        now,
-    )
 }
 
 /// Closes a question that no longer needs an answer, by answering it with `reason` as the error.

@@ -127,7 +127,12 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
         on_doubt = _warning_of_repeat(attempt, name)
 
         async def send(may_have_been_sent: bool) -> None:
-            await realtime.publish(attempt.api, channel, data, key, on_doubt, may_have_been_sent)
+            try:
+                await realtime.publish(attempt.api, channel, data, key, on_doubt, may_have_been_sent)
+            except MusterError as error:
+                # A mismatch means that an interrupted try has published, and that the data has changed since.
+                if error.code != "idempotency_mismatch":
+                    raise
 
         await _send_message(attempt, key, send)
 

@@ -142,7 +142,7 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     }
 
     /// Sends a steering message, which is additional user input for a running task. If the task has
-    /// unanswered `ask` questions, the text answers the first question instead.
+    /// an open `ask` question, the text answers it instead. With several, the text is rejected.
     pub async fn send(&self, text: &str) -> Result {
         self.post(
             "/messages",

@@ -5,8 +5,6 @@
 //! (a replay), it gets the saved result and does not repeat the request. The result is looked up by
 //! a hash of the request's arguments.
 
-use std::sync::atomic::Ordering;
-
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -41,7 +39,6 @@ impl Task {
     /// The id of the agent that submitted the task and pays for it.
     #[must_use]
     pub fn client(&self) -> &str {
-        self.0.has_read_client.store(true, Ordering::Relaxed);
         &self.0.task.client_agent_id
     }
 
@@ -154,8 +151,11 @@ impl Task {
         let publishing = async {
             let is_repeat = self.was_step_interrupted()?;
             let key = self.idempotency_key().await?;
-            requests::publish(&self.0.api, channel, &data, &key, &warn, is_repeat).await?;
-            Ok(())
+            match requests::publish(&self.0.api, channel, &data, &key, &warn, is_repeat).await {
+                // An interrupted try of this step has published, and the data has changed since.
+                Err(error) if error.code() == Some("idempotency_mismatch") => Ok(()),
+                published => published.map(drop),
+            }
         };
         request_step(self, step, publishing).await
     }

@@ -6,6 +6,7 @@ import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "..
 import { sendMessage } from "../../client/agents/messaging.js";
 import type { Peer } from "../../client/channels/events.js";
 import { listPeers, type OnDoubt, publishData, sendDirect } from "../../client/channels/requests.js";
+import { MusterError } from "../../client/errors.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
@@ -44,7 +45,12 @@ export async function publish(attempt: Attempt, channel: string, rawValue: unkno
   await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
     const { wasInterrupted } = attempt.scope();
     const key = await idempotencyKey(attempt);
-    await publishData(attempt.api, channel, data, key, warnOfRepeat(attempt, name), wasInterrupted);
+    try {
+      await publishData(attempt.api, channel, data, key, warnOfRepeat(attempt, name), wasInterrupted);
+    } catch (error) {
+      // A mismatch means that an interrupted try has published, and that the data has changed since.
+      if (!(error instanceof MusterError && error.code === "idempotency_mismatch")) throw error;
+    }
   });
 }
 

@@ -70,8 +70,7 @@ pub async fn read_inboxes(
         inboxes.entry(task).or_default().last_number = last_number;
     }
 
-    let keys_query =
-        "SELECT task, key, number, CASE WHEN headers IS NULL THEN substr(body, 1, ?3) END FROM task_events
+    let keys_query = "SELECT task, key, number, substr(body, 1, ?3) FROM task_events
         WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
     let used_keys: Vec<(TaskId, EventKey, u32, Vec<u8>)> = sql
         .many(keys_query, &params, |row| {
@@ -83,13 +82,10 @@ pub async fn read_inboxes(
             ))
         })
         .await?;
-    for (task, key, number, client_body) in used_keys {
+    for (task, key, number, body) in used_keys {
         let inbox = inboxes.entry(task).or_default();
         inbox.numbers_by_key.insert(key, number);
-        // Null is read as empty, and a client's JSON is never empty.
-        if !client_body.is_empty() {
-            inbox.client_bodies_by_key.insert(key, client_body);
-        }
+        inbox.bodies_by_key.insert(key, body);
     }
 
     // An event for an ended task is meant for that task's retry, if there is one.
