@@ -13,7 +13,8 @@
 //!
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
-//! reaches its limit, the oldest entries are deleted, messages first.
+//! reaches its limit, the oldest messages are deleted. No other entry is ever deleted, so a log that
+//! is full of them takes no more.
 //!
 //! Terms used here:
 //!
@@ -99,8 +100,7 @@ impl SessionRules for TeamRules {
         let entries = change.entries.clone();
         let limits = &self.context.limits;
         let writes = self.effects.writes_for_team(before, change).await?;
-        let evicted = self
-            .context
+        self.context
             .store
             .save_team(
                 team,
@@ -109,18 +109,9 @@ impl SessionRules for TeamRules {
                 limits.team_entries_bytes_max,
                 writes.clone(),
             )
-            .await?;
+            .await
+            .map_err(explain_full_history)?;
         self.effects.announce(&writes);
-
-        if !evicted.is_empty() {
-            let team = change.team.id;
-            tracing::warn!(%team, count = evicted.len(), "a team's history is full, so Muster has deleted its oldest \
-                knowledge, escalations or vote results. Raise limits.team_entries_max or limits.team_entries_bytes_max");
-            let payload = Json::from_value(&serde_json::json!({ "ids": evicted }));
-            self.context
-                .pubsub
-                .publish(&team_topic(team), event::ENTRIES_EVICTED, payload);
-        }
         Ok(change.team.clone())
     }
 
@@ -140,6 +131,17 @@ impl SessionRules for TeamRules {
     fn deadline_command(&self) -> TeamCommand {
         TeamCommand::CloseExpiredVotes
     }
+}
+
+fn explain_full_history(error: StoreError) -> StoreError {
+    if error != StoreError::LimitReached {
+        return error;
+    }
+
+    let message = "the team's history is full of notes, votes and escalations. Create a new team, or \
+        raise limits.team_entries_max and limits.team_entries_bytes_max";
+    let refusal = Refusal::with_message(ErrorCode::LimitReached, message);
+    StoreError::Refused(Box::new(refusal))
 }
 
 const fn event_name(team_event: TeamEvent) -> &'static str {
@@ -692,6 +694,24 @@ impl Teams {
             .teams_of(agent, page)
             .await
             .map_err(Refusal::from)
+    }
+
+    /// Like [`Self::list_for_agent`], but keeps only the teams with this name that were created by the
+    /// agent or by another agent of its owner. Any stranger can add an agent to a team of any name.
+    pub async fn list_own_named(
+        &self,
+        agent: AgentId,
+        name: &str,
+        page: PageRequest,
+    ) -> Result<ResultPage<Team>, Refusal> {
+        let mut page = self.list_for_agent(agent, page).await?;
+        let viewer = self.context.side_of(agent).await?.viewer();
+        for team in std::mem::take(&mut page.items) {
+            if team.name == name && self.context.side_of(team.owner).await?.trusts(&viewer) {
+                page.items.push(team);
+            }
+        }
+        Ok(page)
     }
 
     /// Lists a team's entries for one of its members.

@@ -66,10 +66,42 @@ test("a page's result answers the newest call with its id", async () => {
   assert.equal(agent.messages.at(-1).content, "got Oslo");
 });
 
-test("an AG-UI client gets the return value only if the worker streamed no text", async () => {
+test("every endpoint sends the return value beside the text, except to a page whose requests are forwarded", async () => {
   const { doors } = await setUp();
-  assert.equal((await say(doors.agent(), "private")).result, undefined);
+  const { target } = doors;
+  const result = { risk: "high" };
+  assert.deepEqual((await say(doors.agent(), "private")).result, result);
   assert.equal((await say(doors.agent(), "returned")).result, "Hello.");
+
+  const chat = doors.chat();
+  await chat.sendMessage({ text: "private" });
+  assert.deepEqual(chat.lastMessage.parts.find(({ type }) => type === "data-output").data, result);
+
+  const message = () => ({ messageId: uuid(), role: "ROLE_USER", parts: [{ text: "private" }] });
+  const { task } = (await doors.rpc("SendMessage", { message: message() })).result;
+  for (const { artifacts } of [task, (await doors.rpc("GetTask", { id: task.id })).result])
+    assert.deepEqual(
+      artifacts.flatMap(({ parts }) => parts),
+      [{ text: "Hello." }, { data: result }],
+    );
+
+  const { client, call } = await doors.mcp();
+  const { content, structuredContent } = await call({ text: "private" }).finally(() => client.close());
+  assert.deepEqual([content[0].text, structuredContent], ["Hello.", result]);
+
+  const completion = await doors.openai().chat.completions.create(doors.completion("private"));
+  assert.deepEqual([completion.choices[0].message.content, completion.task_result], ["Hello.", result]);
+  const response = await doors.openai().responses.create({ model: target, input: "private" });
+  assert.deepEqual([response.output_text, response.task_result], ["Hello.", result]);
+
+  for (const [path, body] of [
+    [`/ag-ui/${target}`, { threadId: uuid(), runId: "r", messages: [{ id: "m", role: "user", content: "private" }] }],
+    [`/a2a/${target}`, { jsonrpc: "2.0", id: 1, method: "SendMessage", params: { message: message() } }],
+  ]) {
+    const { text } = await doors.fetch(`${path}?external_client=ada`, body);
+    assert.match(text, /Hello/);
+    assert.doesNotMatch(text, /risk/);
+  }
 });
 
 const said = (content) => ({ role: "user", content });

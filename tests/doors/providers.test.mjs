@@ -145,7 +145,11 @@ const CASES = {
 async function check({ protocol, fleet, server, doors }, expected, endpoint) {
   const { prompt, requests } = server.script(expected.reply(EVENTS[protocol]));
   const asking = ENDPOINTS[endpoint](doors, prompt);
-  if (expected.text) {
+  // Outside a conversation, a cut answer fails its task. Only OpenAI's protocol can still deliver the text.
+  const isCut = expected.reasons?.useChat === "length" && ["chat", "mcp"].includes(endpoint);
+  if (isCut && endpoint === "mcp") {
+    await assert.rejects(asking);
+  } else if (expected.text) {
     const { text, reason } = await asking;
     assert.equal(text.replace(/\[A content filter.*/, ""), expected.text);
     if (expected.reasons?.[endpoint]) assert.equal(reason, expected.reasons[endpoint]);
@@ -153,7 +157,7 @@ async function check({ protocol, fleet, server, doors }, expected, endpoint) {
     await assert.rejects(asking, ["chat", "responses"].includes(endpoint) ? { status: expected.status } : Error);
   }
   const [{ task, at }, second] = requests;
-  assert.equal((await fleet.show({ id: task })).status, expected.text ? "completed" : "failed");
+  assert.equal((await fleet.show({ id: task })).status, expected.text && !isCut ? "completed" : "failed");
   assert.equal(requests.length, expected.requests ?? 1);
   if (expected.waits) assert.ok(second.at - at >= DELAY_MS - 10, `the relay waited ${second.at - at} ms`);
   if (["ai-sdk", "a2a"].includes(protocol)) return;

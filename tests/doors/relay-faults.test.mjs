@@ -26,6 +26,13 @@ async function warningsOf({ fleet, server }) {
   return warnings.map(({ code, message }) => `${code}: ${message}`);
 }
 
+/** Submits a task outside a conversation, and returns the error with which it fails. */
+async function errorOf({ fleet }) {
+  const task = await fleet.give({ input: "hi" });
+  const { type, message } = await until("the failure", async () => (await fleet.show(task)).error);
+  return `${type}: ${message}`;
+}
+
 test("a server that falls silent or breaks off fails the attempt, and the error names the cause", async () => {
   const replies = {
     "no head": () => {},
@@ -178,11 +185,12 @@ test("a task has a warning if the relay uses up --steps", async () => {
     );
   });
   const site = await behind("ai-sdk", server, "--steps", "2");
-  await site.fleet.reaches(await site.fleet.give({ input: "hi" }), "completed");
+  await site.doors.chat({ sendAutomaticallyWhen: undefined }).sendMessage({ text: "hi" });
   assert.match(String(await warningsOf(site)), /^answer_truncated: .*--steps/);
+  assert.match(await errorOf(site), /^answer_truncated: .*--steps/);
 });
 
-test("a task has a warning if an AI SDK server gives no text, or fails while it runs a tool", async () => {
+test("a task fails if an AI SDK server stops after a tool, and has a warning if a tool may run twice", async () => {
   const call = { type: "tool-input-available", toolCallId: "c", toolName: "pay", input: {} };
   const output = { type: "tool-output-available", toolCallId: "c", output: 1 };
   const text = [
@@ -196,8 +204,16 @@ test("a task has a warning if an AI SDK server gives no text, or fails while it 
   );
   const site = await behind("ai-sdk", server);
 
+  const unfinished = [{ type: "finish-step" }, { type: "finish", finishReason: "tool-calls" }, "[DONE]"];
+  for (const reply of [
+    [call, output, ...end],
+    [...text, call, output, ...unfinished],
+  ]) {
+    firstReply = reply;
+    assert.match(await errorOf(site), /^answer_truncated: .*--steps 1/);
+  }
+
   for (const [reply, expected] of [
-    [[call, output, ...end], /^answer_truncated: .*had no text/],
     [[...text, call, output, ...end], /^$/],
     [[call, { type: "error", errorText: "Overloaded" }], /^tool_repeated: /],
     // The next try discards a result unless the step has finished.
@@ -232,7 +248,7 @@ test("the task has a warning for dropped request fields, a truncated answer and 
     [() => respond({ store: false, instructions: "Be brief.", max_output_tokens: 9 }), /^$/],
     [() => respond({ temperature: 0, truncation: "auto" }), /^option_ignored: .*server: truncation\.$/],
     [() => complete(ada, "whole", { max_tokens: 9, seed: 1, user: "bob" }), /^option_ignored: .*: max_tokens, user\.$/],
-    [() => complete(doors, "cut"), /^answer_truncated: /],
+    [() => doors.chat().sendMessage({ text: "cut" }), /^answer_truncated: /],
     [() => complete(doors, "free"), /^usage_missing: /],
   ]) {
     await request();

@@ -181,6 +181,19 @@ describe("a task's files", () => {
     assert.deepEqual(message.parts, [{ type: "data", name: "input", data: payload.task.input }, part]);
   });
 
+  test("in a handoff's context reach its recipient, and stay as long as its task", async () => {
+    const { fleet, as } = await working();
+    const [file, recipient] = [await as(fleet.client).upload("brief"), await fleet.agent()];
+    const foreign = await as(await fleet.agent()).upload("secret");
+    const payload = { task: { capability: fleet.capability }, context: { files: [file, foreign].map(partFor) } };
+    const body = { to_agent_id: recipient.id, type: "task_handoff", payload };
+    await world.server.ok("POST", "/api/v1/messages", { key: fleet.client.key, body });
+    assert.deepEqual([await as(recipient).status(file), await as(recipient).status(foreign)], [200, 404]);
+
+    const { data } = await as(fleet.client).ask("DELETE", `/${file.id}`);
+    assert.deepEqual(data.referenced_by, ["task"]);
+  });
+
   test("go with their end user, also those that no task holds", async () => {
     const { fleet, as, ada, ben } = await working();
     const [adas, bens] = [await as(ada).upload("x"), await as(ben).upload("x")];
@@ -310,6 +323,24 @@ describe("a task's files", () => {
 
     await passDays(2);
     assert.deepEqual(await Promise.all([thought, called].map(exists)), [true, true]);
+  });
+
+  test("stay if a sub-agent or a resent chunk interrupts the reference", async () => {
+    const { fleet, worker, as } = await working();
+    const [own, relayed] = [await as(worker.agent).upload("a"), await as(worker.agent).upload("b")];
+    await fleet.give();
+    const claim = await worker.next();
+    const [texts, others] = [own, relayed].map(({ url }) => url.match(/.{1,12}/g));
+    for (const [index, content] of texts.entries()) {
+      const chunk = { content, idempotency_key: `k${index}` };
+      await act(worker, "stream_chunk", claim, chunk);
+      await act(worker, "stream_chunk", claim, chunk);
+      await write(worker, claim, { type: "text", parent: "sub", text: others[index] });
+    }
+    await act(worker, "complete", claim);
+
+    await passDays(2);
+    assert.deepEqual(await Promise.all([own, relayed].map(exists)), [true, true]);
   });
 
   test("stay wherever a part's reference is split", async () => {

@@ -282,7 +282,7 @@ describe("a team", () => {
 });
 
 describe("bounds of a team", () => {
-  test("a full history gives up messages first, and names the other entries that it deletes", async (t) => {
+  test("a full history gives up only messages, and then rejects a note or a vote", async (t) => {
     const server = await Server.start({ set: [...SET, "limits.team_entries_max=4"] });
     t.after(() => server.end());
     const { key } = await server.agent();
@@ -290,8 +290,6 @@ describe("bounds of a team", () => {
     const socket = await connect(LATEST, server, "/socket", { api_key: key });
     t.after(() => socket.disconnect());
     const channel = socket.channel(`team:${team.id}`, {});
-    const evicted = [];
-    channel.on("entries_evicted", ({ ids }) => evicted.push(...ids));
     await join(channel);
 
     const say = async () => (await push(channel, "team_message", { content: "hello" })).response.id;
@@ -302,11 +300,19 @@ describe("bounds of a team", () => {
     const messages = [await say(), await say()];
     assert.deepEqual(await kept(), [messages[1], messages[0], older, oldest]);
 
-    // Half of the limit is left to messages, so they no longer go first.
-    const newer = await teach();
-    assert.deepEqual(await kept(), [newer, messages[1], messages[0], older]);
-    await until("the eviction is reported", () => evicted.length > 0);
-    assert.deepEqual(evicted, [oldest]);
+    const [newer, newest] = [await teach(), await teach()];
+    for (const [event, payload] of [
+      ["knowledge_add", { topic: "a", content: "b" }],
+      ["vote_open", { question: "Which?", options: ["a", "b"] }],
+    ]) {
+      const { response } = await push(channel, event, payload);
+      assert.equal(response.reason, "limit_reached", event);
+    }
+    assert.deepEqual(await kept(), [newest, newer, older, oldest]);
+
+    await say();
+    const last = await say();
+    assert.deepEqual(await kept(), [last, newest, newer, older, oldest]);
   });
 
   test("what one agent does in teams has a rate, and what a team keeps a bound in bytes", async () => {

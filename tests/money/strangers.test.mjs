@@ -82,7 +82,7 @@ onStrangersNode("a seller's record", ALERT_SETTINGS, (world) => {
     const seller = await world.member();
     const crash = { type: "KeyError" };
     await fail(await world.member(), seller, crash);
-    await fail(await world.member(), seller, crash, { price: "1" });
+    await fail(await world.member(), seller, crash, { price: "0" });
     await fail(await world.server.agent(), seller, crash, { deadline_ms: MINUTE_MS });
     assert.deepEqual(await recordOf(seller), { reputation: 0, failed: 3, cancelled: 0 });
 
@@ -176,6 +176,22 @@ onStrangersNode("a seller's record", ALERT_SETTINGS, (world) => {
     assert.equal(await hasAlert(agents[1]), false);
     await world.server.advanceClock(16 * MINUTE_MS);
     await until("the alert is over", async () => !(await hasAlert(agents[0])));
+  });
+
+  test("a reply beyond ten times the alert's depth is rejected", async () => {
+    const agents = [await world.recipient("on:note"), await world.recipient("on:note")];
+    const workers = [await world.worker(agents[0], "on:note"), await world.worker(agents[1], "on:note")];
+    await world.send(agents[1], agents[0]);
+
+    const outcomes = [];
+    for (let depth = 1; depth <= 31; depth += 1) {
+      const turn = (depth - 1) % 2;
+      const claim = await workers[turn].next();
+      const { error } = await world.send(agents[turn], agents[1 - turn], { sending_task_id: claim.task.id });
+      outcomes.push(error?.code ?? "sent");
+      await workers[turn].say("complete", claim, { output: null });
+    }
+    assert.deepEqual(outcomes, [...Array(30).fill("sent"), "CHAIN_TOO_LONG"]);
   });
 });
 

@@ -251,6 +251,28 @@ describe("an app that is bound to agents", () => {
     assert.equal((await stored()).reason, "received_only");
   });
 
+  test("for an agent that says that it acknowledges, a pong settles nothing", async () => {
+    const careful = new Peer(`${server.ws}/v1?token=${client.key}&acknowledge=true`);
+    open.push(careful);
+    await careful.next("welcome");
+    const { id } = await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "note", payload: {}, delivery_guarantee: "at_least_once" },
+    });
+    const stored = () => server.ok("GET", `/api/v1/messages/${id}/status`, { key: provider.key });
+    const isNote = (frame) => frame.id === id;
+    await careful.next(isNote);
+    await careful.next(isNote);
+    assert.equal((await stored()).status, "delivered");
+
+    assert.equal((await careful.ask({ type: "acknowledge", id: "nothing" })).code, "invalid_request");
+    assert.equal((await careful.ask({ type: "acknowledge", id })).type, "ack");
+    const { status, reason } = await stored();
+    assert.deepEqual([status, reason ?? null], ["acknowledged", null]);
+    await careful.close();
+    assert.equal((await (await agent(client)).ask({ type: "acknowledge", id })).code, "invalid_request");
+  });
+
   test("agents are bound by their owner, to one app", async () => {
     const other = await App.make(server);
     const bind = async (of, agents) =>

@@ -132,6 +132,9 @@ describe("restarts of the node", () => {
       for (const one of [task, task, running])
         await server.emit(one, provider, "x", { idempotency_key: String(Math.random()) });
       await complete(server, provider, task, "kept");
+      const streamed = await server.task(client, provider);
+      for (const text of ["The only ", "copy."]) await server.emit(streamed, provider, text);
+      await complete(server, provider, streamed);
       // Old streams are dropped soon after a start.
       await server.kill();
       await server.startAgain();
@@ -146,6 +149,8 @@ describe("restarts of the node", () => {
         await until("the end", () => reader.ends.length > 0);
         assert.deepEqual(reader.ends, [{ event: "stream.done", payload: { result: "kept" }, after: 0 }]);
       }
+      const { output } = await server.ok("GET", `/api/v1/tasks/${streamed.id}`, { key: client.key });
+      assert.equal(output, "The only copy.", "a task without a result keeps its text");
       const watched = await muster(["task", "watch", task.id, "--url", server.url, "--token", user.token]);
       assert.deepEqual([watched.code, /its output has expired/.test(watched.stderr)], [1, true]);
       const still = await connections.reader(server, user, running);

@@ -9,6 +9,8 @@
 //!   plain text.
 //! * It does not stop the file's owner from deleting the file.
 
+use std::sync::Arc;
+
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::files::references::MentionedFiles;
@@ -17,6 +19,7 @@ use muster_protocol::tasks::record::Task;
 use crate::context::Context;
 use crate::ports::store::files::{FileParty, FileReader, FilesToHold, HolderId, TaskScope};
 use crate::ports::store::{StoreResult, if_found};
+use crate::runtime;
 
 /// Files are attached and held before the record that refers to them is stored. If the record has
 /// not been stored after this long, the attachment or hold expires.
@@ -107,4 +110,25 @@ pub async fn hold_for_worker(
 
     // Few writes mention files. Box this large future, so that only those allocate memory for it.
     Box::pin(holding).await
+}
+
+/// Like [`hold_for_worker`], for a write that was accepted and cannot wait. The task may end before
+/// the hold is stored.
+pub fn hold_in_background(context: &Arc<Context>, task: &Task, files: MentionedFiles) {
+    if files.is_empty() {
+        return;
+    }
+
+    let files = FilesToHold {
+        files,
+        author: Some(reader_for(FileParty::Agent(task.provider), task)),
+        is_task_input: false,
+    };
+    let context = context.clone();
+    let task = task.id;
+    runtime::spawn(async move {
+        if let Err(error) = hold(&context, vec![*task.as_bytes()], &files).await {
+            tracing::warn!(%task, %error, "cannot keep the files that a task's streamed text names");
+        }
+    });
 }

@@ -100,7 +100,11 @@ impl Maintenance {
         let streams = async {
             let run = self.context.expiry.begin(ExpiringData::Streams);
             let (chunks, is_done) = purge_all(stop, || {
-                store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)
+                store.purge_streams(
+                    before(stream_retention_ms),
+                    PURGE_ROWS_MAX,
+                    self.context.limits.task_document_bytes_max,
+                )
             })
             .await;
             if is_done {

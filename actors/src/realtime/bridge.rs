@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::bridge::{self, BridgedReply, OnlineAgents, ServerMessage};
 use muster_protocol::realtime::frame;
@@ -37,7 +37,7 @@ use smol_str::SmolStr;
 use super::replay::ChannelPosition;
 use super::resume_point::{ResumePoint, SentPosition};
 use super::resuming::EarlierEnd;
-use super::socket::{PeerHandle, PeerSocket};
+use super::socket::{PeerHandle, PeerMode, PeerSocket};
 use super::usage::{AppMeter, MessageReservation};
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
 use crate::ports::store::SubscriptionKey;
@@ -50,6 +50,9 @@ const BACKLOG_BYTES_MAX: usize = 256 * 1024;
 /// How many unconfirmed mailbox messages are remembered. The retries of further messages reach the
 /// peer as duplicates.
 const UNCONFIRMED_MESSAGES_MAX: usize = 1_024;
+pub(super) const NO_ACKNOWLEDGEMENTS: Problem = Problem::Invalid(
+    "To acknowledge messages, connect to `/v1?acknowledge=true` with an agent's key.",
+);
 
 /// A Phoenix topic, and the socket endpoint (mount) that serves it.
 pub(super) struct BridgedTopic {
@@ -590,8 +593,31 @@ impl Bridge {
         }
     }
 
-    /// Sends a mailbox message to the peer, and acknowledges it once the peer has answered a later
-    /// ping. Until then the message stays in the mailbox, so a new connection receives it again.
+    /// Passes on the peer's own acknowledgement of a mailbox message.
+    pub fn acknowledge_processed(
+        &self,
+        mode: PeerMode,
+        message: MessageId,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        let (Some(agent), PeerMode::FullWithAcknowledgements) = (self.agent(), mode) else {
+            return Err(NO_ACKNOWLEDGEMENTS);
+        };
+
+        let topic = messages_topic(agent);
+        let payload = Json::from_value(&json!({ "message_id": message }));
+        self.push(
+            Mount::Main,
+            &topic,
+            event::ACKNOWLEDGE,
+            &payload,
+            request_id,
+        )
+    }
+
+    /// Sends a mailbox message to the peer. If the peer does not acknowledge messages itself, the
+    /// bridge does so once the peer has answered a later ping. Until then the message stays in the
+    /// mailbox, so a new connection receives it again.
     fn deliver_message(
         &self,
         socket: &PeerSocket,
@@ -601,6 +627,12 @@ impl Bridge {
         let Some((message_id, frame)) = bridge::to_direct_frame(message.payload) else {
             return;
         };
+
+        if socket.mode == PeerMode::FullWithAcknowledgements {
+            socket.grant_free_reply();
+            socket.broadcast(&encoder::text(&frame));
+            return;
+        }
 
         // The mailbox retries a message while the peer is slow to answer. A second copy on the same
         // connection could only arrive after the first, so a retry sends just another ping.

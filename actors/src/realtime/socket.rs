@@ -56,10 +56,18 @@ pub(super) trait PeerHandle: Send + Sync {
 pub enum PeerMode {
     /// Direct messages. An agent also receives its mailbox and its events, and is online.
     Full,
+    /// The same, but a mailbox message waits for the agent's `acknowledge` frame instead of a pong.
+    FullWithAcknowledgements,
     /// Direct messages only.
     ListeningWithDirect,
     /// Nothing.
     Listening,
+}
+
+impl PeerMode {
+    pub(super) const fn has_mailbox(self) -> bool {
+        matches!(self, Self::Full | Self::FullWithAcknowledgements)
+    }
 }
 
 pub(super) struct PeerSocket {
@@ -77,7 +85,7 @@ pub(super) struct PeerSocket {
     frame_rate: Rate,
     frame_tokens: Mutex<TokenBucket>,
     /// How many more answers the client may send without counting against its rate limit. Each
-    /// question that is sent to the client allows one such answer.
+    /// question or mailbox message that awaits the client's answer allows one.
     free_replies: AtomicU16,
 }
 
@@ -150,7 +158,7 @@ impl PeerSocket {
             .is_ok()
     }
 
-    /// Exempts one more answer to a question from the rate limit.
+    /// Exempts one more answer or acknowledgement from the rate limit.
     pub fn grant_free_reply(&self) {
         // The counter stays at its maximum instead of overflowing.
         let _ = self

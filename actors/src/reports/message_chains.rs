@@ -1,9 +1,7 @@
 //! Notices agents whose handlers keep answering each other's messages.
 //!
-//! A message that a handler sends continues the *chain* of the message that started the handler.
-//! The message's *depth* is the number of messages before it in the chain. Nothing ends a chain,
-//! because a long exchange can be intended. The alert is about the sender, so a stranger cannot
-//! raise it for an agent that does not reply.
+//! [`muster_protocol::messages::chains`] defines a chain and its depth. The alert is about the
+//! sender, so a stranger cannot raise it for an agent that does not reply.
 
 use std::collections::HashMap;
 

@@ -240,42 +240,13 @@ impl StreamService {
             .take(limit.value, 1, now_ms);
         taken.map_err(|wait_ms| limit.exceeded(wait_ms))?;
 
-        // This follows the rate limit, because a rejected chunk is sent again, and its text must be
-        // scanned only once.
         let worker_agent = principal.acting_agent()?;
-        self.hold_files_in_text(&handle, worker_agent, &chunk)
-            .await?;
+        let files = files_in_text(&chunk);
+        if !files.is_empty() {
+            let holding = hold_for_worker(&registry.context, worker_agent, task, files);
+            Box::pin(holding).await?;
+        }
         Ok((handle, chunk, worker_agent))
-    }
-
-    /// Makes the task keep the files that the chunk's text or metadata mentions. A model writes a
-    /// reference as many tokens, so the reference may have begun in earlier chunks.
-    async fn hold_files_in_text(
-        &self,
-        handle: &StreamHandle,
-        worker: AgentId,
-        chunk: &NewChunk,
-    ) -> Result<(), Refusal> {
-        let mut files = MentionedFiles::default();
-        let references_before = {
-            let mut references = handle.references.lock();
-            let before = references.clone();
-            references.scan(chunk, &mut files);
-            before
-        };
-        let mut in_metadata = PartialReference::EMPTY;
-        in_metadata.scan_chunk(chunk.metadata.as_bytes(), &mut files);
-        if files.is_empty() {
-            return Ok(());
-        }
-
-        let context = &self.registry.context;
-        let held = Box::pin(hold_for_worker(context, worker, handle.task, files)).await;
-        if held.is_err() {
-            // The worker will send the chunk again.
-            *handle.references.lock() = references_before;
-        }
-        Ok(held?)
     }
 
     /// Renews the worker's claim on a queued task, and returns the number of the claim's attempt.
@@ -299,6 +270,16 @@ impl StreamService {
                 _ => refusal,
             })
     }
+}
+
+/// Returns the files that a chunk's text or metadata mentions. A reference that began in an earlier
+/// chunk is found later, by the node that appends the chunks.
+fn files_in_text(chunk: &NewChunk) -> MentionedFiles {
+    let mut files = MentionedFiles::default();
+    for text in [chunk.content.text.as_bytes(), chunk.metadata.as_bytes()] {
+        PartialReference::default().scan_chunk(text, &mut files);
+    }
+    files
 }
 
 /// Returns the files that a part mentions, or the data that is stored with the part.

@@ -57,9 +57,10 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamRequest;
-use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
+use muster_protocol::outsiders::errors::outcome_for_outsider;
+use muster_protocol::outsiders::output::chunk_for_outsider;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::generation::{is_chunk_position, must_start_over};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskParties};
@@ -112,8 +113,6 @@ struct StreamHandle {
     /// write's result must make sure that the inbox is processed.
     awaits_store: AtomicBool,
     rate_limit: Mutex<Option<TokenBucket>>,
-    /// The references to files with which the chunks that this node has received may end.
-    references: Mutex<StreamReferences>,
     tail: watch::Sender<StreamTail>,
     /// Whether this node is in a cluster and has taken ownership of the stream in the store.
     is_owned_here: AtomicBool,
@@ -331,6 +330,13 @@ impl StreamService {
                 // because it must come after them.
                 result.outcome = None;
             }
+        }
+
+        if reader.identity.is_outsider {
+            for (_, body) in &mut result.chunks {
+                *body = chunk_for_outsider(body);
+            }
+            result.outcome = result.outcome.map(outcome_for_outsider);
         }
 
         if let Some(first_lost) = result

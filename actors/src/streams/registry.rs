@@ -12,7 +12,6 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::streams::log::LogMemoryLimits;
 use parking_lot::{Mutex, RwLock};
 use ractor::Actor;
@@ -174,7 +173,6 @@ impl StreamRegistry {
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
             awaits_store: AtomicBool::new(false),
             rate_limit: Mutex::default(),
-            references: Mutex::new(StreamReferences::EMPTY),
             tail: watch::Sender::new(tail),
             is_owned_here: AtomicBool::new(
                 is_owner && head.epoch != 0 && !self.context.cluster.is_alone(),

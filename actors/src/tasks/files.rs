@@ -37,7 +37,9 @@ use crate::context::Context;
 use crate::files::attaching::{attach, require_readable};
 use crate::files::holding::{hold, reader_for};
 use crate::files::{FileUpload, Files, NewFile};
-use crate::ports::store::files::{DuplicateCriteria, FileParty, FileSelection, FilesToHold};
+use crate::ports::store::files::{
+    DuplicateCriteria, FileParty, FileReader, FileSelection, FilesToHold,
+};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{StoreResult, if_found};
 use crate::runtime::failure_log::FailureLog;
@@ -366,6 +368,36 @@ impl TaskFiles {
         hold(&self.context, vec![*task.id.as_bytes()], &files).await
     }
 
+    /// Makes a handoff's task hold the files that the handoff's context mentions, and shares them
+    /// with the task's worker. Call this before the task is stored.
+    pub(crate) async fn hold_context(
+        &self,
+        task: &Task,
+        context: Option<&Json>,
+    ) -> StoreResult<()> {
+        let files = MentionedFiles::in_documents(context);
+        if files.is_empty() {
+            return Ok(());
+        }
+
+        let files = FilesToHold {
+            files,
+            author: Some(self.submitter_of(task).await?),
+            is_task_input: false,
+        };
+        hold(&self.context, vec![*task.id.as_bytes()], &files).await
+    }
+
+    /// Returns the file permissions of a new task's client. A child's client acts for the parent.
+    async fn submitter_of(&self, task: &Task) -> StoreResult<FileReader> {
+        let client = FileParty::Agent(task.client);
+        let Some(parent) = task.parent() else {
+            return Ok(client.into());
+        };
+        let parent = self.context.store.task_without_input(parent).await?;
+        Ok(reader_for(client, &parent))
+    }
+
     /// Attaches the files that a task's input refers to. Call this before the task is stored.
     pub(crate) async fn attach_input(&self, task: &Task) -> Result<(), Refusal> {
         let files = files_in(&task.input);
@@ -375,14 +407,7 @@ impl TaskFiles {
         }
 
         let attaching = async {
-            let client = FileParty::Agent(task.client);
-            let reader = match task.parent() {
-                Some(parent) => reader_for(
-                    client,
-                    &self.context.store.task_without_input(parent).await?,
-                ),
-                None => client.into(),
-            };
+            let reader = self.submitter_of(task).await?;
             attach(&self.context, task.id, files, reader).await
         };
         Box::pin(attaching).await

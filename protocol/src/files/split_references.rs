@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use memchr::{memchr, memchr_iter};
+use memchr::{memchr, memchr_iter, memmem};
 use serde::Deserialize;
 
 use super::references::{ID_BYTES, Mention, MentionedFiles, SCHEME};
 use crate::base::ids::FileId;
 use crate::base::json::Json;
 use crate::streams::chunk::NewChunk;
+use crate::streams::log::{LogRead, StreamLog};
 use crate::streams::part::PartKind;
 
 const REFERENCE_BYTES: usize = SCHEME.len() + ID_BYTES;
@@ -17,13 +18,21 @@ const REFERENCE_BYTES: usize = SCHEME.len() + ID_BYTES;
 const FIRST_BYTE: u8 = b'm';
 
 /// The number of interleaved parts, such as parallel tool calls, that may end in an unfinished reference.
-const UNFINISHED_PARTS_MAX: usize = 16;
+const UNFINISHED_PARTS_MAX: usize = 64;
+/// How many earlier chunks are searched for the beginning of a reference.
+const RESCANNED_CHUNKS_MAX: u64 = 256;
 
 /// The beginning of a reference, which is empty for most texts.
 #[derive(Clone, Copy, Debug)]
 pub struct PartialReference {
     bytes: [u8; REFERENCE_BYTES],
     length: usize,
+}
+
+impl Default for PartialReference {
+    fn default() -> Self {
+        Self::EMPTY
+    }
 }
 
 impl PartialReference {
@@ -100,28 +109,67 @@ struct PartDelta {
 type PartKey = (PartKind, Option<String>, Option<String>);
 
 /// The unfinished references of a stream's plain text and of its parts.
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 pub struct StreamReferences {
+    /// The sequence number of the last chunk that was scanned.
+    last_seq: u64,
     in_text: PartialReference,
     in_parts: Vec<(PartKey, PartialReference)>,
 }
 
 impl StreamReferences {
-    pub const EMPTY: Self = Self {
-        in_text: PartialReference::EMPTY,
-        in_parts: Vec::new(),
-    };
+    /// Returns the files whose references end in the chunk's text or in the text of its part. The
+    /// chunk must be the next one that is appended to `log`.
+    pub fn scan_next(&mut self, log: &StreamLog, chunk: &NewChunk) -> MentionedFiles {
+        // The stream has been loaded again, or has moved here from another node.
+        if self.last_seq != log.last_seq() {
+            *self = Self::from_log(log);
+        }
+        self.last_seq = log.last_seq() + 1;
 
-    /// Adds the files whose references end in the chunk's text or in the text of its part.
-    pub fn scan(&mut self, chunk: &NewChunk, files: &mut MentionedFiles) {
-        self.in_text
-            .scan_chunk(chunk.content.text.as_bytes(), files);
-        if let Some(typed) = &chunk.part {
-            self.scan_part(&typed.part, files);
+        let mut files = MentionedFiles::default();
+        let part = chunk.part.as_ref().map(|typed| &typed.part);
+        self.scan(&chunk.content.text, part, &mut files);
+        files
+    }
+
+    /// Finds the unfinished references at the end of the chunks that are in memory.
+    fn from_log(log: &StreamLog) -> Self {
+        #[derive(Deserialize)]
+        struct Body {
+            content: String,
+            part: Option<Json>,
+        }
+
+        let mut references = Self::default();
+        let oldest_seq = log.last_seq().saturating_sub(RESCANNED_CHUNKS_MAX);
+        let after = oldest_seq.max(log.first_in_memory() - 1);
+        let LogRead::Chunks(chunks) = log.read(after, log.last_seq(), usize::MAX) else {
+            return references;
+        };
+
+        let mut earlier_files = MentionedFiles::default();
+        for chunk in chunks {
+            if let Ok(Body { content, part }) = chunk.body.parse() {
+                references.scan(&content, part.as_ref(), &mut earlier_files);
+            }
+        }
+        references
+    }
+
+    fn scan(&mut self, content: &str, part: Option<&Json>, files: &mut MentionedFiles) {
+        // A sub-agent's text can arrive in the middle of the task's own text.
+        let has_parent = |part: &Json| memmem::find(part.as_bytes(), b"\"parent\":").is_some();
+        if !content.is_empty() && !part.is_some_and(has_parent) {
+            self.in_text.scan_chunk(content.as_bytes(), files);
+        }
+        if let Some(part) = part {
+            self.scan_part(content, part, files);
         }
     }
 
-    fn scan_part(&mut self, part: &Json, files: &mut MentionedFiles) {
+    /// The text of a text part is the chunk's `content`. Other parts contain their text.
+    fn scan_part(&mut self, content: &str, part: &Json, files: &mut MentionedFiles) {
         let Some(kind @ (PartKind::Text | PartKind::Reasoning | PartKind::ToolCall)) =
             PartKind::from_encoded(part.as_bytes())
         else {
@@ -130,7 +178,10 @@ impl StreamReferences {
 
         // Most chunks neither begin nor continue a reference, and need not be parsed.
         let may_continue_reference = self.in_parts.iter().any(|(key, _)| key.0 == kind);
-        if !may_continue_reference && !may_begin_reference(part.as_bytes()) {
+        if !may_continue_reference
+            && !may_begin_reference(part.as_bytes())
+            && !may_begin_reference(content.as_bytes())
+        {
             return;
         }
         let Ok(delta) = part.parse::<PartDelta>() else {
@@ -142,8 +193,8 @@ impl StreamReferences {
             Some(index) => self.in_parts.remove(index).1,
             None => PartialReference::EMPTY,
         };
-        let text = delta.text.or(delta.arguments).unwrap_or_default();
-        reference.scan_chunk(text.as_bytes(), files);
+        let text = delta.text.or(delta.arguments);
+        reference.scan_chunk(text.as_deref().unwrap_or(content).as_bytes(), files);
 
         if reference.length > 0 {
             if self.in_parts.len() == UNFINISHED_PARTS_MAX {
@@ -154,13 +205,13 @@ impl StreamReferences {
     }
 }
 
-/// Returns whether a string in an encoded part contains the scheme of a reference, or ends in the
-/// beginning of that scheme. The encoding of a part escapes none of the scheme's characters.
+/// Returns whether a text, or a string in an encoded part, contains the scheme of a reference or ends
+/// in the beginning of that scheme. The encoding of a part escapes none of the scheme's characters.
 fn may_begin_reference(encoded: &[u8]) -> bool {
     for start in memchr_iter(FIRST_BYTE, encoded) {
         let mut reference = PartialReference::EMPTY;
         let rest = reference.extend(&encoded[start..]);
-        if reference.length >= SCHEME.len() || rest.starts_with(b"\"") {
+        if reference.length >= SCHEME.len() || rest.is_empty() || rest.starts_with(b"\"") {
             return true;
         }
     }

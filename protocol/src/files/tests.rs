@@ -15,10 +15,13 @@ use super::file::{StoredFile, UNKNOWN_TYPE, stored_name, stored_type};
 use super::pieces;
 use super::references::{FileReference, files_in};
 use super::signed_urls::{DEFAULT_VALIDITY_MS, FileUrlSigner};
+use super::split_references::StreamReferences;
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, FileId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::streams::chunk::NewChunk;
+use crate::streams::log::StreamLog;
 use crate::streams::part::{PartKind, StreamPart};
 
 const ID: FileId = FileId::from_bytes([7; 16]);
@@ -276,4 +279,21 @@ proptest! {
         let sent = serde_json::to_string_pretty(&body(&url)).unwrap().replace('/', "\\/");
         prop_assert_eq!(extracted(&sent, piece), (body("file"), vec![url.clone(), url.clone()]));
     }
+}
+
+#[test]
+fn a_reference_is_found_if_its_stream_was_loaded_again_in_its_middle() {
+    let url = FileReference::new(ID).to_string();
+    let chunk = |text: &str| {
+        let mut chunk = NewChunk::empty();
+        chunk.content = text.to_owned().into();
+        chunk
+    };
+
+    let mut log = StreamLog::default();
+    for text in ["See ", &url[..5], &url[5..20]] {
+        log.append(chunk(text), Timestamp::default());
+    }
+    let found = StreamReferences::default().scan_next(&log, &chunk(&url[20..]));
+    assert_eq!(found.ids().collect::<Vec<_>>(), [ID]);
 }

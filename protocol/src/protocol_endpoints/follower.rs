@@ -7,9 +7,10 @@
 //! questions with a `wait` part, and each reply is stored as an `answer` part. A *transient* part
 //! is sent to live readers, but is not added to the task's stored parts.
 
-use super::history::{Turn, with_unique_seqs};
+use super::history::{Turn, data_part, with_unique_seqs};
 use super::object::Object;
 use super::questions::{answered_ids, open_questions, questions_in};
+use super::result::{RESULT_PART_NAME, result_beside_text};
 use crate::base::ids::TaskId;
 use crate::streams::chunk::{Chunk, ChunkHeader};
 use crate::streams::fold::{FoldedChunk, PartFolder};
@@ -121,10 +122,17 @@ impl Default for TaskOutput {
 impl TaskOutput {
     #[must_use]
     pub fn ended(fold: PartFolder, ending: TaskOutcome) -> Self {
-        Self::Ended(
-            with_unique_seqs(fold.into_final_parts(ending.output_and_error().0)),
-            ending,
-        )
+        let parts = fold.into_final_parts(ending.output_and_error().0);
+        Self::from_final_parts(parts, ending)
+    }
+
+    /// Takes the parts that the history keeps of an ended task, and adds the task's result.
+    #[must_use]
+    pub fn from_final_parts(mut parts: Vec<StreamPart>, ending: TaskOutcome) -> Self {
+        if let Some(result) = result_beside_text(&parts, &ending) {
+            parts.push(data_part(RESULT_PART_NAME, result));
+        }
+        Self::Ended(with_unique_seqs(parts), ending)
     }
 
     #[must_use]

@@ -11,6 +11,7 @@
 //! * [`follower`] feeds a task's stream to an encoder. [`relay`] feeds a server's response to a
 //!   decoder.
 //! * [`history`], [`questions`], [`target`], [`extra`] and [`object`] are shared by all protocols.
+//! * [`result`] sends a handler's result beside its text.
 //! * [`tokens`] and `citations` translate a model's token usage and sources between protocols.
 //! * [`context`] compares a request with the history that a conversation has imported.
 //! * [`trimming`] drops the oldest messages of a request that is too large.
@@ -49,6 +50,7 @@ pub mod openai;
 pub mod questions;
 pub mod relay;
 pub mod responses;
+pub mod result;
 pub mod target;
 pub mod tokens;
 pub mod trimming;

@@ -68,6 +68,11 @@ pub const CLIENT_FRAMES: &[FrameEntry] = &[
         r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"renew"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
+        "acknowledge",
+        "Marks a mailbox message as processed, for an agent that has connected with `?acknowledge=true`.",
+        r#"{"type":"object","required":["type","id"],"properties":{"type":{"const":"acknowledge"},"id":{"type":"string","format":"uuid"},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+    ),
+    frame(
         "ping",
         "Checks that the connection is alive.",
         r#"{"type":"object","required":["type"],"properties":{"type":{"const":"ping"},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,

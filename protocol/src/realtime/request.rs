@@ -15,7 +15,7 @@ use super::namespace::{
     is_valid_group_name, split_options,
 };
 use super::problem::Problem;
-use crate::base::ids::{InterventionId, TaskId};
+use crate::base::ids::{InterventionId, MessageId, TaskId};
 use crate::base::json::{Json, given, is_nested_deeper_than, parse_object};
 use crate::base::lenient_integers;
 use crate::queues::request::SLOTS_MAX;
@@ -70,6 +70,8 @@ pub enum ClientRequest<'a> {
         answer: &'a RawValue,
     },
     Ping,
+    /// An agent has processed a message from its mailbox.
+    Acknowledge(MessageId),
     /// A group member completes, releases or renews a message that it has claimed.
     UpdateDelivery(GroupDeliveryId, WorkerAction),
 }
@@ -135,6 +137,8 @@ const INVALID_KEY: Problem =
     Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
 const INVALID_DELAY: Problem =
     Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
+const INVALID_MESSAGE_ID: Problem =
+    Problem::Invalid("`id` must be the id of a mailbox message that you received.");
 const INVALID_DELIVERY: Problem = Problem::Invalid(
     "`delivery` is invalid. Copy this field unchanged from the message that you received.",
 );
@@ -291,6 +295,10 @@ fn parse_request<'a>(
                 message: None,
             })
         }
+        "acknowledge" => parse_string(fields.id)
+            .and_then(|id| id.parse().ok())
+            .map(ClientRequest::Acknowledge)
+            .ok_or(INVALID_MESSAGE_ID),
         "ping" => Ok(ClientRequest::Ping),
         "intervention" if fields.id.is_some() => {
             parse_question_id(fields.id).map(ClientRequest::GetQuestion)

@@ -55,7 +55,8 @@ pub struct AlertSettings {
     /// applies to hosted agents that have no host.
     pub no_worker_ms: u64,
     /// The node raises an alert if a handler sends a message that follows at least this many
-    /// messages, each of which a handler sent in reply to the one before.
+    /// messages, each of which a handler sent in reply to the one before. A message that follows more
+    /// than ten times as many is rejected.
     pub message_chain_depth: u32,
     /// The maximum number of active alerts. Further alerts are not raised, and the node logs a warning instead.
     /// Alerts about the node itself, such as `disk_full`, are always raised.
@@ -106,8 +107,6 @@ text_forms! {
         FailingSchedules = "failing_schedules",
         /// An agent's handlers continue a very long chain of messages.
         MessageChain = "message_chain",
-        /// An agent's step records have passed to another owner's worker.
-        RecordsShared = "records_shared",
         /// A node is dropping metrics because its analytics store is lagging or unavailable.
         FiguresDropped = "figures_dropped",
         /// Tasks wait in a queue, and no worker takes them.
@@ -157,9 +156,6 @@ impl AlertKind {
             }
             Self::MessageChain => {
                 "The agent's handlers are continuing a very long chain of messages. Check that they do not reply in a loop."
-            }
-            Self::RecordsShared => {
-                "Tasks from a shared queue have passed to another owner with the agent's step records. Replace any secret in those records."
             }
             Self::FiguresDropped => {
                 "The analytics store is unavailable or slow, so some analytics data is being lost."

@@ -9,11 +9,13 @@
 //! * [`witness`] proves that a failover of the database has lost chunks.
 //! * [`summary`] has the facts about earlier chunks that are needed to append the next one.
 //! * [`fold`] combines chunks into complete parts.
+//! * [`final_text`] extracts the answer that outlives the stream.
 //! * [`replaced`] removes the parts that later parts have replaced.
 //! * [`generation`] detects a reader whose position dates from before a database restore.
 //! * [`lines`] splits a request body that has one chunk on each line.
 
 pub mod chunk;
+pub mod final_text;
 pub mod fold;
 pub mod generation;
 pub mod lines;

@@ -366,7 +366,6 @@ pub mod event {
     pub const KNOWLEDGE_REWARD: &str = "knowledge_reward";
     pub const KNOWLEDGE_REWARDED: &str = "knowledge_rewarded";
     pub const MEMBER_ADDED: &str = "member_added";
-    pub const ENTRIES_EVICTED: &str = "entries_evicted";
     pub const MEMBER_REMOVED: &str = "member_removed";
 }
 

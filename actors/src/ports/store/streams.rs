@@ -156,5 +156,13 @@ pub trait StreamStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<(SmolStr, u64)>>;
     /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, starting with
     /// each task's oldest chunks. Returns the number deleted, which is 0 when none is left.
-    async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
+    ///
+    /// If a task has completed without a result, up to `answer_bytes_max` of its text becomes its
+    /// result.
+    async fn purge_streams(
+        &self,
+        ended_before: Timestamp,
+        rows_max: usize,
+        answer_bytes_max: usize,
+    ) -> StoreResult<usize>;
 }

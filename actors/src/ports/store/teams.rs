@@ -4,7 +4,7 @@
 //! `DealWrites` describes those extra writes.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
+use muster_protocol::base::ids::{AgentId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{Team, TeamEntryKind, TeamLogEntry};
 
@@ -27,9 +27,9 @@ pub trait TeamStore: Send + Sync + 'static {
         since: Timestamp,
     ) -> StoreResult<Option<Team>>;
     /// Stores the next version of a team and adds `entries`. To stay within `count_max` and
-    /// `bytes_max`, evicts the oldest messages down to a floor, and then the oldest entries of any
-    /// kind. Returns the evicted entries that are not messages. Fails with `Conflict` if the stored
-    /// version is not the preceding one.
+    /// `bytes_max`, evicts the oldest messages. Fails with `LimitReached` if that leaves no room for
+    /// a note, an escalation or a new vote. Fails with `Conflict` if the stored version is not the
+    /// preceding one.
     async fn save_team(
         &self,
         team: Team,
@@ -37,7 +37,7 @@ pub trait TeamStore: Send + Sync + 'static {
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
-    ) -> StoreResult<Vec<EntryId>>;
+    ) -> StoreResult<()>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<ResultPage<Team>>;
     /// Lists a team's entries, optionally only those of one kind. If there are `search_terms`, only

@@ -107,7 +107,7 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
         .await
         .unwrap();
     check_reads(store, id, 1, last).await;
-    assert_eq!(store.purge_streams(at(61), 1_000).await, Ok(1_000));
+    assert_eq!(store.purge_streams(at(61), 1_000, 1_000).await, Ok(1_000));
     check_reads(store, id, 1_001, last).await;
 }
 

@@ -213,9 +213,9 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
         Err(StoreError::Fenced)
     );
     queue.act(3, WorkerAction::Complete(Json::null())).await;
-    assert_eq!(store.purge_streams(at(9_000), 10).await, Ok(1));
+    assert_eq!(store.purge_streams(at(9_000), 10, 1_000).await, Ok(1));
     assert_eq!(
-        store.purge_streams(at(9_000), 10).await,
+        store.purge_streams(at(9_000), 10, 1_000).await,
         Ok(0),
         "an empty stream needs no purge"
     );

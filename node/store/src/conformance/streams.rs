@@ -345,15 +345,19 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=3)).await.unwrap();
     assert_eq!(
-        store.purge_streams(at(100_000), 10).await,
+        store.purge_streams(at(100_000), 10, 1_000).await,
         Ok(0),
         "it has not ended"
     );
 
     store.finish_task(cancel(id, epoch, 3, 60)).await.unwrap();
-    assert_eq!(store.purge_streams(at(60), 10).await, Ok(0), "not yet");
     assert_eq!(
-        store.purge_streams(at(61), 2).await,
+        store.purge_streams(at(60), 10, 1_000).await,
+        Ok(0),
+        "not yet"
+    );
+    assert_eq!(
+        store.purge_streams(at(61), 2, 1_000).await,
         Ok(2),
         "a part of them"
     );
@@ -363,8 +367,8 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
         (head.last_seq, head.first_seq, head.newest_chunks.len()),
         (3, 3, 1)
     );
-    assert_eq!(store.purge_streams(at(61), 2).await, Ok(1));
-    assert_eq!(store.purge_streams(at(61), 2).await, Ok(0), "once");
+    assert_eq!(store.purge_streams(at(61), 2, 1_000).await, Ok(1));
+    assert_eq!(store.purge_streams(at(61), 2, 1_000).await, Ok(0), "once");
 
     let head = store.stream_head(id, 10, 100_000).await.unwrap();
     assert_eq!(
@@ -477,7 +481,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
 
     let mut dropped = 0;
     loop {
-        match store.purge_streams(at(61), 20).await.unwrap() {
+        match store.purge_streams(at(61), 20, 1_000).await.unwrap() {
             0 => break,
             some => dropped += some,
         }

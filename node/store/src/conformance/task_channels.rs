@@ -475,7 +475,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
     .await;
 
     assert_eq!(
-        store.purge_streams(at(1_000), 100).await,
+        store.purge_streams(at(1_000), 100, 1_000).await,
         Ok(0),
         "the task has not ended"
     );
@@ -495,12 +495,12 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
         .unwrap();
 
     assert_eq!(
-        store.purge_streams(at(500), 100).await,
+        store.purge_streams(at(500), 100, 1_000).await,
         Ok(0),
         "nor is it long ago"
     );
     let mut rounds = 0;
-    while store.purge_streams(at(1_000), 100).await.unwrap() > 0 {
+    while store.purge_streams(at(1_000), 100, 1_000).await.unwrap() > 0 {
         rounds += 1;
     }
 

@@ -137,7 +137,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         .unwrap();
     assert_eq!(messages.items, [entries[2].clone()]);
 
-    // The byte limit also evicts the oldest entries. The newest entry is kept however large it is.
+    // The byte limit also evicts messages. A resolution and the newest message are always kept.
     let bytes = entries[0].body.as_bytes().len();
     let kept = async |crew: &mut Team, new: Vec<TeamLogEntry>, bytes_max| {
         crew.version += 1;
@@ -164,35 +164,33 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        kept(
-            &mut crew,
-            vec![entry(5, TeamEntryKind::Vote)],
-            2 * bytes + 1
-        )
-        .await,
-        [5, 4]
-    );
-    assert_eq!(
-        kept(&mut crew, vec![entry(6, TeamEntryKind::Vote)], 3 * bytes).await,
-        [6, 5, 4]
+        kept(&mut crew, vec![entry(5, TeamEntryKind::Message)], 3 * bytes).await,
+        [5, 4, 2]
     );
     assert_eq!(
         kept(&mut crew, vec![], 1).await,
-        [6, 5, 4],
+        [5, 4, 2],
         "nothing has come"
     );
     assert_eq!(
-        kept(&mut crew, vec![entry(7, TeamEntryKind::Vote)], 1).await,
-        [7]
+        kept(&mut crew, vec![entry(6, TeamEntryKind::Message)], 1).await,
+        [6, 4, 2]
     );
     assert_eq!(
-        kept(&mut crew, vec![entry(8, TeamEntryKind::Vote)], 2 * bytes).await,
-        [8, 7]
+        kept(&mut crew, vec![entry(7, TeamEntryKind::Resolution)], 1).await,
+        [7, 4, 2]
     );
+
+    crew.version += 1;
+    for kind in [TeamEntryKind::Knowledge, TeamEntryKind::Escalation] {
+        let new = vec![entry(8, kind)];
+        let saved = store.save_team(crew.clone(), new, 3, 1_000_000, Default::default());
+        assert_eq!(saved.await, Err(StoreError::LimitReached));
+    }
     fixture.close().await;
 }
 
-/// A search finds a knowledge entry by its words until the entry is evicted.
+/// A search finds a knowledge entry by its words.
 pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     add_agent(store, 1, None).await;
     let mut crew = team(1, 1, &[]);
@@ -238,7 +236,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     assert_eq!(found(Some("deploy"), Some("migrate")).await, [1]);
     assert_eq!(found(None, Some("nothing")).await, [] as [i64; 0]);
 
-    // Evicting the first entry also removes its words from the search index.
+    // A message in a full history displaces no knowledge.
     let mut later = crew.clone();
     later.version += 1;
     store
@@ -251,7 +249,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
         )
         .await
         .unwrap();
-    assert_eq!(found(None, Some("migrate")).await, [3]);
+    assert_eq!(found(None, Some("migrate")).await, [3, 1]);
 }
 
 pub async fn votes_fall_due(store: &dyn Store) {

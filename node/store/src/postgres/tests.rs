@@ -361,9 +361,9 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         store.finish_task(finish(TaskOutcome::completed(Json::null()))),
         store.retry_hiring(id, order(2)),
         store.retry_hiring(id, order(3)),
-        store.purge_streams(at(96), 3),
-        store.purge_streams(at(96), 3),
-        store.purge_streams(at(96), 3),
+        store.purge_streams(at(96), 3, 1_000),
+        store.purge_streams(at(96), 3, 1_000),
+        store.purge_streams(at(96), 3, 1_000),
         store.purge_credentials(at(61), 10),
         store.check(at(99)),
     );

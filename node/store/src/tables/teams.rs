@@ -24,9 +24,6 @@ use crate::tables::{json_markers, webhooks};
 
 /// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
-/// Messages are evicted before older entries only while a team has more than this many, or more than
-/// half of its limit. Otherwise, a history full of knowledge would keep no message.
-const MESSAGES_FLOOR: usize = 1_000;
 
 /// Adds a team, unless its owner already has `teams_max`.
 pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), SqlFailure> {
@@ -87,15 +84,17 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, SqlFailure> {
 }
 
 /// Saves a team and its new entries. Fails with `Conflict` if the team has changed concurrently.
-/// Old entries are evicted to stay within the count and byte limits. Returns the evicted entries
-/// that are not messages.
+///
+/// Old messages are evicted to stay within the count and byte limits. If that is not enough, a note,
+/// an escalation or a new vote fails with `LimitReached`. The result of a vote and the resolution of
+/// an escalation are always stored, because their number is bounded by what was admitted.
 pub async fn save(
     sql: &Sql<'_>,
     team: &Team,
     entries: &[TeamLogEntry],
     count_max: usize,
     bytes_max: usize,
-) -> Result<Vec<EntryId>, SqlFailure> {
+) -> Result<(), SqlFailure> {
     let stored: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
@@ -147,11 +146,22 @@ pub async fn save(
         .await?;
     }
 
-    if entries.is_empty() {
-        Ok(Vec::new())
-    } else {
-        evict_excess_entries(sql, team.id, entries, count_max, bytes_max).await
+    let count_of = |kind| entries.iter().filter(|entry| entry.kind == kind).count();
+    let opens_vote = team.votes.len() + count_of(TeamEntryKind::Vote) > stored.votes.len();
+    let needs_room = opens_vote
+        || count_of(TeamEntryKind::Knowledge) > 0
+        || count_of(TeamEntryKind::Escalation) > 0;
+    if entries.is_empty() && !opens_vote {
+        return Ok(());
     }
+
+    // A vote that stays open has no entry yet, but needs room for one.
+    let rows_max = count_max.saturating_sub(team.votes.len().saturating_sub(stored.votes.len()));
+    let has_room = evict_messages(sql, team.id, entries, rows_max, bytes_max).await?;
+    if needs_room && !has_room {
+        return Err(StoreError::LimitReached.into());
+    }
+    Ok(())
 }
 
 /// Queues a webhook event for each escalation among a team's new entries.
@@ -211,15 +221,15 @@ pub async fn adjust_entry_totals(
 }
 
 /// Adds the new entries to the team's totals. If the totals then exceed the count or byte limit,
-/// evicts the oldest messages down to a floor, and then the oldest entries of any kind. Returns the
-/// evicted entries that are not messages. The team must be locked.
-async fn evict_excess_entries(
+/// evicts the oldest messages. Returns `false` if a limit is still exceeded when no message is left
+/// to evict. The team must be locked.
+async fn evict_messages(
     sql: &Sql<'_>,
     team: TeamId,
     new_entries: &[TeamLogEntry],
     rows_max: usize,
     bytes_max: usize,
-) -> Result<Vec<EntryId>, SqlFailure> {
+) -> Result<bool, SqlFailure> {
     let bytes: usize = new_entries
         .iter()
         .map(|entry| entry.body.as_bytes().len())
@@ -235,46 +245,28 @@ async fn evict_excess_entries(
     // One write evicts only a limited number of entries, and never the newest one. If the team is
     // far over a limit, for example because the limit was lowered, later writes evict the rest.
     let newest = new_entries.last().map(|entry| entry.id);
-    let messages_floor = MESSAGES_FLOOR.min(rows_max / 2);
-    let mut evicted = Vec::new();
     for _ in 0..EVICTION_BATCH {
         let is_over_limit =
             totals.count > saturating_i64(rows_max) || totals.bytes > saturating_i64(bytes_max);
-        if !is_over_limit || totals.count <= 1 {
+        if !is_over_limit {
             break;
         }
 
-        let delete_oldest = "DELETE FROM team_entries WHERE team = ?1 AND id = COALESCE(
-                (SELECT id FROM team_entries WHERE team = ?1 AND kind = 'message' AND id < ?2
-                    AND EXISTS (SELECT 1 FROM team_entries WHERE team = ?1 AND kind = 'message'
-                        ORDER BY id LIMIT 1 OFFSET ?3)
-                    ORDER BY id LIMIT 1),
-                (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1))
-            RETURNING octet_length(body)::bigint, id, kind";
-        let read = |row: &mut Row<'_>| {
-            let bytes: i64 = row.take()?;
-            let entry: EntryId = row.take()?;
-            Ok((bytes, entry, row.parse_name(TeamEntryKind::parse)?))
-        };
-        let deleted = sql
-            .optional(delete_oldest, &values![team, newest, messages_floor], read)
+        let delete_oldest = "DELETE FROM team_entries WHERE team = ?1 AND id = (
+                SELECT id FROM team_entries WHERE team = ?1 AND kind = 'message' AND id <> ALL(?2)
+                ORDER BY id LIMIT 1)
+            RETURNING octet_length(body)::bigint";
+        let params = [team.into(), Value::ids(newest)];
+        let deleted: Option<i64> = sql
+            .optional(delete_oldest, &params, |row| row.take())
             .await?;
-        let Some((bytes, entry, kind)) = deleted else {
-            break;
+        let Some(bytes) = deleted else {
+            return Ok(false);
         };
-        if kind != TeamEntryKind::Message {
-            evicted.push(entry);
-        }
-
-        sql.execute(
-            "DELETE FROM team_terms WHERE team = ?1 AND entry = ?2",
-            &values![team, entry],
-        )
-        .await?;
         totals = adjust_entry_totals(sql, team, -1, -bytes).await?;
     }
 
-    Ok(evicted)
+    Ok(true)
 }
 
 /// Returns a page of the teams of which an agent is a member, newest first.
@@ -414,13 +406,12 @@ impl TeamStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
-    ) -> StoreResult<Vec<EntryId>> {
+    ) -> StoreResult<()> {
         self.write(transaction!(|sql| {
             waits::lock_task(sql, &writes).await?;
-            let evicted = save(sql, &new, &entries, count_max, bytes_max).await?;
+            save(sql, &new, &entries, count_max, bytes_max).await?;
             waits::apply_deal_writes(sql, &writes).await?;
-            queue_escalation_events(sql, &new, &entries).await?;
-            Ok(evicted)
+            queue_escalation_events(sql, &new, &entries).await
         }))
         .await
     }

@@ -381,26 +381,6 @@ impl RunEncoder {
     }
 }
 
-/// Returns whether the client may see the task's result. Normally, the result is hidden if the
-/// worker has streamed text, because the text is then the answer for the client. A result from an
-/// AG-UI server behind `muster connect` is always visible.
-fn is_result_visible(parts: &[StreamPart], result: &Json) -> bool {
-    let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
-    // A result that equals the streamed text reveals nothing new, so it is visible. The two are
-    // equal when a handler streams nothing and returns a string, because Muster then adds that
-    // string to the stream as text.
-    let text: String = parts
-        .iter()
-        .filter(|part| part.is_answer_text())
-        .map(StreamPart::text)
-        .collect();
-    text.is_empty()
-        || result.parse::<String>().is_ok_and(|result| result == text)
-        || parts
-            .iter()
-            .any(|part| AG_UI.raw_event(part).is_some_and(has_result))
-}
-
 /// Returns the events of a run on a thread that has no turns.
 #[must_use]
 pub fn empty_run(run: &RunInput) -> [Object; 2] {
@@ -549,10 +529,7 @@ impl Encoder for RunEncoder {
     fn end(&mut self, parts: &[StreamPart], ending: &TaskOutcome, events: &mut Vec<Object>) {
         self.close_all(false, events);
         events.push(match ending.status {
-            TaskStatus::Completed => self.finished_event(parts).with(
-                "result",
-                &is_result_visible(parts, &ending.document).then_some(&ending.document),
-            ),
+            TaskStatus::Completed => self.finished_event(parts).with("result", &ending.document),
             TaskStatus::Cancelled => self
                 .finished_event(parts)
                 .with("outcome", &object! { "type": "cancelled" }),

@@ -502,7 +502,9 @@ impl ResponseDecoder for UiStreamDecoder {
 
         self.write_early_step(parts);
         Some(if self.has_results {
-            RelayOutcome::EndedWithToolResults
+            RelayOutcome::EndedWithToolResults {
+                is_unfinished: reason == "tool-calls",
+            }
         } else {
             RelayOutcome::Completed(None)
         })

@@ -152,14 +152,21 @@ fn a_client_that_has_just_answered_is_not_asked_again_before_its_answer_arrives(
 }
 
 #[test]
-fn a_tasks_output_is_shown_only_if_the_worker_streamed_no_text() {
+fn a_result_is_the_answer_or_follows_the_text_unless_it_repeats_the_text() {
     let ended_after = |outputs: &[Value]| {
         let mut follower = after_burst(outputs);
         follower.end(&TaskOutcome::completed(Json::from_value("returned")));
         notes(&mut follower)
     };
     assert_eq!(ended_after(&[]), ["text(returned)", "end"]);
-    assert_eq!(ended_after(&[json!("streamed")]), ["text(streamed)", "end"]);
+    assert_eq!(
+        ended_after(&[json!("streamed")]),
+        ["text(streamed)", r#"data("returned")"#, "end"]
+    );
+    assert_eq!(
+        ended_after(&[json!("It returned")]),
+        ["text(It returned)", "end"]
+    );
 }
 
 #[test]

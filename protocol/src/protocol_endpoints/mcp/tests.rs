@@ -125,6 +125,40 @@ fn an_output_that_is_no_string_comes_as_its_json() {
         result_of(&[], Some(&ending))["content"],
         json!([text(r#"{"total":3}"#)])
     );
+
+    let beside_text = result_of(&[json!("Adding.")], Some(&ending));
+    assert_eq!(
+        beside_text["content"],
+        json!([text("Adding."), text(r#"{"total":3}"#)])
+    );
+    assert_eq!(beside_text["structuredContent"], json!({ "total": 3 }));
+
+    let list = TaskOutcome::completed(Json::from_value(&[3]));
+    assert_eq!(
+        result_of(&[], Some(&list))["structuredContent"],
+        json!({ "result": [3] })
+    );
+}
+
+#[test]
+fn an_answer_must_name_its_question_once_the_task_has_asked_a_second_one() {
+    let is_accepted = |arguments: Value, task| {
+        let arguments = ToolCallArguments::parse(&parsed(arguments)).unwrap();
+        arguments.check_names_question(task, "ok").is_ok()
+    };
+    let asking_one = task_asking(json!([approval()]));
+    let asking_two = task_asking(json!([approval(), input()]));
+    let mut asking_again = asking_one.clone();
+    let waits = &mut asking_again.queue.as_mut().unwrap().waits;
+    waits.answer_fingerprints.insert("first".into(), 1);
+
+    assert!(is_accepted(json!({ "text": "yes" }), &asking_one));
+    for task in [&asking_two, &asking_again] {
+        let named = json!({ "text": "yes", "task_question_id": "ok" });
+        assert!(!is_accepted(json!({ "text": "yes" }), task));
+        assert!(is_accepted(named, task));
+        assert!(is_accepted(json!({}), task));
+    }
 }
 
 #[test]

@@ -39,12 +39,13 @@ use crate::protocol_endpoints::follower::{
 use crate::protocol_endpoints::history::{seq_of, text_or_data};
 use crate::protocol_endpoints::object::{Object, object};
 use crate::protocol_endpoints::questions::{describe_wait, questions_for};
-use crate::protocol_endpoints::relay::EarlyEnd;
+use crate::protocol_endpoints::relay::{EarlyEnd, has_answer};
+use crate::protocol_endpoints::result::{OPENAI_RESULT_FIELD, is_result_part, result_beside_text};
 use crate::protocol_endpoints::tokens::{TokenCounts, chat_usage};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::questions::{Respondent, TaskQuestion};
-use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
+use crate::tasks::record::{Task, TaskOutcome};
 
 pub struct CompletionEncoder {
     task_id: TaskId,
@@ -210,7 +211,7 @@ impl CompletionEncoder {
             if chunk.has("error") {
                 return Err(chunk);
             }
-            completion.update(chunk.only(&["usage"]));
+            completion.update(chunk.only(&["usage", OPENAI_RESULT_FIELD]));
             for chunk_choice in chunk.objects("choices") {
                 message.add(&chunk_choice.object("delta"));
                 logprobs.add(&chunk_choice.object("logprobs"));
@@ -293,9 +294,7 @@ impl Encoder for CompletionEncoder {
                 };
                 self.write_token(field, delta, events);
             }
-            PartKind::Data
-                if !self.has_content && part.string("name").as_deref() == Some("output") =>
-            {
+            PartKind::Data if !self.has_content && is_result_part(part) => {
                 self.write_token("content", &text_or_data(part).unwrap_or_default(), events);
             }
             PartKind::Raw => {
@@ -382,7 +381,10 @@ impl Encoder for CompletionEncoder {
     }
 
     fn end(&mut self, parts: &[StreamPart], ending: &TaskOutcome, events: &mut Vec<Object>) {
-        if ending.status == TaskStatus::Completed {
+        if has_answer(parts, ending) {
+            // The remaining chunks carry the result, because clients keep the last chunk's fields.
+            self.common_fields
+                .set(OPENAI_RESULT_FIELD, &result_beside_text(parts, ending));
             let default_reason =
                 EarlyEnd::find_in_parts(parts).map_or("stop", EarlyEnd::finish_reason);
             return self.finish(

@@ -35,7 +35,10 @@ use crate::base::error_code::Refusal;
 use crate::base::json::Json;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
+use crate::tasks::record::{TaskOutcome, TaskStatus, error_type};
 
+/// The code of the warning, and the type of the error, for an answer that was cut off.
+const ANSWER_TRUNCATED: &str = "answer_truncated";
 /// The options that servers are known to pass to a model as instructions or history.
 const INSTRUCTION_OPTIONS: &[&str] = &[
     "system",
@@ -205,7 +208,10 @@ pub enum RelayOutcome {
     /// The task has to wait for the answers to these questions.
     NeedsAnswers(Vec<TaskQuestion>),
     /// The response ended with tool results. Another request would let the model continue.
-    EndedWithToolResults,
+    EndedWithToolResults {
+        /// Whether the finish reason says that the model was still calling tools.
+        is_unfinished: bool,
+    },
     /// The A2A server cannot stream its task, so the relay has to poll for it.
     NeedsPolling,
     Failed(RelayFailure),
@@ -431,6 +437,18 @@ impl EarlyEnd {
         match self {
             Self::TokenLimit => "length",
             Self::ContentFilter => "content_filter",
+        }
+    }
+}
+
+/// Returns whether OpenAI's endpoints send an ended task's text as an answer, instead of an error.
+/// They do so for a task that has failed at a token limit, because their finish reason reports that.
+pub(super) fn has_answer(parts: &[StreamPart], ending: &TaskOutcome) -> bool {
+    match ending.status {
+        TaskStatus::Completed => true,
+        _ => {
+            error_type(&ending.document).as_deref() == Some(ANSWER_TRUNCATED)
+                && EarlyEnd::find_in_parts(parts).is_some()
         }
     }
 }

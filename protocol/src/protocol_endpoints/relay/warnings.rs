@@ -6,7 +6,7 @@
 
 use serde::Serialize;
 
-use super::{EarlyEnd, RelayedTask};
+use super::{ANSWER_TRUNCATED, EarlyEnd, RelayFailure, RelayedTask};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
 use crate::protocol_endpoints::a2a::{A2A, relayed_artifact};
@@ -116,7 +116,7 @@ impl RelayWarning {
     #[must_use]
     pub fn steps_used_up() -> Self {
         Self {
-            code: "answer_truncated",
+            code: ANSWER_TRUNCATED,
             message: "The relay has sent as many requests as --steps allows, so the model has not \
                       seen the last tool results."
                 .into(),
@@ -124,15 +124,14 @@ impl RelayWarning {
         }
     }
 
-    /// The warning for a task that ends with tool results and no text, if `--steps` was not given.
+    /// The warning for a model that has not answered after its tools ran, if `--steps` was not given.
     #[must_use]
-    pub fn ended_without_text() -> Self {
+    pub fn ended_after_tools() -> Self {
         Self {
-            code: "answer_truncated",
-            message:
-                "The server's response ended with tool results and had no text. The relay sends \
-                      no follow-up request by default, so the model has not answered."
-                    .into(),
+            code: ANSWER_TRUNCATED,
+            message: "The server's response ended with tool results. The relay sends no follow-up \
+                 request by default, so the model has not answered."
+                .into(),
             remedy: "Set `stopWhen` in your route, or run `muster connect` with a higher --steps. If \
                      the tool results are the answer, pass --steps 1.",
         }
@@ -152,17 +151,26 @@ impl RelayWarning {
         }
     }
 
+    /// Returns a warning if this part of a response says that the model has reached its token limit.
+    #[must_use]
+    pub fn for_token_limit(part: &StreamPart) -> Option<Self> {
+        let early_end = EarlyEnd::find_in_parts(std::slice::from_ref(part));
+        (early_end == Some(EarlyEnd::TokenLimit)).then(|| Self {
+            code: ANSWER_TRUNCATED,
+            message: "The model reached its token limit, so the answer is incomplete.".into(),
+            remedy: "Raise the token limit, or shorten the history with `muster connect --history`.",
+        })
+    }
+
+    /// Converts the warning to an error that ends the task without a retry.
+    #[must_use]
+    pub fn into_failure(self) -> RelayFailure {
+        RelayFailure::permanent(self.code, format!("{} {}", self.message, self.remedy))
+    }
+
     /// Returns a warning if this part of a response shows that clients get a damaged answer.
     #[must_use]
     pub fn for_part(part: &StreamPart) -> Option<Self> {
-        if EarlyEnd::find_in_parts(std::slice::from_ref(part)) == Some(EarlyEnd::TokenLimit) {
-            return Some(Self {
-                code: "answer_truncated",
-                message: "The model reached its token limit, so the answer is incomplete.".into(),
-                remedy: "Raise the token limit, or shorten the history with `muster connect --history`.",
-            });
-        }
-
         let replaces_text =
             part.is_answer_text() && relayed_artifact(part).is_some_and(|(_, replaces)| replaces);
         replaces_text.then(|| Self {

@@ -35,12 +35,13 @@ use crate::protocol_endpoints::follower::{
 use crate::protocol_endpoints::history::{seq_of, text_or_data, valid_arguments_or_empty};
 use crate::protocol_endpoints::object::{Object, object};
 use crate::protocol_endpoints::openai::{error_body, is_model_refusal};
-use crate::protocol_endpoints::relay::EarlyEnd;
+use crate::protocol_endpoints::relay::{EarlyEnd, has_answer};
+use crate::protocol_endpoints::result::{OPENAI_RESULT_FIELD, is_result_part, result_beside_text};
 use crate::protocol_endpoints::tokens::TokenCounts;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::questions::TaskQuestion;
-use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
+use crate::tasks::record::{Task, TaskOutcome};
 
 const RESTARTED_MESSAGE: &str = "the worker was lost while it was answering. Discard the partial answer, and send the request again";
 
@@ -467,15 +468,10 @@ impl Encoder for ResponseEncoder {
     /// for the whole task. Clients add up the usage of all responses, so they would count too much
     /// if earlier responses reported the total too.
     fn end(&mut self, parts: &[StreamPart], ending: &TaskOutcome, events: &mut Vec<Object>) {
-        let is_completed = ending.status == TaskStatus::Completed;
-        let is_output = |part: &&StreamPart| {
-            part.kind == PartKind::Data
-                && part.is_own()
-                && part.string("name").as_deref() == Some("output")
-        };
+        let is_completed = has_answer(parts, ending);
         if is_completed
             && !parts.iter().any(StreamPart::is_answer_text)
-            && let Some(output) = parts.iter().rfind(is_output)
+            && let Some(output) = parts.iter().rfind(|part| is_result_part(part))
         {
             self.write_to_message(output, &text_or_data(output).unwrap_or_default(), events);
         }
@@ -518,7 +514,10 @@ impl Encoder for ResponseEncoder {
             )
         };
 
-        self.finish(kind, response.with("usage", &self.usage), events);
+        let response = response
+            .with("usage", &self.usage)
+            .with(OPENAI_RESULT_FIELD, &result_beside_text(parts, ending));
+        self.finish(kind, response, events);
     }
 
     fn interruption_event(&self) -> Object {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::base::time::Timestamp;
 use crate::streams::chunk::{ChunkClaim, ChunkPart, NewChunk};
+use crate::streams::final_text::FinalText;
 use crate::streams::log::StreamLog;
 
 /// The chunks of these outputs: a string is text, an object a part, and `null` the loss of the
@@ -186,4 +187,34 @@ fn the_output_stands_in_for_missing_text() {
         json!([{ "type": "data", "name": "output", "data": [1] }])
     );
     assert_eq!(ended(&[], Value::Null), json!([]));
+}
+
+fn final_text(chunks: &[Chunk], bytes_max: usize) -> Option<String> {
+    let mut text = FinalText::new(bytes_max);
+    chunks.iter().for_each(|chunk| text.add(chunk));
+    let document = text.into_document()?;
+    assert!(document.as_bytes().len() <= bytes_max);
+    document.parse().ok()
+}
+
+#[test]
+fn the_final_text_is_what_survived_and_fits_its_limit() {
+    let thought = json!({ "type": "reasoning", "text": "Hm." });
+    let mut chunks = stream(&[
+        json!("One"),
+        json!({ "type": "step" }),
+        json!(" draft"),
+        Value::Null,
+        thought.clone(),
+        json!(" two."),
+    ]);
+    assert_eq!(final_text(&chunks, 1_000).unwrap(), "One two.");
+    assert_eq!(final_text(&stream(&[thought]), 1_000), None);
+
+    let long = stream(&[json!(format!("A{}Z", "é\n".repeat(500)))]);
+    let shortened = final_text(&long, 1_000).unwrap();
+    assert!(shortened.starts_with('A') && shortened.ends_with('Z') && shortened.len() > 700);
+
+    chunks.push(Chunk::lost(chunks.len() as u64 + 1));
+    assert_eq!(final_text(&chunks, 1_000), None);
 }

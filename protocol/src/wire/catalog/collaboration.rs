@@ -295,11 +295,6 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
             "A member was paid for a knowledge entry.",
             TEAM_REWARD,
         ),
-        server_event(
-            event::ENTRIES_EVICTED,
-            "The team's history is full, so Muster has deleted its oldest entries. Deleted messages are not listed.",
-            r#"{"type":"object","required":["ids"],"properties":{"ids":{"type":"array","items":{"type":"string","format":"uuid"}}}}"#,
-        ),
         server_event(event::MEMBER_ADDED, "A member was added.", MEMBER),
         server_event(event::MEMBER_REMOVED, "A member was removed.", MEMBER),
     ],

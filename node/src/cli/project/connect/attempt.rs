@@ -86,6 +86,8 @@ struct RelayAttempt {
     cleanup_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the task's output has any text of an answer.
     has_answer_text: bool,
+    /// Set if the model has reached its token limit, and has written no text since.
+    token_limit_warning: Option<RelayWarning>,
     /// The warnings that this attempt has stored. Their number is small, because their texts do not
     /// depend on the response.
     warnings: Vec<RelayWarning>,
@@ -99,6 +101,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
         remote_task_id: None,
         cleanup_timer: Some(Box::pin(tokio::time::sleep(CLEANUP_DELAY))),
         has_answer_text: false,
+        token_limit_warning: None,
         warnings: Vec::new(),
     };
     let outcome = Box::pin(attempt.run_to_outcome())
@@ -114,7 +117,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
 
     let failure = match outcome {
         RelayOutcome::Completed(output) => return Ok(output),
-        RelayOutcome::EndedWithToolResults | RelayOutcome::NeedsPolling => return Ok(None),
+        RelayOutcome::EndedWithToolResults { .. } | RelayOutcome::NeedsPolling => return Ok(None),
         RelayOutcome::NeedsAnswers(questions) => attempt
             .send_action("release", Object::default().with("questions", &questions))
             .await
@@ -206,7 +209,7 @@ impl RelayAttempt {
             request_count = request_count.saturating_add(1);
 
             match outcome {
-                RelayOutcome::EndedWithToolResults if request_count < requests_max => {}
+                RelayOutcome::EndedWithToolResults { .. } if request_count < requests_max => {}
                 RelayOutcome::NeedsPolling if request_count == 1 => {}
                 RelayOutcome::NeedsPolling => tokio::time::sleep(POLL_INTERVAL).await,
                 RelayOutcome::NeedsAnswers(questions) => {
@@ -217,23 +220,43 @@ impl RelayAttempt {
                 }
                 RelayOutcome::Failed(failure) => return Err(failure),
                 outcome => {
-                    if outcome == RelayOutcome::EndedWithToolResults {
-                        self.warn_of_unseen_tool_results().await?;
-                    }
                     self.warn_if_budget_is_unused().await?;
+                    if let Some(warning) = self.truncation_warning(&outcome) {
+                        self.report_truncation(warning).await?;
+                    }
                     return Ok(outcome);
                 }
             }
         }
     }
 
-    /// Warns that the model has not seen the last tool results. A route may end with them on purpose,
-    /// so there is no warning with `--steps 1`, or by default if the answer has text.
-    async fn warn_of_unseen_tool_results(&mut self) -> Result<(), RelayFailure> {
+    /// Returns why the answer is incomplete, if it is. `--steps 1` says that the route ends with tool
+    /// results on purpose.
+    fn truncation_warning(&self, outcome: &RelayOutcome) -> Option<RelayWarning> {
+        if self.token_limit_warning.is_some() {
+            return self.token_limit_warning.clone();
+        }
+        let RelayOutcome::EndedWithToolResults { is_unfinished } = *outcome else {
+            return None;
+        };
+
         match self.relay.requests_max {
-            Some(2..) => self.warn(RelayWarning::steps_used_up()).await,
-            None if !self.has_answer_text => self.warn(RelayWarning::ended_without_text()).await,
-            _ => Ok(()),
+            Some(2..) => Some(RelayWarning::steps_used_up()),
+            None if is_unfinished || !self.has_answer_text => {
+                Some(RelayWarning::ended_after_tools())
+            }
+            _ => None,
+        }
+    }
+
+    /// Fails a task whose answer is incomplete. A turn only gets a warning, because its user sees
+    /// where the answer ends, and can ask for the rest.
+    async fn report_truncation(&mut self, warning: RelayWarning) -> Result<(), RelayFailure> {
+        let is_turn = self.claim.task()["conversation_id"].is_string();
+        if is_turn {
+            self.warn(warning).await
+        } else {
+            Err(warning.into_failure())
         }
     }
 
@@ -378,8 +401,8 @@ impl RelayAttempt {
             ),
             (
                 "muster-end-user",
-                task["external_client"]
-                    .as_str()
+                self.claim
+                    .user()
                     .map(|user| utf8_percent_encode(user, HEADER_ESCAPES).to_string()),
             ),
             (
@@ -529,7 +552,12 @@ impl RelayAttempt {
                 .or(self.remote_task_id.take());
 
             for part in frames.iter().flatten() {
-                self.has_answer_text |= part.is_answer_text();
+                if part.is_answer_text() {
+                    self.has_answer_text = true;
+                    self.token_limit_warning = None;
+                } else if let Some(warning) = RelayWarning::for_token_limit(part) {
+                    self.token_limit_warning = Some(warning);
+                }
                 running_tools.track(part);
             }
 

@@ -104,14 +104,17 @@ async fn neither_erasure_nor_retention_leaves_it_behind() {
     assert!(erase().await.is_err());
     assert!(
         store
-            .purge_streams(at(10_000_000_000_000), 100)
+            .purge_streams(at(10_000_000_000_000), 100, 1_000)
             .await
             .is_err()
     );
 
     worker.batch_execute("COMMIT").await.unwrap();
     // This cuts the segment in two.
-    assert_eq!(store.purge_streams(at(10_000_000_000_000), 5).await, Ok(5));
+    assert_eq!(
+        store.purge_streams(at(10_000_000_000_000), 5, 1_000).await,
+        Ok(5)
+    );
     erase().await.unwrap();
     assert_eq!(count_segments(&server), "0");
 }
@@ -136,7 +139,10 @@ async fn a_lost_one_keeps_neither_its_task_from_ending_nor_its_chunks_from_expir
 
     // Delete the segment again, so that the purge is the first operation to find it missing.
     let _lost = server.query(DATABASE, "DELETE FROM stream_segments");
-    assert_eq!(store.purge_streams(at(10_000_000_000_000), 5).await, Ok(5));
+    assert_eq!(
+        store.purge_streams(at(10_000_000_000_000), 5, 1_000).await,
+        Ok(5)
+    );
     store.erase_tasks(TaskSelection::One(id)).await.unwrap();
     assert_eq!(
         store.task_without_input(id).await.err(),

@@ -5,6 +5,7 @@ use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 
+use super::answers;
 use crate::sql::{Dialect, Sql, SqlFailure, Value, values};
 use crate::tables::conversations::history;
 use crate::tables::tasks::chunk_deletion::{
@@ -21,11 +22,12 @@ const fn streams_max(dialect: Dialect) -> usize {
 }
 
 /// Deletes up to about `rows_max` chunks of the tasks that ended before `ended_before`, and returns
-/// how many were deleted.
+/// how many were deleted. `answer_bytes_max` limits the text that a task without a result keeps.
 pub async fn purge(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     rows_max: usize,
+    answer_bytes_max: usize,
 ) -> Result<usize, SqlFailure> {
     // Nodes that purge concurrently each take different tasks.
     let lock_expired_tasks = format!(
@@ -67,6 +69,8 @@ pub async fn purge(
     // A conversation's history, or a parent task, may still need a task's output. Before the chunks
     // are deleted, save such output as a "fold", which is the chunks combined into complete parts.
     Box::pin(history::save_needed_folds(sql, tasks)).await?;
+    Box::pin(answers::save(sql, tasks, answer_bytes_max)).await?;
+
     // A checkpoint is the state that a worker saved in order to resume the task. These tasks have
     // ended, so they no longer need one. A task that can be retried keeps an empty row, so that its
     // retry is warned that it repeats the saved work.

@@ -8,6 +8,7 @@
 //! and are later moved to each stream's own rows. With SQLite, the chunks that are still in the
 //! journal are read from a copy in memory, the *memtable*.
 
+mod answers;
 pub(crate) mod expiry;
 pub(crate) mod tickets;
 
@@ -309,11 +310,17 @@ impl StreamStore for SqlStore {
         Ok(found)
     }
 
-    async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    async fn purge_streams(
+        &self,
+        ended_before: Timestamp,
+        rows_max: usize,
+        answer_bytes_max: usize,
+    ) -> StoreResult<usize> {
         self.write(transaction!(|sql| expiry::purge(
             sql,
             ended_before,
-            rows_max
+            rows_max,
+            answer_bytes_max
         )
         .await))
             .await

@@ -130,13 +130,13 @@ fn a_run_has_a_text_the_call_that_belongs_to_it_and_the_result() {
     ]);
 
     assert_eq!(
-        value(follow(
-            encoder(),
-            &outputs,
-            Some(&TaskOutcome::completed(Json::from_value(&7)))
-        )),
+        value(follow(encoder(), &outputs, Some(&completed()))),
         expected
     );
+
+    let ending = TaskOutcome::completed(Json::from_value(&7));
+    let events = follow(encoder(), &outputs, Some(&ending));
+    assert_eq!(events.last().unwrap()["result"], 7);
 }
 
 #[test]

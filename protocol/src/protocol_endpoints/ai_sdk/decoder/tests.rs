@@ -111,7 +111,15 @@ fn a_response_that_ends_on_results_may_be_continued() {
     let outcome = |rest: &[Value]| decode(&[&first_step[..], rest].concat()).outcome;
     assert_eq!(
         outcome(&[event("finish")]),
-        RelayOutcome::EndedWithToolResults
+        RelayOutcome::EndedWithToolResults {
+            is_unfinished: false
+        }
+    );
+    assert_eq!(
+        outcome(&[json!({ "type": "finish", "finishReason": "tool-calls" })]),
+        RelayOutcome::EndedWithToolResults {
+            is_unfinished: true
+        }
     );
     assert_eq!(
         outcome(&[event("start-step"), event("finish-step"), event("finish")]),
@@ -147,7 +155,10 @@ fn an_approval_that_the_server_decides_itself_is_no_question() {
         output("c"),
         event("finish"),
     ]);
-    assert_eq!(decoded.outcome, RelayOutcome::EndedWithToolResults);
+    assert!(matches!(
+        decoded.outcome,
+        RelayOutcome::EndedWithToolResults { .. }
+    ));
 }
 
 #[test]

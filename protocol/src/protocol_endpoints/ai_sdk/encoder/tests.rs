@@ -353,6 +353,7 @@ proptest! {
         let response = response_of(encoder(), &outputs);
         let decoded = DecodedResponse::from_byte_slices(build_request(&claimed_after(json!([]))), response.chunks(bytes));
         prop_assert_eq!(Transcript::from_outputs(&decoded.parts), Transcript::from_outputs(&outputs));
-        prop_assert!(matches!(decoded.outcome, RelayOutcome::Completed(None) | RelayOutcome::EndedWithToolResults));
+        let has_ended = matches!(decoded.outcome, RelayOutcome::Completed(None) | RelayOutcome::EndedWithToolResults { .. });
+        prop_assert!(has_ended);
     }
 }
