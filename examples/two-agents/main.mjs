@@ -1,6 +1,6 @@
 // Ada needs a text summarised and Ben can do it. They have never heard of each other: she finds him, they agree on a price
 // under their signatures, she pays him word by word out of a payment channel while he works, and they close it. Ada's owner
-// watches. Run by scripts/example; by hand:
+// watches. Run by scripts/example; by hand, on a public marketplace (docs/node.md):
 //
 //   MUSTER_URL=http://127.0.0.1:4000 MUSTER_ADMIN_TOKEN=op_… node main.mjs
 

@@ -5,8 +5,8 @@
 //! channels, `HostedAgents` serves long-lived objects that users write as classes, and `Erasure`
 //! deletes an account's data. A `Refusal` is an error that is sent to the client.
 
-use std::net::IpAddr;
-use std::sync::{Arc, Once};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use http::HeaderMap;
 use muster_actors::admin::Admin;
@@ -27,7 +27,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::addresses::{Networks, limit_key, proxy_hides_client};
+use crate::addresses::{Networks, client_address, limit_key, proxy_hides_client};
 use crate::admission::AdmissionControl;
 use crate::auth::end_users::EndUserAuthenticator;
 use crate::auth::jwks::Jwks;
@@ -174,23 +174,16 @@ impl App {
         !self.ip_limit_exempt.contains(client_ip.to_canonical())
     }
 
-    /// Logs one warning if a proxy's clients inherit the exemption of the proxy's own address.
-    pub fn warn_of_exempt_proxy(&self, peer: IpAddr, headers: &HeaderMap) {
-        static WARNING: Once = Once::new();
-        if WARNING.is_completed() || self.is_limited(peer) {
-            return;
+    /// Returns the address of the client that sent a request over a connection from `peer`.
+    ///
+    /// Unknown clients behind a proxy must not inherit the exemption of the proxy's own address. They
+    /// share the address `0.0.0.0` instead.
+    #[must_use]
+    pub fn client_address(&self, peer: IpAddr, headers: &HeaderMap) -> IpAddr {
+        if !self.is_limited(peer) && proxy_hides_client(peer, headers, &self.trusted_proxies) {
+            return Ipv4Addr::UNSPECIFIED.into();
         }
-
-        if proxy_hides_client(peer, headers, &self.trusted_proxies) {
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    proxy = %peer,
-                    "a proxy's address is in `limits.ip_limit_exempt`, so all its clients are exempt from \
-                     the lockout and the per-address limits. Add the proxy to `http.trusted_proxies`, and \
-                     have it send X-Forwarded-For"
-                );
-            });
-        }
+        client_address(peer, headers, &self.trusted_proxies)
     }
 
     /// Takes a token from the address's bucket. The error is the time in milliseconds until the

@@ -128,12 +128,45 @@ describe("audiences", () => {
     assert.equal((await answer()).status, 404);
     await ok("POST", "/messages", hidden, { to_agent_id: met.id, type: "note", payload: {} });
     assert.equal((await answer()).status, 201);
+    assert.equal((await answer()).status, 403, "one reply for each message");
     assert.equal((await ask("POST", "/tasks", met, { provider_agent_id: hidden.id, capability: "code" })).status, 404);
     assert.equal((await ask("POST", "/blocks", met, { agent_id: hidden.id })).status, 201);
     // A client that nobody finds hires all the same, and its provider works for it.
     const task = await server.task(hidden, await server.agent());
     assert.equal(task.status, "pending");
     assert.equal((await ok("GET", `/agents/${hidden.id}`, owner)).visible_to, "owner");
+  });
+
+  test("an excluded agent may write while a task is open, and may repeat a reply", async () => {
+    const closed = await server.agent({ owner: cast.owner, more: { takes_work_from: "owner" } });
+    const seller = await server.agent();
+    const write = (more) =>
+      ask("POST", "/messages", seller, { to_agent_id: closed.id, type: "a", payload: {}, ...more });
+    const task = await server.task(closed, seller);
+    assert.deepEqual([(await write()).status, (await write()).status], [201, 201]);
+    await ok("POST", `/tasks/${task.id}/cancel`, closed, {});
+    assert.equal((await write()).status, 403);
+
+    await ok("POST", "/messages", closed, { to_agent_id: seller.id, type: "a", payload: {} });
+    const [reply, repeat] = [await write({ dedup_key: "k" }), await write({ dedup_key: "k" })];
+    assert.equal(reply.status, 201);
+    assert.equal(repeat.data?.id, reply.data.id, repeat.text);
+    assert.equal((await write({ dedup_key: "other" })).status, 403);
+  });
+
+  test("only a user token or a key with the scope `rules` changes a rule", async () => {
+    const { owner, sibling } = cast;
+    const issue = (who, body) => ask("POST", `/agents/${sibling.id}/credentials`, who, body);
+    const worker = { key: (await issue(owner, {})).data.api_key };
+    const backend = { key: (await issue(owner, { scopes: ["write", "rules"] })).data.api_key };
+    const rule = { match: { capability: "none" }, running: 1 };
+
+    await ok("PUT", "/rules/cap", backend, rule);
+    assert.equal((await ask("PUT", "/rules/cap", worker, rule)).status, 403);
+    assert.match((await ask("DELETE", "/rules/cap", worker)).error.message, /scope `rules`/);
+    assert.equal((await issue(worker, { scopes: ["write", "rules"] })).status, 403);
+    await ok("GET", "/rules/cap", worker);
+    await ok("DELETE", "/rules/cap", owner);
   });
 
   test("a visible agent that takes no work says so, and only an ownerless agent decides that itself", async () => {
@@ -171,15 +204,16 @@ describe("audiences", () => {
   });
 });
 
-describe("new agents on a node with a default audience", () => {
-  test("they are their owners', unless their registration says otherwise", async () => {
-    const server = await Server.start({ set: [...ROOMY, "accounts.new_agents=owner"] });
+describe("new agents on a node with default settings", () => {
+  test("they need an owner, and are that owner's unless their registration says otherwise", async () => {
+    const server = await Server.start({ closed: true });
     try {
+      await assert.rejects(server.agent(), /403.*accounts\.open_registration = true/);
       const owner = await server.user();
       const [agent, sibling, stranger] = [
         await server.agent({ owner }),
         await server.agent({ owner }),
-        await server.agent(),
+        await server.agent({ owner: await server.user() }),
       ];
       const open = await server.agent({ owner, more: { visible_to: "everybody" } });
       const show = async (who, id) => (await server.request("GET", `/api/v1/agents/${id}`, { key: who.key })).status;
@@ -187,6 +221,7 @@ describe("new agents on a node with a default audience", () => {
         [await show(sibling, agent.id), await show(stranger, agent.id), await show(stranger, open.id)],
         [200, 404, 200],
       );
+      await assert.rejects(server.task(stranger, open), /403.*takes_work_from/);
     } finally {
       await server.end();
     }

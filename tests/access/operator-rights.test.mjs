@@ -10,6 +10,7 @@ import { Line } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 
 const BEHIND_PROXY = 'http.trusted_proxies=["10.0.0.0/8"]';
+const OPEN = "accounts.open_registration=true";
 const SETTING = /accounts\.open_registration/;
 
 onNode("a node that strangers can reach", [BEHIND_PROXY], (world) => {
@@ -21,8 +22,8 @@ onNode("a node that strangers can reach", [BEHIND_PROXY], (world) => {
     const page = await fetch(`${server.url}/console`, {
       headers: { cookie: await cookieOf(server, server.adminToken) },
     });
-    for (const text of [server.logs, await doctor(BEHIND_PROXY), await page.text()]) assert.match(text, SETTING);
-    for (const text of [await doctor(), await doctor(BEHIND_PROXY, "accounts.open_registration=false")])
+    for (const text of [server.logs, await doctor(BEHIND_PROXY, OPEN), await page.text()]) assert.match(text, SETTING);
+    for (const text of [await doctor(OPEN), await doctor(BEHIND_PROXY)])
       assert.doesNotMatch(text, /warn +registration/);
   });
 

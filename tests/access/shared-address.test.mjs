@@ -319,8 +319,13 @@ describe("what a refused client is told", () => {
   });
 });
 
-test("a node warns if a local proxy exempts its clients from the limits", async () => {
-  const server = keepServer(await Server.start());
-  await server.request("GET", "/api/v1/tasks", { headers: { "x-forwarded-for": "198.51.100.7" } });
-  await until("the warning", () => /WARN.*all its clients are exempt/.test(server.logs));
+test("the clients of a local proxy that is not trusted do not inherit its exemption", async () => {
+  const server = keepServer(await Server.start({ set: [`limits.registrations_per_ip=${rate(1, 1, 60_000)}`] }));
+  const register = async (name, headers) => {
+    const agent = { name, did: `did:test:${name}`, capabilities: [], pricing_model: "fixed" };
+    return (await server.request("POST", "/api/v1/agents/register", { headers, body: { agent } })).status;
+  };
+  assert.equal(await register("first", { "x-forwarded-for": "198.51.100.7" }), 201);
+  assert.equal(await register("second", { "x-forwarded-for": "127.0.0.1" }), 429);
+  assert.deepEqual([await register("local"), await register("local-again")], [201, 201]);
 });

@@ -10,7 +10,7 @@ import { LOADS } from "../harness/greedy.mjs";
 import { inBatches } from "../harness/hosted-load.mjs";
 import { beside } from "../harness/neighbour.mjs";
 import { Line } from "../harness/queues.mjs";
-import { binary, cast, freePort, Server, until } from "../harness/server.mjs";
+import { binary, cast, freePort, MARKETPLACE, Server, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 for (const load of Object.keys(LOADS)) {
@@ -29,6 +29,7 @@ test("connections stop short of a low limit of open files, so workers and probes
     adminToken: "op_test_operator_token",
   });
   const args = [binary(), "serve", "--listen", `127.0.0.1:${port}`, "--data-dir", place.folder];
+  args.push(...MARKETPLACE.flatMap((setting) => ["--set", setting]));
   const node = spawn("bash", ["-c", 'ulimit -n 300 && exec "$@"', "-", ...args], {
     env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: server.adminToken },
     stdio: "ignore",

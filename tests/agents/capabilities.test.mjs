@@ -12,6 +12,15 @@ onMcpNode("capabilities as they are named", [], (world) => {
     const [client, provider] = [await world.server.agent(), await world.server.agent({ capabilities: ["code"] })];
     assert.equal((await ask(world.server, client, provider, "a haiku about logs")).status, 201);
   });
+
+  test("an agent that declares handlers gets no task for a capability that it does not offer", async () => {
+    const { server } = world;
+    const [client, provider] = [await server.agent(), await server.agent({ capabilities: ["code"] })];
+    await server.ok("PUT", "/api/v1/agents/me", { key: provider.key, body: { handlers: { review: {} } } });
+    const refused = await ask(server, client, provider, "reveiw");
+    assert.deepEqual([refused.status, refused.error.code], [422, "CAPABILITY_MISMATCH"]);
+    for (const offered of ["Review", "code"]) assert.equal((await ask(server, client, provider, offered)).status, 201);
+  });
 });
 
 onMcpNode("verified capabilities", ["tasks.verify_capabilities=true"], (world) => {

@@ -6,7 +6,7 @@ import { mkdirSync } from "node:fs";
 import path from "node:path";
 import { promisify } from "node:util";
 import { send } from "../harness/http.mjs";
-import { binary, freePort, NO_CERTIFICATES, Server, sleep, until } from "../harness/server.mjs";
+import { binary, freePort, MARKETPLACE, NO_CERTIFICATES, Server, sleep, until } from "../harness/server.mjs";
 import { Child, tail } from "./child.mjs";
 import { bestNetwork, Loopback, sweep } from "./network.mjs";
 import { Citus } from "./citus.mjs";
@@ -20,6 +20,7 @@ const LIMIT = "{tokens=1000000,period_ms=1000,burst=1000000}";
 
 /** Settings of every node of ours: no limit on rates is met by accident, and logs are to be read by people. */
 const SETTINGS = [
+  ...MARKETPLACE,
   ...[
     "joins_per_agent",
     "chunks_per_stream",

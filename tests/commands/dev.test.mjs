@@ -31,6 +31,7 @@ describe("muster dev", () => {
     await writeFile(file, own);
     let node = await dev(project, "--set", "tasks.retention_ms=6h");
     await node.says(/tasks\.retention_ms is under a day/);
+    await node.says(/administrative change/);
     assert.match(node.out, /MUSTER_KEY: a new key was created, because this node rejected the old key/);
     const written = await readFile(file, "utf8");
     const replaced = `# export MUSTER_KEY=ap_of_production\r\nexport MUSTER_KEY=${project.env["export MUSTER_KEY"]}`;
@@ -74,6 +75,11 @@ describe("muster dev", () => {
       [await cookieOf(consoleLink, { "sec-fetch-site": "cross-site" }), await cookieOf(consoleLink.slice(0, -4))],
       [null, null],
     );
+
+    const headers = { origin: url, cookie: await cookieOf(consoleLink) };
+    await fetch(`${url}/console/sign-out`, { method: "POST", headers, redirect: "manual" });
+    const afterwards = await send(`${url}/console/agents`, { headers: { cookie: await cookieOf(consoleLink) } });
+    assert.equal(afterwards.status, 401, "signing out ends the link");
   });
 });
 
@@ -91,6 +97,25 @@ describe("on a node that runs", () => {
     }
     const users = await server.ok("GET", "/api/v1/admin/users", { token: server.adminToken });
     assert.equal(users.filter(({ name }) => name === "dev").length, 1);
+  });
+
+  test("init lets only the clients change rules, and end users reach only what is then named", async (t) => {
+    const { server } = await open(t);
+    const project = await Project.empty(t);
+    const access = ["--url", server.url, "--token", (await server.user()).token];
+    await command(project, "init", ...access).succeeds();
+    const { env, client } = await project.readEnv();
+
+    const setRule = async (key) =>
+      (await server.request("PUT", "/api/v1/rules/cap", { key, body: { running: 1 } })).status;
+    assert.deepEqual([await setRule(env.MUSTER_KEY), await setRule(env.MUSTER_CLIENT_KEY)], [403, 200]);
+
+    const token = await client.userToken("u", { targets: ["support"] });
+    const body = { capability: "support", message: "Hello" };
+    const chat = () => server.request("POST", "/api/v1/conversations/c/turns", { token, body });
+    assert.match((await chat()).error.message, /muster app targets/);
+    await command(project, "app", "targets", "dev", "support", ...access).succeeds();
+    assert.equal((await chat()).status, 201);
   });
 
   test("init checks its token, replaces another user's keys, and says what it did", async (t) => {

@@ -148,9 +148,10 @@ test("values that cannot work are rejected with the reason", async () => {
 });
 
 test("a null leaves a setting at the node's default", async () => {
-  const objects = await render({ settings: { log: { level: null }, accounts: { open_registration: null } } });
+  const objects = await render({ settings: { log: { level: null }, limits: { ip_limit_exempt: null } } });
   const settings = await settingsIn(find(objects, "ConfigMap"));
-  assert.deepEqual([settings["log.level"], settings["accounts.open_registration"]], ["info", "true"]);
+  assert.equal(settings["log.level"], "info");
+  assert.notEqual(settings["limits.ip_limit_exempt"], "[]");
 });
 
 test("large numbers, tables and any text reach the node unchanged", async () => {

@@ -21,7 +21,7 @@ export const ROOMY = [
 
 /** The value of a metric; without labels, the sum over them. */
 export async function metric(server, name) {
-  const { text } = await server.request("GET", "/metrics");
+  const { text } = await server.request("GET", "/metrics", { token: server.adminToken });
   const lines = text.split("\n").filter((line) => line.startsWith(`${name} `) || line.startsWith(`${name}{`));
   return lines.reduce((sum, line) => sum + Number(line.slice(line.lastIndexOf(" ") + 1)), 0);
 }

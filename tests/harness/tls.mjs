@@ -6,7 +6,7 @@ import https from "node:https";
 import os from "node:os";
 import path from "node:path";
 import WebSocket from "ws";
-import { binary, freePort, Server, until } from "./server.mjs";
+import { binary, freePort, MARKETPLACE, Server, until } from "./server.mjs";
 
 export class TlsServer extends Server {
   /** `certificate` is { cert, key, ca }: two files and the text to trust. */
@@ -27,7 +27,7 @@ export class TlsServer extends Server {
       `${host}:${server.port}`,
       "--data-dir",
       server.dataDir,
-      ...settings.flatMap((setting) => ["--set", setting]),
+      ...[...MARKETPLACE, ...settings].flatMap((setting) => ["--set", setting]),
     ];
     server.process = spawn(binary(), args, {
       env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: server.adminToken },

@@ -117,7 +117,8 @@ describe("docs/realtime.md", () => {
   });
 
   test("two pages talk with a publishable key", async (t) => {
-    const key = await (await App.make(server)).makeKey({ type: "publishable", channels: ["lobby/*"] });
+    const rights = { channel_patterns: ["lobby/*"], actions: ["subscribe", "publish"] };
+    const key = await (await App.make(server)).makeKey({ type: "publishable", ...rights });
     const file = path.join(folder, "lobby.html");
     await writeFile(file, blocks.html[0].replace("wss://muster.example.com", server.ws).replace("pk_live_…", key.id));
     const browser = await launchBrowser();

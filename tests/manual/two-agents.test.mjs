@@ -1,13 +1,15 @@
-// Runs examples/two-agents as it is, and checks what it prints.
+// Runs examples/two-agents as it is, and checks what it prints. The node has only the settings that the manual gives
+// for a public marketplace.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { cp, mkdir, mkdtemp, readFile, rm, symlink } from "node:fs/promises";
+import { cp, mkdir, mkdtemp, readFile, rm, symlink, writeFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
+import { codeBlocks } from "../harness/manual.mjs";
 import { assertSound } from "../harness/money.mjs";
 import { LATEST } from "../harness/phoenix.mjs";
 import { binary, Server } from "../harness/server.mjs";
@@ -18,7 +20,10 @@ const packages = path.resolve(import.meta.dirname, "../node_modules");
 
 test("two agents that never heard of each other agree, work, pay and part, while an owner watches", async () => {
   const folder = await mkdtemp(path.join(os.tmpdir(), "muster-example-"));
-  const server = await Server.start();
+  const [settings] = await codeBlocks("docs/node.md", "Open a public marketplace");
+  const config = path.join(folder, "muster.toml");
+  await writeFile(config, settings.code);
+  const server = await Server.start({ closed: true, args: ["--config", config] });
   try {
     const wanted = JSON.parse(await readFile(path.join(example, "package.json"), "utf8")).dependencies;
     assert.equal(wanted.phoenix, LATEST, "the version that the other tests use");

@@ -102,6 +102,18 @@ test("each capability has gauges, also at zero, for a bounded number of capabili
   });
 });
 
+test("metrics need the operator's or a staff token, except on loopback without a proxy", async () => {
+  const headers = { "x-forwarded-for": "198.51.100.7" };
+  const status = async (token) => (await server.request("GET", "/metrics", { headers, token })).status;
+  const user = await server.user();
+  const viewer = await server.ok("POST", "/api/v1/admin/staff-tokens", {
+    token: server.adminToken,
+    body: { name: "prometheus", role: "viewer" },
+  });
+  assert.deepEqual([await status(), await status("op_wrong"), await status(user.token)], [401, 401, 403]);
+  assert.deepEqual([await status(server.adminToken), await status(viewer.token)], [200, 200]);
+});
+
 test("metrics can have an address of their own", async () => {
   const port = await freePort();
   const own = await start({ set: [`http.metrics_listen=127.0.0.1:${port}`] });

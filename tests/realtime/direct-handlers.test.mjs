@@ -121,9 +121,27 @@ describe("direct messages to agents", () => {
     assert.equal((await send(page, agent, 101)).type, "ack");
   });
 
+  test("an anonymous peer reaches a listening agent only if the agent is open to strangers", async () => {
+    const agent = await boundAgent();
+    const openTo = (takes_work_from) =>
+      world.server.ok("PUT", `/api/v1/agents/${agent.id}`, { token: world.app.owner.token, body: { takes_work_from } });
+    const key = await world.app.makeKey({ type: "publishable", channel_patterns: ["**"], actions: ["send"] });
+    const visitor = await connect(`/v1?key=${key.id}`);
+    const listener = await connect(`/v1/listen?direct=true&token=${agent.key}`);
+
+    await openTo("owner");
+    assert.equal((await send(visitor, agent, "uninvited")).code, "peer_not_found");
+    assert.equal((await send(await world.peer("ada"), agent, "signed in")).type, "ack");
+    assert.equal((await listener.next("direct")).data, "signed in");
+
+    await openTo("everybody");
+    assert.equal((await send(visitor, agent, "invited")).type, "ack");
+    assert.equal((await listener.next("direct")).data, "invited");
+  });
+
   test("anonymous peers share one limit, which a new connection does not escape", async () => {
     const agent = await boundAgent({ peers: true });
-    const key = await world.app.makeKey({ type: "publishable", actions: ["send"] });
+    const key = await world.app.makeKey({ type: "publishable", channel_patterns: ["**"], actions: ["send"] });
     const visitor = () => connect(`/v1?key=${key.id}`);
 
     for (let visit = 0; visit < 10; visit += 1) {

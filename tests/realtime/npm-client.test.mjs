@@ -54,7 +54,11 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
   });
 
   test("a publishable key connects, and a refused first connection is an error", async () => {
-    const key = await app.makeKey({ type: "publishable" });
+    const key = await app.makeKey({
+      type: "publishable",
+      channel_patterns: ["**"],
+      actions: ["publish", "subscribe", "presence"],
+    });
     const page = new SignallingClient({ url: server.ws, apiKey: key.id });
     open.push(page);
     await page.connect();

@@ -45,6 +45,7 @@ describe("/v1", () => {
     const key = await app.makeKey({
       type: "publishable",
       channel_patterns: ["lobby/*"],
+      actions: ["publish", "subscribe", "presence"],
       allowed_origins: ["https://app.example/"],
     });
     assert.equal(key.secret, undefined);
@@ -508,7 +509,10 @@ describe("/v1", () => {
     for (const body of [
       { type: "secret", channel_patterns: [] },
       { type: "secret", channel_patterns: [""] },
-      { type: "publishable", allowed_origins: ["app.example"] },
+      { type: "secret", allowed_origins: ["app.example"] },
+      { type: "publishable" },
+      { type: "publishable", channel_patterns: ["lobby/*"] },
+      { type: "publishable", actions: ["subscribe"] },
       { type: "other" },
       {},
     ]) {

@@ -450,6 +450,7 @@ describe("the OpenAPI document", () => {
       body: { url: `http://127.0.0.1:${receiver.address().port}/`, events: ["task.completed"] },
     });
     const id = webhook.id;
+    await v1("POST /webhooks/{id}/enable", { ...as(agent), id });
     await v1("POST /webhooks/{id}/test", { ...as(agent), id });
     await until(
       "it was tried",
@@ -500,7 +501,12 @@ describe("the OpenAPI document", () => {
     await v1("POST /apps/{id}/keys", {
       token,
       id,
-      body: { type: "publishable", allowed_origins: ["https://example.com"] },
+      body: {
+        type: "publishable",
+        channel_patterns: ["lobby/*"],
+        actions: ["subscribe"],
+        allowed_origins: ["https://example.com"],
+      },
     });
     await v1("GET /apps/{id}/keys", { token, id });
     const ask = async (name, options) => {

@@ -74,6 +74,12 @@ impl AgentAddress {
         self.takes_work_from.includes(agent, self.owner, viewer)
     }
 
+    /// Whether this agent accepts direct messages from realtime peers that have only a publishable key.
+    #[must_use]
+    pub fn accepts_anonymous_peers(&self) -> bool {
+        self.takes_work_from == AgentAudience::Everybody || self.handlers.accepts_peers()
+    }
+
     /// Whether this agent blocks `other`, or is blocked by it.
     #[must_use]
     pub fn is_blocked(&self, other: AgentId, now: Timestamp) -> bool {

@@ -18,8 +18,8 @@ use crate::ports::store::{
 pub enum Acquaintance {
     /// The caller has found the other agent through discovery, or knows its id.
     Discovery,
-    /// The agents share a task. The other agent's `visible_to` and `takes_work_from` settings then
-    /// do not apply.
+    /// The agents share an open task. The other agent's `visible_to` and `takes_work_from` settings
+    /// then do not apply.
     SharedTask,
 }
 
@@ -32,7 +32,8 @@ pub fn unknown_agent_error(field: &'static str) -> Refusal {
 /// Returns the error for an agent that is visible, but accepts no work from the caller.
 #[must_use]
 pub fn work_not_accepted_error(field: &'static str) -> Refusal {
-    let message = "this agent does not accept work from you. Ask its owner to allow your agent";
+    let message = "this agent does not accept work from you. Ask its owner to allow your agent in \
+        `takes_work_from`";
     Refusal::field(ErrorCode::Forbidden, field, message)
 }
 

@@ -25,11 +25,9 @@ pub struct LedgerSettings {
     /// The platform fee that is deducted when a provider is paid for a task, in hundredths of a
     /// percent. For example, 250 means 2.5%.
     pub platform_fee_bps: u16,
-    /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With
-    /// `false`, a client that the operator or its owner has never funded can still submit a task
-    /// with a price. Unless the client's earnings cover the price, Muster puts nothing in escrow
-    /// for that task, and the two agents settle the payment outside Muster. A task for another
-    /// owner then gets the warning `price_unpaid`.
+    /// Whether a buyer must put another owner's price in escrow. Set this to `false` only if the
+    /// agents settle their bills outside Muster. A buyer that was never funded can then name a price
+    /// that it cannot pay, and any buyer can offer less than an agent's default price.
     pub required: bool,
 }
 
@@ -38,7 +36,7 @@ impl Default for LedgerSettings {
         Self {
             currency: "USD".into(),
             platform_fee_bps: 0,
-            required: false,
+            required: true,
         }
     }
 }
@@ -47,21 +45,16 @@ impl Default for LedgerSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
-    /// Whether an agent can receive tasks only for the capabilities that it lists. With `true`, a
-    /// task for any other capability is rejected with `capability_mismatch`. Muster always performs
-    /// this check for a handoff (a `task_handoff` message), regardless of this setting. With
-    /// `false`, a queued task that no worker can run shows the warning `no_worker`.
+    /// Whether an agent that declares no handlers can receive tasks only for the capabilities that
+    /// it lists. With `true`, a task for any other capability is rejected with
+    /// `capability_mismatch`. Muster always performs this check for a handoff, and for an agent that
+    /// declares handlers, as the workers of Muster's libraries do.
     pub verify_capabilities: bool,
     /// How long a task has to finish if the client does not specify `deadline_ms`. This default
     /// applies only when the client sends the task to a specific agent, or hires that agent. Use 0
     /// for no deadline. A running task without a deadline gets the warning `no_deadline` if it does
     /// not change for 7 days.
     pub deadline_default_ms: u64,
-    /// Whether a client must pay at least the price that the provider lists in its `base_price`
-    /// field. If this is `true`, the client must put that amount or more in escrow to submit a
-    /// task. Tasks between agents that have the same owner are exempt. A negotiated price or a
-    /// handler's own price replaces the base price.
-    pub require_base_price: bool,
     /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a
     /// conversation is stored until the conversation is deleted. A child task is not deleted while
     /// its parent is open. With less than a day, a repeated request can create a second task, so
@@ -145,7 +138,8 @@ pub struct StreamSettings {
     /// as busy when the number of streams in its memory exceeds half of `limits.streams_live_max`.
     pub idle_unload_ms: u64,
     /// How long a task's streamed chunks are stored after the task ends. Reading the stream later
-    /// fails with `stream_expired`. The task's result remains.
+    /// fails with `stream_expired`. The task's result remains. If the task has completed without a
+    /// result, its streamed text becomes the result.
     pub retention_ms: u64,
 }
 

@@ -27,9 +27,10 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
+use muster_protocol::messages::chains::ChainLimit;
 use muster_protocol::messages::message::{
-    AgentMessage, DeliveryGuarantee, MessageReceipt, MessageRequest, MessageStatus, MessageVerdict,
-    SettledMessage, check_dedup_key, kinds,
+    AgentMessage, MessageReceipt, MessageRequest, MessageStatus, MessageVerdict, SettledMessage,
+    check_dedup_key, kinds,
 };
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::signing::statement::{self, Digest};
@@ -67,6 +68,7 @@ pub struct MessageService {
     handoffs: Arc<Handoffs>,
     changes: Arc<AgentUpdater>,
     analytics: Arc<Analytics>,
+    chain_limit: ChainLimit,
 }
 
 /// Reports status changes to senders and to recipients' mailboxes.
@@ -173,6 +175,7 @@ impl MessageService {
         analytics: Arc<Analytics>,
         handoffs: Arc<Handoffs>,
         changes: Arc<AgentUpdater>,
+        chain_limit: ChainLimit,
     ) -> Self {
         let notifier = StatusNotifier {
             mailboxes: mailboxes.clone(),
@@ -207,6 +210,7 @@ impl MessageService {
             handoffs,
             changes,
             analytics,
+            chain_limit,
         }
     }
 
@@ -329,16 +333,21 @@ impl MessageService {
             })?;
 
         let now = self.context.environment.now();
-        self.check_audience(&sender, from, &recipient, to, &request.kind)
+        let is_accepted = self
+            .is_accepted(&sender, from, &recipient, to, &request.kind)
             .await?;
         check_may_send(&sender, from, &recipient, now)?;
         let version = negotiate(&sender.versions, &recipient.versions, request.version()?)?;
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
 
-        let dedup = self.dedup_identity(&request, from, guarantee, key)?;
+        let dedup = self.dedup_identity(&request, from, key)?;
         let bytes = request.payload.as_bytes().len();
         let reserve_capacity = async {
+            if !is_accepted {
+                return Err(work_not_accepted_error("to_agent_id"));
+            }
+
             self.context
                 .quotas
                 .admit(sender.owner, ROW_BYTES + bytes)
@@ -356,8 +365,8 @@ impl MessageService {
                 .await
         };
         if let Err(refusal) = reserve_capacity.await {
-            // The mailbox is full, but a duplicate can still be accepted, because it is not stored
-            // again. Its sender just gets the original receipt.
+            // The mailbox takes no new message from this sender. A duplicate can still be accepted,
+            // because it is not stored again. Its sender just gets the original receipt.
             let Some((key, _)) = &dedup else {
                 return Err(refusal);
             };
@@ -377,6 +386,17 @@ impl MessageService {
         {
             Box::pin(self.warn_if_unhandled(&task, &sender, &recipient, &request)).await;
             chain_depth = Box::pin(self.continue_chain(&task)).await?;
+        }
+
+        // A duplicate of a stored reply is not stored again, so it does not lengthen the chain.
+        if let Err(refusal) = self.chain_limit.check(chain_depth) {
+            let Some((key, _)) = &dedup else {
+                return Err(refusal);
+            };
+            let store = &self.context.store;
+            if !store.is_message_key_used(from, key.clone(), now).await? {
+                return Err(refusal);
+            }
         }
 
         let retention_ms =
@@ -408,7 +428,7 @@ impl MessageService {
     }
 
     /// Makes a message hold the files that it mentions. The task of a message handler has the
-    /// message's id, so it holds them too. A handoff's files are attached to its task instead.
+    /// message's id, so it holds them too. A handoff's files belong to its task instead.
     async fn hold_files(&self, message: &AgentMessage) -> StoreResult<()> {
         let files = MentionedFiles::in_documents(&message.payload);
         if files.is_empty() || message.kind == kinds::TASK_HANDOFF {
@@ -446,35 +466,36 @@ impl MessageService {
         Ok(depth)
     }
 
-    /// Checks that the recipient is visible to the sender and accepts this message.
+    /// Returns whether the recipient accepts this message. Fails with `not_found` if the sender must
+    /// not learn that the recipient exists.
     ///
-    /// Two agents that already know each other may exchange messages regardless of the recipient's
-    /// settings. They know each other if they share a task, or if the recipient has written to the
-    /// sender before. This exception does not apply to a handoff (a message that offers a task).
-    async fn check_audience(
+    /// A sender that the recipient's settings exclude may only reply. A handoff is never a reply.
+    async fn is_accepted(
         &self,
         sender: &AgentAddress,
         from: AgentId,
         recipient: &AgentAddress,
         to: AgentId,
         kind: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let viewer = Viewer {
             agent: Some(from),
             owner: sender.owner,
         };
         let is_visible = recipient.is_visible_to(to, &viewer);
         if is_visible && recipient.takes_work_from(to, &viewer) {
-            return Ok(());
+            return Ok(true);
         }
 
-        let is_acquainted = are_acquainted(self.context.store.as_ref(), from, to).await?;
-        match (is_visible || is_acquainted, kind) {
-            (false, _) => Err(unknown_agent_error("to_agent_id")),
-            (true, kinds::TASK_HANDOFF) => Err(work_not_accepted_error("to_agent_id")),
-            (true, _) if is_acquainted => Ok(()),
-            (true, _) => Err(work_not_accepted_error("to_agent_id")),
+        let store = self.context.store.as_ref();
+        let now = self.context.environment.now();
+        if kind != kinds::TASK_HANDOFF && store.may_reply(from, to, now).await? {
+            return Ok(true);
         }
+        if is_visible || are_acquainted(store, from, to).await? {
+            return Ok(false);
+        }
+        Err(unknown_agent_error("to_agent_id"))
     }
 
     /// Returns the cached information about an agent that is needed to send messages.
@@ -496,17 +517,9 @@ impl MessageService {
         &self,
         request: &MessageRequest,
         from: AgentId,
-        guarantee: DeliveryGuarantee,
         key: Option<&str>,
     ) -> Result<Option<(String, Digest)>, Refusal> {
-        // Version 1.0.0 delivers at most once, but a sender that sets only a key still wants one
-        // message.
-        let implies_deduplication =
-            request.dedup_key.is_some() && request.delivery_guarantee.is_none();
-        if guarantee != DeliveryGuarantee::ExactlyOnce && !implies_deduplication {
-            return Ok(None);
-        }
-        let Some(key) = request.dedup_key.as_deref().or(key) else {
+        let Some(key) = request.deduplication_key(key)? else {
             return Ok(None);
         };
 

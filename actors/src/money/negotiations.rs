@@ -37,7 +37,7 @@ use muster_protocol::money::negotiation::routing::{
 };
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
-    NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
+    NegotiationSettings, NegotiationSide, NegotiationStatus, NegotiationView, NewNegotiation,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
 use muster_protocol::tasks::agreements::agreed_capability;
@@ -62,6 +62,8 @@ const ANSWERED_BY_LIBRARY: &str = "the negotiation has already ended. Your agent
     `on:offer:*`, which may have answered first. To answer offers with your own code, set the agent's \
     `pricing_model` to `hybrid` or `auction`";
 
+const KEY_REPLACED: &str = "one of the agents has replaced its signing key. Open a new negotiation";
+
 /// How soon to try again if an agent has too many open negotiations. One can end at any time.
 const OPEN_NEGOTIATIONS_RETRY_MS: u64 = 5_000;
 
@@ -79,8 +81,8 @@ pub fn discovery_topic(agent: AgentId) -> String {
 
 fn fixed_price_error(price: Amount) -> Refusal {
     let message = format!(
-        "the task's price of {price} cannot change, because the money is already in escrow. To negotiate a \
-         price for a new task, omit `task_id`"
+        "the agreed price must be {price}, which is what the task has in escrow. Negotiate without `task_id`, \
+         and then submit a task with `agreement_id`"
     );
     Refusal::with_message(ErrorCode::AmountMismatch, message).with_detail("expected", &price)
 }
@@ -116,10 +118,10 @@ impl NegotiationRules {
         let lifetime_ms = seller
             .handlers
             .agreement_ms(capability.as_deref())
-            .or_else(|| default_agreement_ms(&seller, capability.as_deref()));
+            .unwrap_or_else(|| default_agreement_ms(&seller, capability.as_deref()));
 
         Ok(Agreement {
-            expires_at: lifetime_ms.map(|ms| agreement.created_at.plus_ms(ms)),
+            expires_at: Some(agreement.created_at.plus_ms(lifetime_ms)),
             ..agreement.clone()
         })
     }
@@ -294,6 +296,7 @@ pub struct Negotiations {
     context: Arc<Context>,
     sessions: SessionRouter<NegotiationRules>,
     online: Arc<OnlineTracker>,
+    is_ledger_required: bool,
 }
 
 impl Negotiations {
@@ -301,6 +304,7 @@ impl Negotiations {
     pub fn new(
         context: &Arc<Context>,
         settings: NegotiationSettings,
+        is_ledger_required: bool,
         server: ServerKey,
         effects: Arc<DealEffects>,
         online: Arc<OnlineTracker>,
@@ -324,6 +328,7 @@ impl Negotiations {
             sessions,
             context: context.clone(),
             online,
+            is_ledger_required,
         }
     }
 
@@ -362,6 +367,12 @@ impl Negotiations {
             NegotiationCommand::Expire => None,
         };
 
+        if let NegotiationCommand::Offer { by, .. } | NegotiationCommand::Accept { by, .. } =
+            &command
+        {
+            Box::pin(self.end_if_key_was_replaced(id, *by)).await?;
+        }
+
         let mut result = self.sessions.execute(id, command).await;
         if let (Err(refusal), Some(actor)) = (&mut result, actor)
             && refusal.code == ErrorCode::SessionNotOpen
@@ -370,6 +381,38 @@ impl Negotiations {
             refusal.message = Some(ANSWERED_BY_LIBRARY.into());
         }
         result
+    }
+
+    /// Ends an open negotiation and fails, if one of its agents has replaced its signing key since it
+    /// began. A thief may have made that agent's offers. This runs before every signed move of `actor`.
+    async fn end_if_key_was_replaced(
+        &self,
+        id: NegotiationId,
+        actor: AgentId,
+    ) -> Result<(), Refusal> {
+        let negotiation = self.stored(id).await?;
+        if negotiation.status != NegotiationStatus::Open || negotiation.side_of(actor).is_none() {
+            return Ok(());
+        }
+
+        for party in [negotiation.client, negotiation.provider] {
+            let agent = if_found(self.context.store.agent(party.agent).await)?;
+            if party.key.is_none() || agent.is_none_or(|agent| agent.public_key == party.key) {
+                continue;
+            }
+
+            let reject = NegotiationCommand::Reject {
+                by: party.agent,
+                reason: Some(KEY_REPLACED.to_owned()),
+            };
+            self.sessions.execute(id, reject).await?;
+            let status = NegotiationStatus::Rejected.as_str();
+            return Err(Refusal {
+                message: Some(KEY_REPLACED.into()),
+                ..Refusal::wrong_status(ErrorCode::SessionNotOpen, status)
+            });
+        }
+        Ok(())
     }
 
     /// Returns whether the agent is the negotiation's seller, and its offers go to the handler that a
@@ -453,17 +496,26 @@ impl Negotiations {
         }
     }
 
-    /// Returns the price that was put into escrow for the negotiation's task, if any. An agreement
-    /// cannot change that price.
+    /// Returns the only price on which the agents can agree, if the negotiation is about an existing
+    /// task. That is the amount in escrow, because an agreement moves no money. There is no such price
+    /// if the task has nothing in escrow and the agents may settle outside Muster.
     async fn price_in_escrow(&self, id: NegotiationId) -> StoreResult<Option<Amount>> {
-        let Some(task) = self.stored(id).await?.task else {
+        let store = &self.context.store;
+        let negotiation = self.stored(id).await?;
+        let Some(task) = negotiation.task.filter(|_| negotiation.agreement.is_none()) else {
             return Ok(None);
         };
-        let payment =
-            if_found(self.context.store.task_without_input(task).await)?.map(|task| task.payment);
-        Ok(payment
-            .filter(|payment| payment.escrow != EscrowState::None)
-            .and_then(|payment| payment.price))
+        let Some(task) = if_found(store.task_without_input(task).await)? else {
+            return Ok(None);
+        };
+        if task.payment.escrow != EscrowState::None {
+            return Ok(task.payment.price);
+        }
+
+        let seller = store.agent(negotiation.provider.agent).await?;
+        let needs_escrow =
+            self.is_ledger_required && !seller.shares_owner_with(task.client, task.client_owner);
+        Ok(needs_escrow.then_some(Amount::ZERO))
     }
 
     /// Ends expired negotiations.
@@ -534,7 +586,10 @@ impl Negotiations {
     ) -> Result<Negotiation, Refusal> {
         let now = self.context.environment.now();
         let settings = request.apply_timeout(&self.sessions.rules().settings)?;
-        let acquaintance = if request.task_id.is_some() {
+        let acquaintance = if let Some(id) = request.task_id
+            && let Ok(task) = self.context.store.task_without_input(id).await
+            && task.ended_at.is_none()
+        {
             Acquaintance::SharedTask
         } else {
             Acquaintance::Discovery

@@ -5,6 +5,9 @@
 //! writes to another agent that is not connected. An agent's message is stored in the recipient's
 //! mailbox. The message of any other peer is stored as a task for the handler `on:direct:peers`.
 //!
+//! A peer with a token was admitted by the app's owner, who also owns the app's agents. An anonymous
+//! peer is a stranger, so its message to an agent is held back until the agent's settings are known.
+//!
 //! Terms used here:
 //! * A *peer* is a client of the realtime (publish/subscribe) channels.
 //! * A *grant* is the identity and the permissions that a peer's token gives it.
@@ -22,7 +25,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::text::hex;
 use muster_protocol::messages::message::MessageRequest;
 use muster_protocol::realtime::app::{AppPermission, KeyKind};
-use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of};
+use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of, peer_of};
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
@@ -67,6 +70,21 @@ pub struct DirectRequest<'a> {
     pub sending_task: Option<TaskId>,
 }
 
+impl DirectRequest<'_> {
+    fn is_anonymous(&self) -> bool {
+        self.agent.is_none() && self.grant.key.kind == KeyKind::Publishable
+    }
+
+    /// Encodes the message for the recipient's connections.
+    fn encode(&self) -> Json {
+        let encoded = self.message.encode(None);
+        match self.request_id {
+            Some(request_id) => frame::with_request_id(&encoded, request_id),
+            None => encoded,
+        }
+    }
+}
+
 /// A direct message to an agent, which may have to be stored.
 struct MessageToAgent {
     app: AppId,
@@ -78,6 +96,8 @@ struct MessageToAgent {
     key: Option<Hash>,
     /// Whether the message has reached a connection of the recipient.
     is_connected: bool,
+    /// The encoded message of an anonymous peer, which the recipient's connections have yet to get.
+    held_back: Option<Json>,
 }
 
 impl MessageToAgent {
@@ -96,7 +116,7 @@ impl MessageToAgent {
         let sender = SendingPeer {
             peer_id: from.to_owned(),
             peer_metadata: metadata.cloned(),
-            anonymous: request.agent.is_none() && request.grant.key.kind == KeyKind::Publishable,
+            anonymous: request.is_anonymous(),
         };
         let key = request.idempotency_key.map(|key| {
             hash(&[
@@ -116,6 +136,7 @@ impl MessageToAgent {
             payload: Json::from_value(&Payload { data }),
             key,
             is_connected,
+            held_back: request.is_anonymous().then(|| request.encode()),
         }
     }
 }
@@ -234,7 +255,7 @@ impl DirectMessages {
     }
 
     /// Checks the sender's permission and quota, and sends the message to the recipient's connections
-    /// on all nodes. Returns whether there are any.
+    /// on all nodes. Returns whether it has reached any.
     pub(super) fn send_to_connections(
         &self,
         meter: &AppMeter,
@@ -243,11 +264,11 @@ impl DirectMessages {
         request.grant.check_action(AppPermission::Send)?;
         meter.check_message_quota()?;
 
-        let mut encoded = request.message.encode(None);
-        if let Some(request_id) = request.request_id {
-            encoded = frame::with_request_id(&encoded, request_id);
+        if request.is_anonymous() && meter.is_bound() && agent_of(request.to).is_some() {
+            return Ok(false);
         }
 
+        let encoded = request.encode();
         let app = request.grant.key.app;
         let is_connected = self
             .directory
@@ -298,9 +319,11 @@ impl DirectMessages {
         // A message that has reached a connection is already counted.
         let reservation = (!is_connected).then(|| meter.reserve());
         let core = self.core.clone();
+        let directory = self.directory.clone();
         span::spawn(async move {
             place.wait_for_turn().await;
-            let result = store_message(&core, message).await.map_err(to_problem);
+            let result = store_message(&core, &directory, message).await;
+            let result = result.map_err(to_problem);
             if let (Ok(()), Some(reservation)) = (result, reservation) {
                 reservation.charge();
             }
@@ -320,6 +343,10 @@ fn to_problem(refusal: Refusal) -> Problem {
         (ErrorCode::IdempotencyMismatch, _) => {
             Problem::Invalid("`idempotencyKey` was already used for a different message.")
         }
+        (ErrorCode::ChainTooLong, _) => Problem::Invalid(
+            "Handlers have answered each other too many times in a row. Make one of them stop \
+             replying.",
+        ),
         (_, 403) => Problem::ActionNotPermitted,
         (_, 503) => Problem::BackendError,
         (_, 500..) => Problem::InternalError,
@@ -330,8 +357,20 @@ fn to_problem(refusal: Refusal) -> Problem {
     }
 }
 
-async fn store_message(core: &Core, message: MessageToAgent) -> Result<(), Refusal> {
+async fn store_message(
+    core: &Core,
+    directory: &PeerDirectory,
+    mut message: MessageToAgent,
+) -> Result<(), Refusal> {
     let address = core.messages.address(message.recipient).await?;
+    if let Some(encoded) = message.held_back.take() {
+        if !address.accepts_anonymous_peers() {
+            return Err(ErrorCode::NotFound.into());
+        }
+        let peer = peer_of(message.recipient);
+        message.is_connected = directory.send_direct_message(message.app, &peer, &encoded);
+    }
+
     let accepts_peers = address.handlers.accepts_peers();
     if message.is_connected && !accepts_peers {
         return Ok(());

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::agent::{Agent, require_capabilities};
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
@@ -19,7 +19,7 @@ use muster_protocol::departures::require_not_removed;
 use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
-use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskRequest};
 
 use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
@@ -27,6 +27,13 @@ use crate::context::Context;
 use crate::context::settings::{LedgerSettings, TaskSettings};
 use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
+
+fn unfunded_buyer_error(available: Amount) -> Refusal {
+    let message = "the balance is too low to put the price in escrow. Add funds to the agent's balance. \
+        If this server's agents settle their bills elsewhere, the operator sets `ledger.required = false`";
+    Refusal::with_message(ErrorCode::InsufficientBalance, message)
+        .with_detail("available", &available)
+}
 
 pub struct TaskAdmission {
     pub(crate) context: Arc<Context>,
@@ -132,15 +139,16 @@ impl TaskAdmission {
             ));
         }
 
-        if !self.settings.verify_capabilities {
+        // An agent that declares no handlers may treat a task's capability as a free-form label.
+        if provider.handlers.is_empty() && !self.settings.verify_capabilities {
             return Ok(());
         }
-        require_capabilities(&provider.capabilities, [capability])
+        provider.require_offered(capability)
     }
 
     /// Builds a task's payment. The price is held in escrow if the client's account has ever been
-    /// funded, or if the setting `ledger.required` is on. A client that was never funded pays
-    /// another owner from its earnings, if they cover the price.
+    /// funded. A client that was never funded pays another owner from its earnings. If those do not
+    /// cover the price, the task is rejected, unless the setting `ledger.required` is off.
     async fn payment(
         &self,
         provider: Option<&Agent>,
@@ -148,7 +156,7 @@ impl TaskAdmission {
         request: &TaskRequest,
         price: Option<Amount>,
     ) -> Result<Payment, Refusal> {
-        let Some(amount) = price.filter(|_| !self.ledger.required) else {
+        let Some(amount) = price else {
             return self.escrow_payment(price, request.max_price).await;
         };
 
@@ -163,13 +171,15 @@ impl TaskAdmission {
             None => request.is_for_own_agents(),
         };
         let pays_from_earnings = !stays_with_owner && balance.available >= amount;
-        let is_escrow_demanded = self.settings.require_base_price
-            && provider.is_some_and(|provider| provider.default_price() > Amount::ZERO);
 
         let mut payment = self
             .new_payment(price, request.max_price, pays_from_earnings)
             .await?;
-        payment.is_escrow_optional = pays_from_earnings && !is_escrow_demanded;
+        if self.ledger.required && !stays_with_owner && !pays_from_earnings {
+            return Err(unfunded_buyer_error(balance.available));
+        }
+
+        payment.is_escrow_optional = pays_from_earnings && !self.ledger.required;
         Ok(payment)
     }
 
@@ -267,6 +277,25 @@ impl TaskAdmission {
     pub(crate) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
         let client = task.client_viewer();
         require_not_removed(provider, &task.capability, &client, "capability")?;
-        task.require_price(provider, self.settings.require_base_price)
+        task.require_price(provider, self.ledger.required)
+    }
+
+    /// Checks that a new child does not spend the client's money for another owner who has not paid.
+    /// Money that stays with the client's owner is not spent.
+    pub(crate) async fn check_purchase(&self, client: &Agent, child: &Task) -> Result<(), Refusal> {
+        let Err(refusal) = child.check_purchase() else {
+            return Ok(());
+        };
+
+        let stays_with_owner = if child.provider == NOBODY {
+            child.is_for_own_workers()
+        } else {
+            let provider = self.context.store.agent(child.provider).await?;
+            provider.shares_owner_with(client.id, client.owner)
+        };
+        if stays_with_owner {
+            return Ok(());
+        }
+        Err(refusal)
     }
 }

@@ -99,7 +99,7 @@ impl Hirings {
         request.check(&self.context.limits)?;
 
         let agent = self.admission.load_provider(client, agent.id).await?;
-        if !agent.capabilities.is_empty() {
+        if !agent.capabilities.is_empty() || !agent.handlers.is_empty() {
             self.admission
                 .require_capabilities(&agent, &request.capability)?;
         }

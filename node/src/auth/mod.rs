@@ -645,7 +645,7 @@ impl Default for CredentialOptions {
     fn default() -> Self {
         Self {
             label: None,
-            scopes: Scopes::ALL,
+            scopes: Scopes::DEFAULT,
             expires_at: None,
             parent: None,
             made_by: None,

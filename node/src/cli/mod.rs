@@ -406,7 +406,7 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
 
             let report = Box::pin(project::init::set_up(
                 &client,
-                project::init::KeyRetention::OwnKeys,
+                project::init::SetupCommand::Init,
             ))
             .await?;
             print(&report);

@@ -6,8 +6,8 @@ use super::Config;
 
 /// The warning about open registration, followed by advice on how to turn it off.
 pub const OPEN_REGISTRATION_WARNING: [&str; 2] = [
-    "Anybody who can reach this node can register an agent and send tasks to your agents.",
-    "Set accounts.open_registration = false to prevent this.",
+    "Anybody who can reach this node can register an agent and send tasks to the agents that are open to everybody.",
+    "Unless this is a public marketplace, remove the setting accounts.open_registration.",
 ];
 
 impl Config {
@@ -24,36 +24,14 @@ impl Config {
         self.accounts.open_registration && self.is_reachable_remotely()
     }
 
-    /// Whether the main address serves the metrics, and other machines can reach that address.
     #[must_use]
-    pub fn exposes_metrics(&self) -> bool {
-        self.http.metrics_listen.is_none() && self.is_reachable_remotely()
+    pub fn listens_on_loopback(&self) -> bool {
+        let address = self.http.listen.parse::<SocketAddr>();
+        address.is_ok_and(|address| address.ip().to_canonical().is_loopback())
     }
 
     /// Whether other machines can reach the node directly or through a proxy.
     pub(super) fn is_reachable_remotely(&self) -> bool {
-        let is_on_loopback = self
-            .http
-            .listen
-            .parse::<SocketAddr>()
-            .is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        !is_on_loopback || !self.http.trusted_proxies.is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn metrics_are_exposed_only_on_a_reachable_main_address() {
-        let mut config = Config::default();
-        assert!(!config.exposes_metrics());
-
-        config.http.listen = "0.0.0.0:4000".into();
-        assert!(config.exposes_metrics());
-
-        config.http.metrics_listen = Some("127.0.0.1:9090".into());
-        assert!(!config.exposes_metrics());
+        !self.listens_on_loopback() || !self.http.trusted_proxies.is_empty()
     }
 }

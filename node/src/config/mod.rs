@@ -56,7 +56,7 @@ pub struct Config {
     /// These settings let staff [sign in to the console](staff.md#sign-in-with-openid-connect)
     /// through an OpenID Connect provider.
     pub oidc: OidcConfig,
-    /// This setting applies to hosted agents, whose state and client connections Muster manages.
+    /// These settings apply to hosted agents, whose state and client connections Muster manages.
     pub agents: AgentsConfig,
     /// This setting applies to the Model Context Protocol (MCP) endpoint.
     pub mcp: McpConfig,
@@ -187,8 +187,8 @@ pub struct HttpConfig {
     /// caller connected to.
     pub public_url: Option<String>,
     /// A separate address and port for `/metrics`. If this is set, the main address does not serve
-    /// metrics. If this is not set and other machines can reach the node, the node and `muster
-    /// doctor` warn.
+    /// metrics. This address needs no credential. The main address needs the operator token or a staff
+    /// token, unless it is a loopback address and the request has not passed a proxy.
     pub metrics_listen: Option<String>,
     /// Whether to use io_uring, which sends to many WebSockets with one system call. This has an
     /// effect only on Linux 6.1 or newer, and only if the system allows io_uring.
@@ -220,15 +220,16 @@ pub struct AccountsConfig {
     pub open_registration: bool,
     /// How long a session token is valid.
     pub session_ttl_ms: i64,
-    /// Who can discover a new agent and send it tasks by default. Use `everybody` for all agents,
-    /// or `owner` for only the agents that have the same owner.
+    /// Who can discover a user's new agent and send it work, unless its registration says so. Use
+    /// `owner` for only the agents that have the same owner, or `everybody` for all agents. An agent
+    /// without an owner always starts with `everybody`.
     pub new_agents: DefaultAudience,
 }
 
 impl Default for AccountsConfig {
     fn default() -> Self {
         Self {
-            open_registration: true,
+            open_registration: false,
             session_ttl_ms: 86_400_000,
             new_agents: DefaultAudience::default(),
         }
@@ -256,8 +257,7 @@ pub struct LogConfig {
     /// JSON elsewhere.
     pub format: LogFormat,
     /// The log level: `off`, `error`, `warn`, `info`, `debug` or `trace`. You can also set levels
-    /// per module, such as `info,muster_actors=debug`. The node warns at startup if the level hides
-    /// the audit log.
+    /// per module, such as `info,muster_actors=debug`. The audit log is written at every level.
     pub level: String,
 }
 

@@ -17,12 +17,6 @@ pub struct SettingRisk {
 
 const RISKS: &[SettingRisk] = &[
     SettingRisk {
-        check: "metrics",
-        detail: "Anybody who can reach this node can read /metrics, which names your capabilities.",
-        advice: "Set http.metrics_listen to an address that only your monitoring can reach.",
-        applies: Config::exposes_metrics,
-    },
-    SettingRisk {
         check: "store",
         detail: "PostgreSQL's certificate is not verified, so another machine could pose as the database.",
         advice: "Add sslmode=verify-full to store.url, or set store.tls_ca.",
@@ -57,7 +51,7 @@ const RISKS: &[SettingRisk] = &[
     },
     SettingRisk {
         check: "retention",
-        detail: "The limits keep almost no team history, such as messages and finished votes.",
+        detail: "The limits leave teams almost no room for messages, knowledge and votes.",
         advice: "Set limits.team_entries_max above 0, and limits.team_entries_bytes_max to at least 1MiB.",
         applies: |config| {
             config.limits.team_entries_max == 0 || config.limits.team_entries_bytes_max < 1 << 20
@@ -82,7 +76,7 @@ mod tests {
             config.risks().iter().map(|risk| risk.check).collect()
         };
         let mut config = Config::default();
-        config.http.metrics_listen = Some("127.0.0.1:9090".into());
+        config.accounts.open_registration = true;
         config.agents.hosts = WhoHosts::Everybody;
         config.drills.enabled = true;
         assert!(checks(&config).is_empty());

@@ -270,10 +270,7 @@ mod tests {
 
         for text in ["false", "No", "off", "0"] {
             assert!(
-                !with("accounts.open_registration", text)
-                    .unwrap()
-                    .accounts
-                    .open_registration,
+                !with("http.io_uring", text).unwrap().http.io_uring,
                 "{text}"
             );
         }

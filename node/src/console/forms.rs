@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::SET_COOKIE;
 use http::request::Parts;
+use muster_actors::ports::store::WebhookScope;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::schedules::request::SchedulePatch;
@@ -49,6 +50,12 @@ impl FormFields {
             .filter(|text| !text.is_empty())
     }
 
+    /// Splits a field at commas and spaces.
+    fn words(&self, name: &str) -> Option<Vec<&str>> {
+        let words = self.field(name)?.split([',', ' ']);
+        Some(words.filter(|word| !word.is_empty()).collect())
+    }
+
     fn return_path(&self) -> &str {
         session::return_path(self.field("back"))
     }
@@ -64,13 +71,7 @@ pub async fn submit(app: State, origin: RequestOrigin, head: Parts, body: Bytes)
 
     let path: Vec<&str> = head.uri.path().split('/').skip(2).collect();
     let session = match path[..] {
-        ["sign-out"] => {
-            return (
-                [(SET_COOKIE, session::removal_cookie())],
-                Redirect::to("/console"),
-            )
-                .into_response();
-        }
+        ["sign-out"] => return sign_out(&app, &head).await,
         ["sign-in"] => form
             .field("token")
             .and_then(Secret::parse)
@@ -118,6 +119,21 @@ pub async fn submit(app: State, origin: RequestOrigin, head: Parts, body: Bytes)
     result.unwrap_or_else(|ApiRejection(refusal)| {
         error_page(&app, Some(&administrator), &refusal, form.return_path())
     })
+}
+
+/// Ends the browser's session on all nodes. The cookie is removed even if that fails, because the
+/// person may be leaving a shared computer.
+async fn sign_out(app: &App, head: &Parts) -> Response {
+    let removal = [(SET_COOKIE, session::removal_cookie())];
+    if let Some(session) = ConsoleSession::from_cookie(app, &head.headers)
+        && app.core.accounts.sign_out(session.id()).await.is_err()
+    {
+        let message = "This browser is signed out, but the store is unavailable. A copy of the session's cookie or link \
+            would work until the session expires.";
+        let refusal = Refusal::with_message(ErrorCode::StoreUnavailable, message);
+        return (removal, error_page(app, None, &refusal, "/console")).into_response();
+    }
+    (removal, Redirect::to("/console")).into_response()
 }
 
 async fn apply_change(
@@ -199,6 +215,13 @@ async fn apply_change(
         ["messages", id, "redeliver"] => {
             actions::redeliver_message(app, administrator, Id(path_id(id)?)).await?;
         }
+        ["webhooks", id, "enable"] => {
+            let scope = administrator
+                .user()
+                .map_or(WebhookScope::Everybody, WebhookScope::UserAndAgents);
+            app.core.webhooks.enable(scope, path_id(id)?).await?;
+            administrator.audit("enable webhook", &id);
+        }
         ["connections", id, "disconnect"] => {
             actions::disconnect(app, administrator, Id(path_id(id)?)).await?;
         }
@@ -217,12 +240,12 @@ async fn apply_change(
             administrator.audit_change(&creation_audit("create app", None, &created.data()));
         }
         ["apps", id, "keys"] => {
-            let patterns = form.field("patterns").map(|text| {
-                text.split([',', ' '])
-                    .filter(|part| !part.is_empty())
-                    .collect::<Vec<_>>()
+            let request = json!({
+                "type": form.field("type"),
+                "label": form.field("label"),
+                "channel_patterns": form.words("patterns"),
+                "actions": form.words("actions"),
             });
-            let request = json!({ "type": form.field("type"), "label": form.field("label"), "channel_patterns": patterns });
             let key =
                 apps::create_key(app.clone(), caller, Id(path_id(id)?), parse_body(&request)?)
                     .await?
@@ -480,9 +503,8 @@ async fn change_account(
         }
         ["payment-channels", id, "resolve"] => {
             let operator = as_operator()?;
-            let balances = parse_body(
-                &json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }),
-            )?;
+            let decision = json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") });
+            let balances = parse_body(&decision)?;
             payments::resolve(
                 app,
                 operator,
@@ -491,12 +513,13 @@ async fn change_account(
                 balances,
             )
             .await?;
-            administrator.audit("resolve dispute", &id);
+            administrator.audit_decision("resolve dispute", &id, &decision);
         }
         ["stranded", id, "release"] => {
-            let request = parse_body(&json!({ "agent_id": form.field("agent_id") }))?;
+            let decision = json!({ "agent_id": form.field("agent_id") });
+            let request = parse_body(&decision)?;
             ledger::release_stranded(app, as_operator()?, Id(path_id(id)?), request).await?;
-            administrator.audit("release stranded money", &id);
+            administrator.audit_decision("release stranded money", &id, &decision);
         }
         ["users"] => {
             let request = json!({ "name": form.field("name") });

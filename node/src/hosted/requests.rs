@@ -31,7 +31,7 @@ use super::cookies::CookieScope;
 use super::{
     AccessDenial, OWNER_ONLY_MESSAGE, caller_info, check_access, error_response, request_filter,
 };
-use crate::addresses::{client_address, limit_key};
+use crate::addresses::limit_key;
 use crate::app::App;
 use crate::http::connection_info::ConnectionInfo;
 use crate::http::incoming;
@@ -70,7 +70,7 @@ pub async fn serve(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
-    let client_ip = client_address(peer.address, &head.headers, &app.trusted_proxies);
+    let client_ip = app.client_address(peer.address, &head.headers);
 
     // The client is authorized before the body is read, so that unauthorized clients cannot use up
     // memory.

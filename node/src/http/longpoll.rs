@@ -40,7 +40,7 @@ use super::connection_info::ConnectionInfo;
 use super::cors::preflight;
 use super::upgrade::{self, header};
 use super::{handshake, incoming};
-use crate::addresses::{client_address, limit_key};
+use crate::addresses::limit_key;
 use crate::app::App;
 use crate::longpoll::{LongPollSessions, NewPollSession, PollSession, forwarding};
 use crate::panic_guard::catch_panic;
@@ -119,7 +119,7 @@ async fn dispatch(
     peer: &ConnectionInfo,
 ) -> Response<Body> {
     let method = request.method();
-    let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let address = app.client_address(peer.address, request.headers());
     if ![Method::GET, Method::POST, Method::OPTIONS].contains(method) {
         return empty(StatusCode::BAD_REQUEST);
     }

@@ -36,7 +36,6 @@ use super::connection_info::ConnectionInfo;
 use super::handshake::{self, mark_credential_rejected, rejection_response};
 use super::websocket::WebSocketConnection;
 use super::websocket::io::SocketIo;
-use crate::addresses::client_address;
 use crate::app::App;
 
 /// The result of a successful handshake.
@@ -62,7 +61,7 @@ pub async fn handle(
         ));
     }
 
-    let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let address = app.client_address(peer.address, request.headers());
     let accepted = match check_handshake(&app, &request, mount, address).await {
         Ok(accepted) => accepted,
         Err(refusal) => return mark_credential_rejected(rejection_response(&refusal)),
@@ -256,7 +255,7 @@ pub(crate) fn check_upgrade_request<B>(
         .into());
     }
 
-    let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let address = app.client_address(peer.address, request.headers());
     check_origin(app, request.headers(), address)
         .map_err(|refusal| rejection_response(&refusal))?;
     if let Some(problem) = upgrade_header_problem(request) {
@@ -290,7 +289,7 @@ where
     };
 
     let app = app.clone();
-    let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let client_ip = app.client_address(peer.address, request.headers());
     span::spawn(async move {
         let Some((io, early_bytes)) = into_raw_socket(upgraded).await else {
             return;

@@ -37,7 +37,6 @@ use tower::ServiceExt;
 use super::audited_requests::{PendingAuditEntry, audit_action};
 use super::rejected_output::OutputRequest;
 use super::{end_users, paths, route_table, tenants, viewers};
-use crate::addresses::client_address;
 use crate::admission::EndUserRequestPermit;
 use crate::app::App;
 use crate::http::api_response::ApiResponse;
@@ -45,10 +44,10 @@ use crate::http::body::declares_compression;
 use crate::http::connection_info::{ClientDisconnected, ConnectionInfo, RequestOrigin};
 use crate::http::cors::{allow_credentials, allow_origin, is_preflight, preflight};
 use crate::http::handshake::CredentialRejected;
-use crate::http::ignored_fields::{IgnoredFields, RawRequest};
 use crate::http::incoming;
 use crate::http::list_filters::{ListFields, RecordFields, record_fields};
 use crate::http::raw_body::RawBody;
+use crate::http::request_fields::{ParsedFields, RawRequest};
 use crate::http::route_options;
 use crate::http::route_options::{BodyLimit, ErrorFormat, RouteOptions};
 use crate::http::routes::{RouteEntry, Routes};
@@ -121,8 +120,8 @@ impl HttpRouter {
         mut request: Request<Bytes>,
     ) -> Response<Body> {
         let raw_request = RawRequest::from_request(&request);
-        let ignored_fields = IgnoredFields::default();
-        request.extensions_mut().insert(ignored_fields.clone());
+        let parsed_fields = ParsedFields::default();
+        request.extensions_mut().insert(parsed_fields.clone());
 
         let has_query = request.uri().query().is_some();
         let list_fields = (has_query && request.method() == Method::GET).then_some(ListFields {
@@ -134,7 +133,7 @@ impl HttpRouter {
         }
 
         let mut audit_entry = None;
-        if let Some(action) = audit_action(&request, &route.name) {
+        if let Some(action) = audit_action(&self.app, &request, &route.name) {
             match Box::pin(PendingAuditEntry::begin(
                 &self.app,
                 action,
@@ -158,9 +157,9 @@ impl HttpRouter {
         }
 
         if let Some(api_response) = response.extensions_mut().get_mut::<ApiResponse>() {
-            api_response.record_ignored_fields(&raw_request, &ignored_fields);
+            api_response.name_field_as_sent(&raw_request, &parsed_fields);
             if let Some(list_fields) = list_fields {
-                api_response.apply_list_filters(&raw_request, list_fields);
+                api_response.apply_list_filters(&raw_request, &parsed_fields, list_fields);
             }
         }
 
@@ -387,8 +386,7 @@ async fn handle_buffered_request(
     } else {
         None
     };
-    let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    app.warn_of_exempt_proxy(peer.address, request.headers());
+    let address = app.client_address(peer.address, request.headers());
     // If the request uploads a task's output, remember its sender, so that a rejection can be
     // recorded on the task.
     let output_request = options.output_target.and_then(|target| {

@@ -69,6 +69,8 @@ pub enum Scope {
     Read,
     /// Change things, by any transport.
     Write,
+    /// Together with `write`, change the owner's rules and their budgets. Only agent keys need it.
+    Rules,
 }
 
 /// A set of scopes, as a bit mask.
@@ -76,7 +78,9 @@ pub enum Scope {
 pub struct Scopes(u8);
 
 impl Scopes {
-    pub const ALL: Self = Self(0b111);
+    pub const ALL: Self = Self(0b1111);
+    /// The scopes of a new credential whose request names none: all except [`Scope::Rules`].
+    pub const DEFAULT: Self = Self(0b111);
 
     #[must_use]
     pub fn from_list(list: &[Scope]) -> Self {
@@ -103,7 +107,7 @@ impl Scopes {
     /// Returns the scopes as a list.
     #[must_use]
     pub fn list(self) -> Vec<Scope> {
-        [Scope::Connect, Scope::Read, Scope::Write]
+        [Scope::Connect, Scope::Read, Scope::Write, Scope::Rules]
             .into_iter()
             .filter(|scope| self.allows(*scope))
             .collect()
@@ -114,6 +118,7 @@ impl Scopes {
             Scope::Connect => 1,
             Scope::Read => 2,
             Scope::Write => 4,
+            Scope::Rules => 8,
         }
     }
 }
@@ -348,6 +353,9 @@ pub struct Principal {
     /// increases whenever a credential or an agent is revoked. If it has increased since then, this
     /// caller may no longer be valid.
     pub revocations_seen: u64,
+    /// A second id whose revocation closes the caller's connections, although the credential stays
+    /// valid. It belongs to a console session or to an end user.
+    pub revocation_id: Option<CredentialId>,
     /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,
     /// The account whose quotas the caller's requests count against. It is determined at
@@ -399,9 +407,19 @@ impl Principal {
         }
     }
 
+    /// Whether the caller has the scope. Rules belong to a user, so a user token that may write
+    /// needs no scope for them.
+    #[must_use]
+    pub const fn has_scope(&self, scope: Scope) -> bool {
+        match scope {
+            Scope::Rules if self.user.is_some() => self.scopes.allows(Scope::Write),
+            _ => self.scopes.allows(scope),
+        }
+    }
+
     /// Fails with `forbidden` if the scope is missing.
     pub fn require(&self, scope: Scope) -> Result<(), Refusal> {
-        if self.scopes.allows(scope) {
+        if self.has_scope(scope) {
             return Ok(());
         }
         if self.is_staff_viewer() {
@@ -523,6 +541,6 @@ mod tests {
         assert!(!credential.is_live(at(5)));
         assert!(credential.scopes.allows(Scope::Read) && !credential.scopes.allows(Scope::Write));
         assert!(Scopes::from_list(&[]).list().is_empty());
-        assert_eq!(Scopes::from_bits(Scopes::ALL.bits()).list().len(), 3);
+        assert_eq!(Scopes::from_bits(Scopes::ALL.bits()).list().len(), 4);
     }
 }

@@ -201,6 +201,21 @@ impl Agent {
             && !self.handlers.has_trigger(name)
     }
 
+    /// Checks that the agent lists a capability, or has a handler for it.
+    ///
+    /// # Errors
+    /// Fails with `capability_mismatch`.
+    pub fn require_offered(&self, capability: &str) -> Result<(), Refusal> {
+        if has(&self.capabilities, capability) || self.handlers.has_task_handler(capability) {
+            return Ok(());
+        }
+
+        let message = "the agent has no handler for this capability. Check the spelling, or start the \
+            handler's worker before you send the first task";
+        let refusal = Refusal::field(ErrorCode::CapabilityMismatch, "capability", message);
+        Err(refusal.with_detail("missing", &[capability]))
+    }
+
     /// Returns whether another agent, given by its `id` and `owner`, has the same owner as this
     /// agent. Also returns `true` if `id` is this agent's own id.
     #[must_use]

@@ -38,13 +38,13 @@ impl Serialize for AgentAudience {
     }
 }
 
-/// The access list that an agent gets if its registration does not specify one.
+/// The access list that a user's agent gets if its registration does not specify one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultAudience {
-    #[default]
     Everybody,
     /// Agents of the same owner.
+    #[default]
     Owner,
 }
 

@@ -60,7 +60,7 @@ pub struct HandlerOptions {
     pub metered: bool,
     /// How long after its conclusion an agreement about this capability can be used to create a
     /// task, from 1 ms to 365 days. By default, an agreement at a fixed price lasts an hour, and
-    /// any other never expires.
+    /// any other a day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_ms: Option<i64>,
     /// Only for `on:direct`. Whether the agent accepts direct messages from realtime peers that are
@@ -233,12 +233,22 @@ impl Handlers {
     }
 
     #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
     pub fn highest_price(&self) -> Amount {
         self.0
             .values()
             .filter_map(|options| options.price)
             .max()
             .unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn has_task_handler(&self, capability: &str) -> bool {
+        !capability.starts_with(TRIGGER_PREFIX) && self.0.contains_key(&normalized(capability))
     }
 
     #[must_use]

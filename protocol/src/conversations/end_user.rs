@@ -1,4 +1,4 @@
-//! Decides what an end user may do and see. An end user is a person who uses an application, and is
+//! Decides what an end user may do. An end user is a person who uses an application, and is
 //! identified by the `sub` claim of a token. One of the app's agents submits tasks on the user's
 //! behalf.
 //!
@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::conversation::ConversationOwner;
 use super::request::{TurnInput, TurnRequest};
@@ -24,15 +23,15 @@ use crate::agents::capability::has;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
-use crate::base::json::Json;
+use crate::base::json::{Json, parse_object};
 use crate::base::time::Timestamp;
 use crate::base::unknown_fields;
 use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
-use crate::tasks::record::budget::{BUDGET_SPENT, Budget};
+use crate::tasks::record::budget::Budget;
 use crate::tasks::record::queue_record::{QueueRecord, SenderSettings};
 use crate::tasks::record::tags::{self, Tags};
-use crate::tasks::record::{Task, TaskOutcome, TaskRequest, error_type, underlying_error};
+use crate::tasks::record::{Task, TaskRequest};
 
 const TARGETS_MAX: usize = 100;
 const TURNS_PER_MINUTE_DEFAULT: u32 = 20;
@@ -149,8 +148,11 @@ impl EndUserSettings {
     pub fn check(&self, owner: UserId, limits: &Limits) -> Result<(), Refusal> {
         let invalid =
             |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
-        check_targets(&self.targets, limits)
-            .map_err(|refusal| refusal.for_field("end_users.targets"))?;
+        // An app without targets lets its end users start nothing.
+        if !self.targets.is_empty() {
+            check_targets(&self.targets, limits)
+                .map_err(|refusal| refusal.for_field("end_users.targets"))?;
+        }
 
         for (field, limit) in [
             (
@@ -204,19 +206,25 @@ impl EndUserSettings {
             );
         }
 
-        let checked = self.task_defaults().and_then(|task| {
-            task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
-            QueueRecord::from_request(&task, Some(owner), Timestamp::default())
-        });
+        let checked =
+            unknown_fields::parse_checked::<TurnRequest>(self.task_json()).and_then(|turn| {
+                let task = turn.task();
+                task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
+                QueueRecord::from_request(&task, Some(owner), Timestamp::default())
+            });
         checked
             .map(drop)
             .map_err(|refusal| refusal.nested_under("end_users.task"))
     }
 
-    /// Returns the task fields that the app applies to its end users' turns.
+    fn task_json(&self) -> &str {
+        self.task.as_ref().map_or("{}", Json::as_str)
+    }
+
+    /// Returns the task fields that the app applies to its end users' turns. Stored settings may
+    /// have unknown fields.
     fn task_defaults(&self) -> Result<TaskRequest, Refusal> {
-        let json = self.task.as_ref().map_or("{}", Json::as_str);
-        Ok(unknown_fields::parse_checked::<TurnRequest>(json)?.task())
+        Ok(parse_object::<TurnRequest>(self.task_json())?.task())
     }
 
     #[must_use]
@@ -254,7 +262,17 @@ pub struct EndUserIdentity {
     pub app: AppId,
     pub sub: String,
     pub issuer: TokenIssuer,
+    /// The earliest time at which the token can have been issued.
+    #[serde(default)]
+    pub issued_at: Timestamp,
     pub expires_at: Timestamp,
+}
+
+/// Returns the id under which an erasure revokes the tokens of one of an agent's end users.
+#[must_use]
+pub fn revocation_id(agent: AgentId, name: &str) -> CredentialId {
+    let id = derive_id(&[b"end user", agent.as_bytes(), name.as_bytes()]);
+    CredentialId::from_bytes(id)
 }
 
 impl EndUserIdentity {
@@ -434,52 +452,9 @@ impl EndUser {
         Err(Refusal::field(
             ErrorCode::Forbidden,
             field,
-            "is not a capability or agent that this end user is allowed to use",
+            "is not a capability or agent that this end user is allowed to use. The `targets` of both the \
+             token and the app must list it. To set the app's, run `muster app targets APP TARGET`",
         ))
-    }
-}
-
-/// Prepares a task for an end user, by removing everything that the backend set for the worker.
-#[must_use]
-pub fn without_backend_fields(mut task: Task) -> Task {
-    if let Some(record) = &mut task.queue {
-        record.schedule = None;
-        record.warnings.clear();
-        record.dispute = None;
-    }
-    task.payment.hides_warning = true;
-
-    let input = if task.has_chat_input() {
-        let mut input = TurnInput::from_task(&task);
-        // Hide the message if it is an instruction for the worker. Also hide it if it is only a
-        // copy of the last imported message, because that may be a system message which the end
-        // user must not see.
-        if input.repeats_context() || task.is_instruction() {
-            input.text = String::new();
-            input.message = None;
-        }
-
-        let options = if task.has_end_users_options() {
-            input.options
-        } else {
-            None
-        };
-        Json::from_value(&TurnInput {
-            options,
-            context: input.context.map(|context| visible_messages(&context)),
-            ..input
-        })
-    } else {
-        Json::null()
-    };
-
-    let error = task.error.as_ref().map(redact_error);
-    Task {
-        input,
-        input_omitted: false,
-        error,
-        tags: Tags::default(),
-        ..task
     }
 }
 
@@ -521,7 +496,7 @@ fn inherit_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     }
 }
 
-fn has_role(message: &Json, roles: [&str; 2]) -> bool {
+pub(crate) fn has_role(message: &Json, roles: [&str; 2]) -> bool {
     #[derive(Deserialize)]
     struct Message {
         role: String,
@@ -529,58 +504,6 @@ fn has_role(message: &Json, roles: [&str; 2]) -> bool {
     message
         .parse()
         .is_ok_and(|Message { role }| roles.contains(&role.as_str()))
-}
-
-/// Returns only the user's and the assistant's messages from a list of imported messages.
-fn visible_messages(context: &Json) -> Json {
-    let mut messages: Vec<Json> = context.parse().unwrap_or_default();
-    messages.retain(|message| has_role(message, ["user", "assistant"]));
-    Json::from_value(&messages)
-}
-
-/// Prepares a task's outcome for an end user, by redacting its error.
-#[must_use]
-pub fn redact_outcome(outcome: TaskOutcome) -> TaskOutcome {
-    let (_, error) = outcome.output_and_error();
-    TaskOutcome {
-        document: error.map(redact_error).unwrap_or(outcome.document),
-        ..outcome
-    }
-}
-
-/// Prepares an error for an end user. Only the type and an explicit `user_message` are kept,
-/// because a worker may have put anything into the other fields.
-#[must_use]
-pub fn redact_error(error: &Json) -> Json {
-    #[derive(Deserialize)]
-    struct Error {
-        details: Details,
-    }
-    #[derive(Deserialize)]
-    struct Details {
-        user_message: String,
-    }
-
-    let Ok(Error { details }) = underlying_error(error).parse() else {
-        return generic_error(error);
-    };
-
-    Json::from_value(
-        &json!({ "type": error_type(error).unwrap_or("failed".into()), "message": details.user_message }),
-    )
-}
-
-/// Returns an error with the same type and a generic message, so that it contains no other text
-/// from a worker.
-#[must_use]
-pub fn generic_error(error: &Json) -> Json {
-    let kind = error_type(error).unwrap_or("failed".into());
-    let message = match kind.as_str() {
-        "cancelled" | "superseded" => "The answer was stopped.",
-        BUDGET_SPENT => "The spending limit has been reached.",
-        _ => "The answer could not be completed.",
-    };
-    Json::from_value(&json!({ "type": kind, "message": message }))
 }
 
 #[cfg(test)]

@@ -261,11 +261,10 @@ pub struct Limits {
     /// The maximum size of one item that an agent sends to a team, such as a message or shared knowledge, as JSON.
     pub team_entry_bytes_max: usize,
     /// The maximum number of entries in one team's history. Each message, item of shared knowledge, escalated problem
-    /// and finished vote is one entry. At the limit, the oldest messages are deleted, until 1,000 or half of the
-    /// limit remain, and then the oldest entries of any kind. Unless these are messages, the members receive
-    /// `entries_evicted`, and the node logs a warning.
+    /// and finished vote is one entry. At the limit, the oldest messages are deleted. If none is left, new
+    /// knowledge, escalations and votes are rejected.
     pub team_entries_max: usize,
-    /// The maximum total size of one team's history, as JSON. At the limit, entries are deleted as for
+    /// The maximum total size of one team's history, as JSON. At the limit, the same happens as for
     /// `team_entries_max`.
     pub team_entries_bytes_max: usize,
     /// The rate at which one agent can perform team operations.
@@ -278,9 +277,9 @@ pub struct Limits {
     pub connections_max: usize,
     /// The rate at which one IP address (or IPv6 /64 network) can connect. Excess connections are closed.
     pub connects_per_ip: Rate,
-    /// The networks, in CIDR notation, that are exempt from per-address limits. The default exempts this machine. If a proxy
-    /// runs on the same machine, add it to `http.trusted_proxies` so that its clients are still limited. If that proxy does not
-    /// send `X-Forwarded-For`, also set this list to `[]`.
+    /// The networks, in CIDR notation, that are exempt from per-address limits. The default exempts this machine. A proxy's
+    /// clients do not inherit its exemption, if the proxy adds a header such as `X-Forwarded-For`. Behind a local proxy that
+    /// adds no header, set this list to `[]`.
     pub ip_limit_exempt: Vec<String>,
     /// The rate at which one IP address can register agents without a credential.
     pub registrations_per_ip: Rate,
@@ -331,7 +330,8 @@ pub struct Limits {
     pub large_bytes_max: usize,
     /// The maximum nesting depth of JSON from a client.
     pub json_depth_max: usize,
-    /// The maximum size of an idempotency key.
+    /// The maximum size of an idempotency key. The limit does not apply to the `key` field of a task or an event, or to
+    /// a request to a callback URL.
     pub idempotency_key_bytes_max: usize,
     /// The maximum size of the response that Muster stores for a request with an idempotency key. A larger response is
     /// not stored, so repeating the request fails with `answer_not_kept`.
@@ -365,7 +365,7 @@ pub struct Limits {
     /// The rate at which a user, or an agent that belongs to a user, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
     /// The rate at which one agent can join topics on the WebSocket at `/socket`. The events that an agent sends on a
-    /// joined topic do not count.
+    /// joined topic do not count, nor do [some joins](protocol/sockets.md#topics-and-their-sockets), such as those after a reconnect.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,

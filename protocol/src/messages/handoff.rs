@@ -14,9 +14,8 @@
 //! * `task_id` and `parent_task_id` must refer to the sender's own tasks. Other tasks are reported
 //!   as not found.
 //! * The server always checks that the recipient has the required capabilities (`check_recipient`).
-//!   This differs from ordinary tasks, which are checked only if `tasks.verify_capabilities` is
-//!   set. That setting is off by default, because many clients use the capability as a free-form
-//!   label.
+//!   An ordinary task is checked only if its provider declares handlers, or if
+//!   `tasks.verify_capabilities` is set, because many clients use the capability as a free-form label.
 //!
 //! A *capability* is the name of a kind of work. A task's *provider* is the agent that runs it.
 

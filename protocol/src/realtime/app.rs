@@ -117,8 +117,6 @@ pub struct Actions(u8);
 
 impl Actions {
     pub const ALL: Self = Self(0b1111);
-    /// The default for publishable keys: everything except direct messages.
-    pub const PUBLIC: Self = Self(0b0111);
 
     #[must_use]
     pub fn from_actions(list: &[AppPermission]) -> Self {
@@ -450,7 +448,6 @@ mod tests {
     fn actions_that_are_named_are_allowed_and_no_others() {
         let actions = Actions::from_names(["publish", "administer"]);
         assert_eq!(actions.list(), [AppPermission::Publish]);
-        assert!(!Actions::PUBLIC.allows(AppPermission::Send));
         assert_eq!(
             serde_json::to_string(&Actions::ALL).unwrap(),
             r#"["publish","subscribe","presence","send"]"#

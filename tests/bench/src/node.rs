@@ -76,6 +76,11 @@ impl Node {
             command.args(["--set", &format!("limits.{rate}={UNBOUNDED}")]);
         }
 
+        // The generator's agents have no owner, and pay each other nothing.
+        command.args(["--set", "accounts.open_registration=true"]);
+        command.args(["--set", "accounts.new_agents=everybody"]);
+        command.args(["--set", "ledger.required=false"]);
+
         // The generator connects from many loopback addresses.
         command.args(["--set", "limits.ip_limit_exempt=[\"127.0.0.0/8\"]"]);
 
@@ -261,7 +266,8 @@ impl Node {
         ));
 
         actions.map(|actions| {
-            let key = json!({ "type": "publishable", "actions": actions });
+            let key =
+                json!({ "type": "publishable", "channel_patterns": ["**"], "actions": actions });
             id(&post(&owner, &format!("/api/v1/apps/{app}/keys"), key))
         })
     }

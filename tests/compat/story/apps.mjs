@@ -8,7 +8,11 @@ const GROUP = { group: "crew", slots: 5 };
 
 export async function fillApps(server) {
   const app = await App.make(server, { limits: { connections_max: 500 } });
-  const page = await app.makeKey({ type: "publishable", channels: ["lobby/*"] });
+  const page = await app.makeKey({
+    type: "publishable",
+    channel_patterns: ["**"],
+    actions: ["publish", "subscribe", "presence"],
+  });
   const revoked = await app.makeKey({ type: "secret" });
   await app.revoke(revoked);
   await app.owned("PATCH", "", { agents: [(await server.agent({ owner: app.owner })).id] });

@@ -116,6 +116,10 @@ impl Node {
             .args(["serve", "--listen", &self.address, "--data-dir"])
             .arg(&self.folder);
 
+        // The tests' agents have no owner, and pay each other nothing.
+        command.args(["--set", "accounts.open_registration=true"]);
+        command.args(["--set", "accounts.new_agents=everybody"]);
+        command.args(["--set", "ledger.required=false"]);
         for setting in &self.settings {
             command.args(["--set", setting]);
         }

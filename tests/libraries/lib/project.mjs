@@ -112,6 +112,10 @@ export class Project {
       cwd: project.home.folder,
     });
     assert.equal(code, 0, stderr);
+    const { token } = project.owner;
+    const [app] = await server.ok("GET", "/api/v1/apps", { token });
+    const end_users = { agent_id: app.end_users.agent_id, targets: ["*"] };
+    await server.ok("PATCH", `/api/v1/apps/${app.id}`, { token, body: { end_users } });
     return project.readEnv();
   }
 

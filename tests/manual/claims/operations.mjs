@@ -18,6 +18,7 @@ export default {
   ],
   "docs/node.md": [
     ["", "sh", EXAMPLES],
+    ["Open a public marketplace", "toml", "tests/manual/two-agents.test.mjs"],
     ["TLS and origins", "sh", EXAMPLES],
     ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
   ],

@@ -284,6 +284,9 @@ pub trait MessageStore: Send + Sync + 'static {
     /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
     /// is not a dead letter, or has expired.
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<AgentMessage>;
+    /// Returns whether a message from `from` to `to` would be a reply. It is one if the agents share
+    /// an open task, or if `from` has not yet answered an unexpired message from `to`.
+    async fn may_reply(&self, from: AgentId, to: AgentId, now: Timestamp) -> StoreResult<bool>;
     /// Returns whether a sender's idempotency key belongs to an unexpired message.
     async fn is_message_key_used(
         &self,

@@ -46,18 +46,18 @@ pub(crate) enum AppCommand {
     Key {
         /// The id or name of the app.
         app: String,
-        /// Create a key that is safe to embed in web pages.
-        #[arg(long)]
+        /// Create a key that is safe to embed in web pages. Requires --channel and --action.
+        #[arg(long, requires_all = ["channel", "action"])]
         publishable: bool,
         /// The display name.
         #[arg(long)]
         label: Option<String>,
-        /// A channel pattern that the key can access. Repeat the flag or separate patterns with commas. Default: all
-        /// channels.
+        /// A channel pattern that the key can access. Repeat the flag or separate patterns with commas. `**` matches
+        /// all channels, which is the default for a secret key.
         #[arg(long, value_delimiter = ',')]
         channel: Vec<String>,
-        /// The actions that the key allows: publish, subscribe, presence or send. By default, a secret key allows all
-        /// four, and a publishable key allows all except send.
+        /// The actions that the key allows: publish, subscribe, presence or send. `*` allows all four, which is the
+        /// default for a secret key.
         #[arg(long, value_delimiter = ',')]
         action: Vec<String>,
         /// The browser origins that can use the key, such as <https://example.com>. Default: all origins.
@@ -80,6 +80,15 @@ pub(crate) enum AppCommand {
         app: String,
         /// The ids of the agents.
         agent: Vec<String>,
+        #[command(flatten)]
+        server: ServerArguments,
+    },
+    /// Set what an app's end users can chat with. This replaces the current list. Pass no targets to allow nothing.
+    Targets {
+        /// The id or name of the app.
+        app: String,
+        /// Capabilities and agent ids. `*` allows every capability.
+        target: Vec<String>,
         #[command(flatten)]
         server: ServerArguments,
     },
@@ -255,11 +264,16 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             origin,
             server,
         } => {
+            let actions = if action == ["*"] {
+                Some(vec!["publish", "subscribe", "presence", "send"])
+            } else {
+                parse_restriction("--action", &action)?
+            };
             let body = json!({
                 "type": if publishable { "publishable" } else { "secret" },
                 "label": label,
                 "channel_patterns": parse_restriction("--channel", &channel)?,
-                "actions": parse_restriction("--action", &action)?,
+                "actions": actions,
                 "allowed_origins": parse_restriction("--origin", &origin)?,
             });
 
@@ -282,6 +296,15 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
                 &updated_app["unbound_agents"],
             );
             Ok(())
+        }
+        AppCommand::Targets {
+            app,
+            target,
+            server,
+        } => {
+            let body = json!({ "end_users": { "targets": non_empty_items(&target) } });
+            let path = app_path(&server, &app).await?;
+            request_and_print(&server, Method::PATCH, &path, Some(body)).await
         }
         AppCommand::Namespace {
             app,

@@ -16,8 +16,8 @@ pub(crate) struct NewCredential {
     /// The display name.
     #[arg(long)]
     label: Option<String>,
-    /// The scopes to grant: connect, read or write. Repeat the flag or separate scopes with commas. Default: all
-    /// scopes.
+    /// The scopes to grant: connect, read, write or rules. Repeat the flag or separate scopes with commas. Default:
+    /// connect, read and write.
     #[arg(long, value_delimiter = ',')]
     scope: Vec<String>,
     /// When the credential expires, as an ISO 8601 timestamp.

@@ -19,6 +19,7 @@ use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
+use muster_protocol::agents::audience::DefaultAudience;
 use muster_protocol::base::text::hex;
 use rustls::RootCertStore;
 use serde_json::{Value, json};
@@ -127,9 +128,13 @@ async fn start_node(listen: &str, folder: PathBuf, operator_token: &str) -> Resu
     config.log.format = LogFormat::Text;
     config.log.level = "warn".into();
     config.store.data_dir = folder;
+    // The demo is a public marketplace, whose agents have several owners or none.
+    config.accounts.open_registration = true;
+    config.accounts.new_agents = DefaultAudience::Everybody;
+    config.ledger.required = false;
     config.queue.grace_ms = GRACE_MS;
     config.drain.timeout_ms = 3_000;
-    logging::start(&config.log)?;
+    logging::start_without_audit_log(&config.log)?;
     config.http.listen = free_address(listen)?;
     Box::pin(run::start(config, Some(operator_token.to_owned()))).await
 }

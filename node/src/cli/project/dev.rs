@@ -1,5 +1,5 @@
 //! `muster dev`: runs a development node for the project in the current folder, and writes the
-//! project's keys to `./.env`. By default, this node does not allow registration without a token.
+//! project's keys to `./.env`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,10 +19,10 @@ const DEV_DATA_DIR: &str = ".muster";
 const URL_FILE: &str = "url";
 
 pub(crate) async fn run(mut arguments: ConfigArguments) -> Result<(), RunError> {
-    // This override comes first, so that the user's own `--set` flags take precedence.
+    // This default comes first, so that the user's own `--set` flags take precedence.
     arguments
         .set
-        .insert(0, ("accounts.open_registration".into(), "false".into()));
+        .insert(0, ("agents.public_by_default".into(), "true".into()));
     let has_data_dir_flag = arguments.data_dir.is_some();
     let mut config = arguments.load()?;
 
@@ -74,7 +74,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
 
     let roots = trusted_roots(&url, config.http.tls_certificate.as_deref())?;
     let client = HttpClient::new(&url, Some(token.reveal().to_owned()), roots);
-    let report = init::set_up(&client, init::KeyRetention::AnyUsersKeys).await?;
+    let report = init::set_up(&client, init::SetupCommand::Dev).await?;
     print(&format!(
         "Muster is serving at {url}, with its store in {}.\n{report}",
         folder.display()

@@ -14,6 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
 use muster_platform::system_clock;
+use muster_protocol::agents::account::Scopes;
 use serde_json::{Value, json};
 
 use super::env_file::{
@@ -34,14 +35,14 @@ pub(super) const AGENTS_PATH: &str = "/api/v1/agents";
 /// agent runs tasks, and the `callers` agent submits them.
 const KEY_ROLES: [(&str, &str); 2] = [(KEY_VARIABLE, "workers"), (CLIENT_KEY_VARIABLE, "callers")];
 
-/// `./.env` may already contain valid keys. This enum says which of those keys `muster init` keeps.
-/// All other keys are replaced with new ones.
+/// The command that sets up the project.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyRetention {
-    /// Only the keys that belong to the token's user.
-    OwnKeys,
-    /// The keys of any user. `muster dev` uses this, because it does not act for a specific user.
-    AnyUsersKeys,
+pub(crate) enum SetupCommand {
+    /// Keeps only those keys in `./.env` that belong to the token's user. End users can reach nothing.
+    Init,
+    /// Keeps the keys of any user, because it acts for no specific user. End users can reach every
+    /// capability.
+    Dev,
 }
 
 /// The account that the command's token belongs to.
@@ -81,7 +82,7 @@ impl SavedKey {
 
 /// Sets up the project, and returns a report to print. `client` must have the operator token or a
 /// user token.
-pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<String, RunError> {
+pub(crate) async fn set_up(client: &HttpClient, command: SetupCommand) -> Result<String, RunError> {
     let account = identify_account(client).await?;
     let folder = Path::new(".");
     let mut file = EnvFile::read(folder)?;
@@ -95,7 +96,7 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
     let mut missing_keys = Vec::new();
     for (variable, role) in KEY_ROLES {
         let saved = match check_key(client, file.value(variable), &account).await? {
-            SavedKey::OwnedByAnotherUser if keep == KeyRetention::AnyUsersKeys => SavedKey::Usable,
+            SavedKey::OwnedByAnotherUser if command == SetupCommand::Dev => SavedKey::Usable,
             saved => saved,
         };
         report.push(format!("{variable}: {}", saved.report_text()));
@@ -107,7 +108,7 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
     let mut variables = vec![(URL_VARIABLE, client.url().to_owned())];
     if !missing_keys.is_empty() {
         file.require_writable()?;
-        let keys = issue_keys(client, &account, &missing_keys).await?;
+        let keys = issue_keys(client, &account, &missing_keys, command).await?;
         variables.extend(missing_keys.iter().map(|(variable, _)| *variable).zip(keys));
     }
 
@@ -269,14 +270,15 @@ async fn issue_keys(
     client: &HttpClient,
     account: &TokenAccount,
     missing_keys: &[(&str, &str)],
+    command: SetupCommand,
 ) -> Result<Vec<String>, RequestError> {
     if !account.is_operator {
-        return issue_as_user(client, missing_keys).await;
+        return issue_as_user(client, missing_keys, command).await;
     }
 
     let user = find_or_create(client, USERS_PATH).await?;
     let token = TemporaryToken::create(client, &format_value(&user["id"])).await?;
-    let keys = issue_as_user(&token.user, missing_keys).await;
+    let keys = issue_as_user(&token.user, missing_keys, command).await;
     token.revoke(client).await?;
     keys
 }
@@ -284,6 +286,7 @@ async fn issue_keys(
 async fn issue_as_user(
     user: &HttpClient,
     missing_keys: &[(&str, &str)],
+    command: SetupCommand,
 ) -> Result<Vec<String>, RequestError> {
     let app = find_or_create(user, APPS_PATH).await?;
     let mut keys = Vec::new();
@@ -293,7 +296,11 @@ async fn issue_as_user(
         // The app's end users submit their tasks through the `callers` agent.
         if *role == "callers" && app["end_users"].is_null() {
             add_agent_to_app(user, &app, &agent_id).await?;
-            let changes = json!({ "end_users": { "agent_id": agent_id, "targets": ["*"] } });
+            let targets = match command {
+                SetupCommand::Init => json!([]),
+                SetupCommand::Dev => json!(["*"]),
+            };
+            let changes = json!({ "end_users": { "agent_id": agent_id, "targets": targets } });
             user.send(
                 Method::PATCH,
                 &format!("{APPS_PATH}/{}", format_value(&app["id"])),
@@ -309,15 +316,18 @@ async fn issue_as_user(
 }
 
 /// Returns the id of the user's agent for `role`, and a new key for that agent. The agent is
-/// registered if it does not exist.
+/// registered if it does not exist. Only the clients' key may change rules.
 async fn agent_with_key(
     user: &HttpClient,
     role: &str,
     owner: &str,
 ) -> Result<(Value, String), RequestError> {
     let did = agent_did(role, owner);
+    let may_change_rules = role == "callers";
     if let Some(agent) = find_by_field(user, AGENTS_PATH, "did", &did).await? {
-        let issued = post(user, &format!("{AGENTS_PATH}/{did}/credentials"), json!({})).await?;
+        let scopes = may_change_rules.then(|| Scopes::ALL.list());
+        let path = format!("{AGENTS_PATH}/{did}/credentials");
+        let issued = post(user, &path, json!({ "scopes": scopes })).await?;
         return Ok((agent["id"].clone(), format_value(&issued["api_key"])));
     }
 
@@ -325,7 +335,8 @@ async fn agent_with_key(
         "name": role, "did": did, "capabilities": [], "pricing_model": "fixed", "base_price": "0",
         "visible_to": "owner", "takes_work_from": "owner",
     });
-    let registered = post(user, AGENTS_PATH, json!({ "agent": agent })).await?;
+    let request = json!({ "agent": agent, "rules_scope": may_change_rules });
+    let registered = post(user, AGENTS_PATH, request).await?;
     Ok((
         registered["agent"]["id"].clone(),
         format_value(&registered["api_key"]),

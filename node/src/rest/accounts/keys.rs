@@ -57,7 +57,7 @@ pub async fn create_key(
     let requested_scopes = options.scopes.list();
     if !requested_scopes
         .iter()
-        .all(|scope| caller.principal.scopes.allows(*scope))
+        .all(|scope| caller.principal.has_scope(*scope))
     {
         return Err(ErrorCode::Forbidden.into());
     }

@@ -98,7 +98,7 @@ pub struct NewToken {
     /// Display name.
     #[serde(default)]
     pub(super) label: Option<String>,
-    /// At least one scope. Default: all.
+    /// At least one scope. Default: `connect`, `read` and `write`.
     #[serde(default)]
     pub(super) scopes: Option<Vec<Scope>>,
     /// Expiry time.
@@ -116,7 +116,7 @@ impl NewToken {
         }
 
         let scopes = match &self.scopes {
-            None => Scopes::ALL,
+            None => Scopes::DEFAULT,
             Some(list) if list.is_empty() => {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,

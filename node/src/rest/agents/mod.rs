@@ -13,21 +13,20 @@
 pub mod analytics;
 pub mod blocks;
 pub mod discovery;
-mod former_keys;
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::storage::RECORD_BYTES;
-use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Scope};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Scope, Scopes};
 use muster_protocol::agents::agent::{
     Agent, AgentRegistration, AgentStatus, PricingModel, check_capabilities, merge_metadata,
 };
 use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::has;
 use muster_protocol::agents::handlers::{HandlerChanges, ON_OFFER_FOR};
-use muster_protocol::agents::input_schemas::{SchemaChanges, validate_changes};
+use muster_protocol::agents::input_schemas::{HandlerVersions, SchemaChanges, validate_changes};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, CredentialId, NegotiationId, PaymentChannelId, UserId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits};
@@ -51,14 +50,18 @@ use crate::http::revealed_secret::RevealedSecret;
 pub struct NewAgent {
     /// The agent's profile.
     agent: AgentRegistration,
+    /// Whether the agent's first key gets the scope `rules`, with which it can change its owner's rules. Requires a user
+    /// token.
+    #[serde(default)]
+    rules_scope: bool,
 }
 
 const KEY_MESSAGE: &str = "Save the api_key now. It is shown only once.";
 
 /// Registers an agent.
 ///
-/// If the request has a user token, the agent belongs to that user. Otherwise it has no owner. No credential is needed
-/// unless the operator has disabled open registration.
+/// If the request has a user token, the agent belongs to that user. Otherwise it has no owner, which is possible only if
+/// the operator has set `accounts.open_registration`.
 #[utoipa::path(post, path = "/api/v1/agents/register", request_body = NewAgent, security(()),
     responses((status = 201, body = Envelope<RegisteredAgentResponse>), VersionBlocked, ErrorResponses))]
 pub async fn register(
@@ -92,7 +95,8 @@ pub async fn register(
 
     if !app.config.accounts.open_registration {
         let message = "registration requires a user token, because `accounts.open_registration` is false. The \
-            operator can create a token with `muster user create` and `muster token create`";
+            operator can create a token with `muster user create` and `muster token create`, or set \
+            `accounts.open_registration = true` for a public marketplace";
         return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
     }
 
@@ -133,13 +137,22 @@ pub async fn create_agent(
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
 
     // If the request does not say who can discover the agent or submit work to it, the configured
-    // default applies.
-    if !sets_visible_to {
+    // default applies. An agent without an owner stays open, because nobody could reach it otherwise.
+    if owner.is_some() && !sets_visible_to {
         agent.visible_to = app.config.accounts.new_agents.into();
     }
-    if !sets_takes_work_from {
+    if owner.is_some() && !sets_takes_work_from {
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
+
+    let scopes = match (new.rules_scope, owner) {
+        (false, _) => Scopes::DEFAULT,
+        (true, Some(_)) => Scopes::ALL,
+        (true, None) => {
+            let message = "requires a user token";
+            return Err(Refusal::field(ErrorCode::Forbidden, "rules_scope", message).into());
+        }
+    };
 
     // The new record must fit in the owner's storage quota.
     app.core
@@ -148,6 +161,7 @@ pub async fn create_agent(
         .await?;
 
     let options = CredentialOptions {
+        scopes,
         made_by,
         ..CredentialOptions::default()
     };
@@ -413,6 +427,10 @@ pub struct AgentChanges {
     /// show these schemas.
     #[schema(value_type = Option<Object>)]
     input_schemas: Option<SchemaChanges>,
+    /// Maps each key of `input_schemas` to the version of its handler, which is 0 by default. A schema does not
+    /// replace that of a higher version.
+    #[schema(value_type = Option<Object>)]
+    handler_versions: Option<HandlerVersions>,
     /// Declares the agent's task handlers. Each key is a capability, and its value has the
     /// handler's options, such as `price`, `metered`, `agreement_ms` and `handoffs`.
     /// An agent can also receive messages, offers or
@@ -423,10 +441,11 @@ pub struct AgentChanges {
     handlers: Option<HandlerChanges>,
     /// How it prices its work.
     pricing_model: Option<PricingModel>,
-    /// Sets the default price, which applies to the capabilities that have no price of their own.
+    /// Sets the default price, unless the value equals the `base_price` that the agent already shows. You
+    /// can therefore send back an agent that you have read.
     base_price: Option<Amount>,
-    /// Also sets the default price. If you send both fields, this one counts only if `base_price` is
-    /// unchanged. You can therefore send back an agent that you have read.
+    /// Sets the default price, which applies to the capabilities that have no price of their own. If you
+    /// send both fields, this one counts only if `base_price` is unchanged.
     default_price: Option<Amount>,
     /// Merged into the existing metadata; `null` removes a key.
     metadata: Option<Json>,
@@ -453,6 +472,7 @@ impl AgentChanges {
             add_capabilities: self.add_capabilities.or(inner.add_capabilities),
             remove_capabilities: self.remove_capabilities.or(inner.remove_capabilities),
             input_schemas: self.input_schemas.or(inner.input_schemas),
+            handler_versions: self.handler_versions.or(inner.handler_versions),
             handlers: self.handlers.or(inner.handlers),
             pricing_model: self.pricing_model.or(inner.pricing_model),
             base_price: self.base_price.or(inner.base_price),
@@ -468,10 +488,8 @@ impl AgentChanges {
     /// Returns the default price that the changes set, if any. An agent's `base_price` shows its
     /// highest price, which must not become the default price just because it was sent back.
     fn new_default_price(&self, agent: &Agent) -> Option<Amount> {
-        match self.base_price {
-            Some(price) if price != agent.base_price => Some(price),
-            unchanged => self.default_price.or(unchanged),
-        }
+        let changed_price = self.base_price.filter(|price| *price != agent.base_price);
+        changed_price.or(self.default_price)
     }
 
     /// Returns the capabilities that the agent will have after these changes.
@@ -590,6 +608,7 @@ pub async fn update(
     let schemas = match &changes.input_schemas {
         Some(schemas) => Some(validate_changes(
             schemas,
+            changes.handler_versions.as_ref(),
             &changes.resulting_capabilities(&current_agent, limits)?,
             limits,
         )?),
@@ -654,39 +673,20 @@ pub struct NewPublicKey {
     signature: Option<String>,
 }
 
-/// An agent whose signing key was just set.
-#[derive(Serialize, ToSchema)]
-pub struct AgentWithNewKey {
-    #[serde(flatten)]
-    agent: AgentView,
-    /// The unfinished payment channels in which a former key can still sign for the agent. If that key was stolen,
-    /// dispute or close them. Absent if there are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    channels_with_old_key: Vec<PaymentChannelId>,
-    /// The open negotiations in which a former key can still sign for the agent. If that key was stolen, reject them.
-    /// Absent if there are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    negotiations_with_old_key: Vec<NegotiationId>,
-    /// True if the two lists may be incomplete, because there was too much to list or the search failed. Each list has at
-    /// most 100 entries. The new key is set in any case. Absent if the lists are complete.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
-    old_key_lists_incomplete: bool,
-}
-
 /// Sets an agent's signing key.
 ///
 /// You must sign the new key with the old key. Someone who steals the agent's API key therefore
 /// cannot replace the signing key. The operator needs no signature.
+///
+/// The old key stops working at once. The agent's payment channels continue with the new key, and its
+/// open negotiations can no longer end in an agreement.
 ///
 /// Only the operator can restore a key that the agent used before. Restoring a key is risky,
 /// because anyone could then resend the signed request that once replaced that key.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<AgentWithNewKey>), ErrorResponses))]
+    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
 pub async fn set_public_key(
     app: State,
     origin: RequestOrigin,
@@ -743,12 +743,6 @@ pub async fn set_public_key(
         })
         .await?;
 
-    let channels = former_keys::find_channels(&app, id, key).await;
-    let negotiations = former_keys::find_negotiations(&app, id, key).await;
-    ApiResponse::ok(&AgentWithNewKey {
-        agent: AgentView::new(&agent, app.core.is_online_for_messages(id), true),
-        channels_with_old_key: channels.ids,
-        negotiations_with_old_key: negotiations.ids,
-        old_key_lists_incomplete: !channels.is_complete || !negotiations.is_complete,
-    })
+    let is_online = app.core.is_online_for_messages(id);
+    ApiResponse::ok(&AgentView::new(&agent, is_online, true))
 }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use http::{HeaderMap, StatusCode};
+use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::library_version;
@@ -19,9 +20,12 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::common::extract::{Params, State};
 use super::common::views::Envelope;
+use crate::addresses::is_local;
 use crate::app::App;
 use crate::documents;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::RequestOrigin;
+use crate::http::credentials::presented_secret;
 
 /// The node's health.
 #[derive(Serialize, ToSchema)]
@@ -137,13 +141,35 @@ pub async fn readyz(app: State) -> ApiResult {
 
 /// Returns metrics in the Prometheus text format.
 ///
-/// If `http.metrics_listen` is set, metrics are served only at that address.
+/// The request needs the operator token or a staff token, unless the node listens on a loopback address and the request
+/// has not passed a proxy. If `http.metrics_listen` is set, metrics are served only at that address, without a credential.
 #[utoipa::path(get, path = "/metrics", security(()), responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
-pub async fn metrics(app: State) -> Response {
+pub async fn metrics(app: State, origin: RequestOrigin, headers: HeaderMap) -> Response {
     if app.config.http.metrics_listen.is_some() {
         return ApiRejection::from(ErrorCode::RouteNotFound).into_response();
     }
+
+    let is_private = app.config.listens_on_loopback() && is_local(origin.address, &headers);
+    if !is_private && let Err(refusal) = require_metrics_reader(&app, &origin, &headers).await {
+        return ApiRejection(refusal).into_response();
+    }
     metrics_text(&app).await
+}
+
+async fn require_metrics_reader(
+    app: &App,
+    origin: &RequestOrigin,
+    headers: &HeaderMap,
+) -> Result<(), Refusal> {
+    let Some(secret) = presented_secret(headers) else {
+        let message = "/metrics requires the operator token or a staff token. Give your scraper a viewer's \
+            token, or set `http.metrics_listen` to a private address";
+        return Err(Refusal::with_message(ErrorCode::Unauthenticated, message));
+    };
+    app.auth
+        .require_operator(Some(&secret), origin.address, Scope::Read)
+        .await
+        .map(drop)
 }
 
 pub async fn metrics_text(app: &Arc<App>) -> Response {

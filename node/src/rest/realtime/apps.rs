@@ -19,7 +19,6 @@ use muster_protocol::realtime::app::{
 };
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::auth::Caller;
@@ -43,10 +42,11 @@ pub struct AppRequest {
     /// Agents to bind in addition to the others. Unlike `agents`, this keeps what a concurrent request has bound.
     #[serde(default)]
     add_agents: Vec<AgentId>,
-    /// The settings for end users, which replace any earlier settings. `null` disables access for end users.
+    /// The fields of `EndUserSettings` to set. An update merges them into the app's settings, also inside `task` and `jwks`,
+    /// and a field that is `null` is removed. `null` in place of the object disables access for end users.
     #[serde(default, deserialize_with = "given")]
-    #[schema(value_type = Option<EndUserSettings>)]
-    end_users: Option<Option<EndUserSettings>>,
+    #[schema(value_type = Option<Object>)]
+    end_users: Option<Option<Json>>,
 }
 
 /// An app's usage limits. Omitted fields are unchanged; `null` means unlimited.
@@ -138,8 +138,8 @@ impl AppView {
     }
 }
 
-/// An app that was just updated. The request replaces `agents` and `end_users` as a whole, so the
-/// response names what they have lost.
+/// An app that was just updated. The request replaces `agents` as a whole, so the response names the
+/// agents that the app has lost.
 #[derive(Serialize, ToSchema)]
 pub struct UpdatedApp {
     #[serde(flatten)]
@@ -148,30 +148,6 @@ pub struct UpdatedApp {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     unbound_agents: Vec<AgentId>,
-    /// The earlier settings that the request's `end_users` object omits, such as `end_users.task.budget`. Absent if there
-    /// are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    removed_settings: Vec<String>,
-}
-
-/// Returns the paths of the fields that `before` has and `after` lacks, at any depth.
-fn removed_fields(path: &str, before: &Value, after: &Value) -> Vec<String> {
-    let (Value::Object(fields_before), Value::Object(fields_after)) = (before, after) else {
-        return Vec::new();
-    };
-
-    let mut removed_paths = Vec::new();
-    for (name, value_before) in fields_before {
-        let field_path = format!("{path}.{name}");
-        match fields_after.get(name) {
-            Some(value_after) => {
-                removed_paths.extend(removed_fields(&field_path, value_before, value_after));
-            }
-            None => removed_paths.push(field_path),
-        }
-    }
-    removed_paths
 }
 
 /// Deduplicates and validates the agents that are to be added to an app. Each agent must belong to
@@ -333,8 +309,9 @@ pub async fn create(app: State, caller: Caller, Body(mut request): Body<AppReque
     check_agents(&app, owner, "agents", &mut agents).await?;
     check_agents(&app, owner, "add_agents", &mut request.add_agents).await?;
     add_agents(&mut agents, &request.add_agents)?;
-    if let Some(Some(settings)) = &request.end_users {
-        end_users::check_settings(&app, owner, settings).await?;
+    if let Some(Some(fields)) = &request.end_users {
+        let settings = end_users::merge_settings(None, fields)?;
+        end_users::check_settings(&app, owner, &settings).await?;
     }
 
     end_users::apply_settings(&app, &mut new_app, request.end_users.as_ref(), &agents)?;
@@ -400,20 +377,20 @@ pub async fn update(
         check_name(name, &app.config.limits)?;
     }
 
-    let owner = own_app(&app, &caller, id).await?.owner;
+    let current = own_app(&app, &caller, id).await?;
+    let owner = current.owner;
     if let Some(agents) = &mut request.agents {
         check_agents(&app, owner, "agents", agents).await?;
     }
     check_agents(&app, owner, "add_agents", &mut request.add_agents).await?;
-    if let Some(Some(settings)) = &request.end_users {
-        end_users::check_settings(&app, owner, settings).await?;
+    if let Some(Some(changes)) = &request.end_users {
+        let settings = end_users::merge_settings(current.end_users.as_ref(), changes)?;
+        end_users::check_settings(&app, owner, &settings).await?;
     }
 
     let mut unbound_agents: Vec<AgentId> = Vec::new();
-    let mut earlier_settings: Option<EndUserSettings> = None;
     let changed = update_app(&app, &caller, id, |changed, agents| {
         let earlier_agents = agents.clone();
-        earlier_settings.clone_from(&changed.end_users);
 
         changed.name = request.name.clone().unwrap_or_else(|| changed.name.clone());
         changed.limits = request.limits.apply_to(changed.limits);
@@ -433,18 +410,9 @@ pub async fn update(
     })
     .await?;
 
-    let settings_before: Option<Value> = Json::from_value(&earlier_settings).parse().ok();
-    let settings_after: Option<Value> = Json::from_value(&changed.end_users).parse().ok();
-    let removed_settings = removed_fields(
-        "end_users",
-        &settings_before.unwrap_or_default(),
-        &settings_after.unwrap_or_default(),
-    );
-
     ApiResponse::ok(&UpdatedApp {
         app: AppView::load(&app, &changed).await?,
         unbound_agents,
-        removed_settings,
     })
 }
 
@@ -474,14 +442,29 @@ pub struct KeyRequest {
     r#type: KeyType,
     /// Display name.
     label: Option<String>,
-    /// Allowed channel patterns. Default: all. `*` matches any characters except `/`, and `**` also matches `/`.
+    /// Allowed channel patterns. `*` matches any characters except `/`, and `**` also matches `/`. Required for a
+    /// publishable key. Default for a secret key: all.
     #[serde(default, alias = "channelPatterns")]
     channel_patterns: Option<Vec<String>>,
-    /// Allowed actions. Default: all, except direct messages (`send`) for a publishable key.
+    /// Allowed actions. Required for a publishable key. Default for a secret key: all.
     actions: Option<Vec<AppPermission>>,
     /// Allowed browser origins, such as `https://example.com` or `//*.example.com`. Default: all.
     #[serde(default, alias = "allowedOrigins")]
     allowed_origins: Option<Vec<String>>,
+}
+
+impl KeyRequest {
+    /// Anybody can read a publishable key from a web page, so its rights have no default.
+    fn require_explicit_rights(&self) -> Result<(), Refusal> {
+        let field = match self.r#type {
+            KeyType::Publishable if self.channel_patterns.is_none() => "channel_patterns",
+            KeyType::Publishable if self.actions.is_none() => "actions",
+            _ => return Ok(()),
+        };
+        let message = "is required for a publishable key. Name its channels and actions, as in `muster app key APP \
+            --publishable --channel 'lobby/*' --action subscribe,publish`";
+        Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
+    }
 }
 
 /// A key.
@@ -530,7 +513,7 @@ fn parse_channel_patterns(requested: Option<Vec<String>>) -> Result<ChannelPatte
     let requested = requested.unwrap_or_else(|| vec!["**".into()]);
     if requested.is_empty() || requested.len() > PATTERNS_MAX {
         return Err(invalid(format!(
-            "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
+            "must have 1 to {PATTERNS_MAX} items. To allow all channels, use `**`"
         )));
     }
 
@@ -584,14 +567,10 @@ pub async fn create_key(
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AppKeyId::new(now, environment.id_entropy());
+    request.require_explicit_rights()?;
     let secret = match request.r#type {
         KeyType::Secret => Some(app::new_secret(id, environment.random())),
         KeyType::Publishable => None,
-    };
-    let default_actions = if secret.is_some() {
-        Actions::ALL
-    } else {
-        Actions::PUBLIC
     };
 
     let key = AppKey {
@@ -602,7 +581,7 @@ pub async fn create_key(
         channel_patterns: parse_channel_patterns(request.channel_patterns)?,
         actions: request
             .actions
-            .map_or(default_actions, |actions| Actions::from_actions(&actions)),
+            .map_or(Actions::ALL, |actions| Actions::from_actions(&actions)),
         allowed_origins: parse_allowed_origins(request.allowed_origins)?,
         created_at: now,
         revoked_at: None,

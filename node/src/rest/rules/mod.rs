@@ -4,6 +4,7 @@
 //! A tag is a label on a task, such as `org=acme`. The operator is the person who runs the server.
 
 use muster_actors::ports::store::PageRequest;
+use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::rules::rule::{Rule, RuleView};
@@ -51,6 +52,18 @@ pub async fn rules_owner(app: &App, caller: &Caller) -> Result<UserId, ApiReject
     }
 }
 
+/// Like [`rules_owner`], for a request that changes a rule. A worker's key must not be able to lift
+/// the budget that limits the worker.
+async fn owner_for_change(app: &App, caller: &Caller) -> Result<UserId, ApiRejection> {
+    let owner = rules_owner(app, caller).await?;
+    if !caller.principal.has_scope(Scope::Rules) {
+        let message = "changing a rule requires a user token, or an agent key with the scope `rules`. Use the \
+            MUSTER_CLIENT_KEY of `muster init`, or run `muster agent key AGENT --scope connect,read,write,rules`";
+        return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
+    }
+    Ok(owner)
+}
+
 /// Lists the rules of the caller's owner with their current usage, sorted by name.
 #[utoipa::path(get, path = "/api/v1/rules", responses((status = 200, body = Envelope<Vec<RuleView>>), ErrorResponses))]
 pub async fn list_rules(app: State, caller: Caller) -> ApiResult {
@@ -90,7 +103,7 @@ pub async fn show_rule(
 
 /// Creates or replaces a rule for the caller's owner.
 ///
-/// The rule applies immediately to waiting tasks. Running tasks are not interrupted.
+/// The rule applies immediately to waiting tasks. Running tasks are not interrupted. An agent key needs the scope `rules`.
 #[utoipa::path(put, path = "/api/v1/rules/{name}", request_body = Rule, params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<RuleView>), ErrorResponses))]
 pub async fn set_rule(
@@ -99,20 +112,20 @@ pub async fn set_rule(
     Id(name): Id<String>,
     Body(rule): Body<Rule>,
 ) -> ApiResult {
-    let owner = rules_owner(&app, &caller).await?;
+    let owner = owner_for_change(&app, &caller).await?;
     let view = app.core.rules.set(owner, name, rule).await?;
     ApiResponse::ok(&view)
 }
 
 /// Deletes a rule.
 ///
-/// Tasks that were queued only because of this rule can then start.
+/// Tasks that were queued only because of this rule can then start. An agent key needs the scope `rules`.
 #[utoipa::path(delete, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_rule(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult {
     app.core
         .rules
-        .delete(rules_owner(&app, &caller).await?, name)
+        .delete(owner_for_change(&app, &caller).await?, name)
         .await?;
     ApiResponse::ok(&RemovedResponse { removed: true })
 }

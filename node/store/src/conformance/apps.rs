@@ -30,7 +30,7 @@ fn key(n: u8, of: &RealtimeApp) -> AppKey {
         kind: KeyKind::Secret(format!("secret {n}")),
         label: None,
         channel_patterns: ChannelPatterns::parse(vec!["room/*".into()]).unwrap(),
-        actions: Actions::PUBLIC,
+        actions: Actions::from_names(["publish", "subscribe"]),
         allowed_origins: Vec::new(),
         created_at: at(i64::from(n)),
         revoked_at: None,

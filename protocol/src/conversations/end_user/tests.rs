@@ -1,10 +1,11 @@
 //! What an end user may address, set and see.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::agents::agent::AgentRegistration;
 use crate::conversations::fixture::*;
+use crate::outsiders::end_user::task_for_end_user;
 
 fn settings(mut fields: Value) -> EndUserSettings {
     fields["agent_id"] = json!(CLIENT);
@@ -23,6 +24,7 @@ fn ada(app: Value, targets: Option<&[&str]>) -> EndUser {
             app: AppId::from_bytes([1; 16]),
             sub: "ada".into(),
             issuer,
+            issued_at: now,
             expires_at: now,
         },
         settings: Arc::new(settings(app)),
@@ -119,16 +121,13 @@ fn an_end_user_sees_no_instructions_and_only_options_of_their_own() {
     let input =
         Json::from_value(&json!({ "text": "hi", "options": { "n": 1 }, "context": context }));
     let plain = Task { input, ..task(1) };
-    assert_eq!(
-        value(without_backend_fields(plain.clone()).input),
-        Value::Null
-    );
+    assert_eq!(value(task_for_end_user(plain.clone()).input), Value::Null);
 
     let mut turn = append(&mut empty_conversation(), plain)
         .task()
         .unwrap()
         .clone();
-    let shown = value(without_backend_fields(turn.clone()).input);
+    let shown = value(task_for_end_user(turn.clone()).input);
     assert_eq!(
         [&shown["text"], &shown["options"], &shown["context"]],
         [&json!("hi"), &Value::Null, &json!([said])]
@@ -136,7 +135,7 @@ fn an_end_user_sees_no_instructions_and_only_options_of_their_own() {
     turn.queue.as_mut().unwrap().options_by =
         Some(crate::tasks::record::questions::Respondent::Client);
     assert_eq!(
-        value(without_backend_fields(turn).input)["options"],
+        value(task_for_end_user(turn).input)["options"],
         json!({ "n": 1 })
     );
 }
@@ -200,7 +199,7 @@ fn an_end_user_owns_only_tasks_of_the_apps_agent_in_their_own_name() {
 #[test]
 fn wrong_settings_are_refused_by_their_field() {
     for (name, misfit, field) in [
-        ("targets", json!([]), "end_users.targets"),
+        ("targets", json!([""]), "end_users.targets"),
         ("turns_per_minute", json!(0), "end_users.turns_per_minute"),
         (
             "jwks",
@@ -218,26 +217,6 @@ fn wrong_settings_are_refused_by_their_field() {
         let checked = settings(fields).check(UserId::from_bytes([1; 16]), &Limits::default());
         assert_eq!(refusal(checked), invalid_payload(field));
     }
-}
-
-#[test]
-fn an_error_keeps_only_its_type_and_a_result_stays_as_it_is() {
-    let shown = |ending| value(redact_outcome(ending).document);
-    assert_eq!(
-        shown(TaskOutcome::failed(Json::from_value(
-            &json!({ "type": "quota", "message": "secret", "details": "secret" })
-        ))),
-        json!({ "type": "quota", "message": "The answer could not be completed." })
-    );
-
-    assert_eq!(
-        shown(TaskOutcome::cancelled(Some("secret"))),
-        json!({ "type": "cancelled", "message": "The answer was stopped." })
-    );
-    assert_eq!(
-        shown(TaskOutcome::completed(Json::from_value("result"))),
-        "result"
-    );
 }
 
 #[test]

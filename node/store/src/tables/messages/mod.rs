@@ -22,6 +22,7 @@ mod early_expiry;
 pub mod handler_tasks;
 pub(crate) mod handoffs;
 pub mod lists;
+mod replies;
 
 use std::collections::HashMap;
 
@@ -849,6 +850,13 @@ impl MessageStore for SqlStore {
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<AgentMessage> {
         self.write(transaction!(|sql| redeliver(sql, id, now).await))
             .await
+    }
+
+    async fn may_reply(&self, from: AgentId, to: AgentId, now: Timestamp) -> StoreResult<bool> {
+        self.read_list(transaction!(
+            |sql| replies::may_reply(sql, from, to, now).await
+        ))
+        .await
     }
 
     async fn is_message_key_used(

@@ -49,7 +49,7 @@ def _unauthorized_error(error: InvalidStatus) -> Unauthorized:
         reason = json.loads(error.response.body or b"")["errors"][0]["message"]
     except (ValueError, LookupError, TypeError):
         reason = f"HTTP {error.response.status_code}"
-    message = f"Muster rejected this key ({reason}): set MUSTER_KEY to a valid agent key that has all scopes."
+    message = f"Muster rejected this key ({reason}): set MUSTER_KEY to a valid agent key with default scopes."
     return Unauthorized(message, "unauthorized")
 
 

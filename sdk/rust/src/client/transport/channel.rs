@@ -99,7 +99,7 @@ impl Channel {
         {
             Ok(Ok(socket)) => socket,
             Ok(Err(SocketEnd::Refused(error))) => {
-                let advice = "set MUSTER_KEY to a valid agent key that has all scopes";
+                let advice = "set MUSTER_KEY to a valid agent key with default scopes";
                 return Error::coded("unauthorized", format!("{error}: {advice}."));
             }
             Ok(Err(SocketEnd::Incompatible(error))) => return error,

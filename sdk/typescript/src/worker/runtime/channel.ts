@@ -197,7 +197,7 @@ export class Channel {
     }
 
     return new Unauthorized(
-      `Muster rejected this key (${description}): set MUSTER_KEY to a valid agent key that has all scopes.`,
+      `Muster rejected this key (${description}): set MUSTER_KEY to a valid agent key with default scopes.`,
       "unauthorized",
     );
   }
