@@ -34,15 +34,9 @@ test("a list warns once if the default limit cuts it short", async (t) => {
   assert.equal(logged(), "");
 });
 
-test("an ignored option and the sellers that keep a deleted conversation's tasks are logged", async (t) => {
+test("the sellers that keep a deleted conversation's tasks are logged", async (t) => {
   const logged = logOf(t);
-  const meta = { ignored: ["budget"] };
-  const client = clientOf(t, () => ({ data: { remaining_with_sellers: ["seller"] }, meta }));
-  await client.conversation("chat").stop();
-  assert.equal(logged(), "");
-  await client.rule("daily", {});
-  await client.rule("daily", {});
-  assert.match(logged(), /^[^\n]*ignored `budget`[^\n]*$/);
+  const client = clientOf(t, () => ({ data: { remaining_with_sellers: ["seller"] } }));
   await client.conversation("chat").delete();
   assert.match(logged(), /The agents are: seller$/);
 });

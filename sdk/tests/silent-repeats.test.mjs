@@ -9,7 +9,6 @@ import { RetryLater } from "../typescript/dist/worker/errors.js";
 import { containsCredential } from "../typescript/dist/worker/operations/result-credentials.js";
 import { callHandler, withType } from "../typescript/dist/worker/runtime/consumer.js";
 import { tolerateInterruptions } from "../typescript/dist/worker/runtime/uncaught.js";
-import { z } from "../typescript/node_modules/zod/index.js";
 import { park, TaskModel } from "./task-model.mjs";
 
 const consoleWarn = mock.method(console, "warn", () => {});
@@ -32,64 +31,12 @@ test("output that is assigned to a step by a guess is reported", async () => {
   assert.deepEqual([model.text, model.warningCodes], ["data", ["listener_unbound"]]);
 });
 
-test("a misspelt field and a default from the clock are reported", async () => {
+test("a default from the clock is reported", async () => {
   const input = { "~standard": { validate: ({ number }) => ({ value: { number, at: Date.now() } }) } };
   const typed = withType(park, { capability: "job", input, inputSchema: { properties: { number: {}, at: {} } } });
-  const model = new TaskModel({ input: { number: 7, att: 5 } });
+  const model = new TaskModel({ input: { number: 7 } });
   await model.runTwice(typed);
-  assert.deepEqual(model.warningCodes, ["input_field_ignored", "input_varies"]);
-});
-
-test("a nested field is reported only if it resembles an absent one", async () => {
-  const input = { "~standard": { validate: (value) => ({ value }) } };
-  const item = { properties: { euros: {}, unitPrice: {}, line2: {} } };
-  const items = { anyOf: [{ items: { $ref: "#/$defs/item" } }, { type: "null" }] };
-  const inputSchema = { properties: { items }, $defs: { item } };
-  const typed = withType(() => {}, { capability: "job", input, inputSchema });
-  const sent = [
-    { euro: 5, colour: "red", line3: "" },
-    { eruos: 5, unit_price: 1 },
-    { euros: 5, euro: 5 },
-  ];
-  const model = new TaskModel({ input: { items: sent } });
-  await model.run(typed);
-  assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
-  assert.match(model.warnings[0].message, /fields 'items\[].eruos', 'items\[].euro', 'items\[].unit_price', and lacks/);
-});
-
-test("a field is checked against the member of a union that its tag selects", async () => {
-  const card = z.object({ kind: z.literal("card"), euros: z.number().default(40) });
-  const voucher = z.object({ kind: z.literal("voucher"), euro: z.number().default(0) });
-  async function warningsFor(kind) {
-    const input = z.object({ payment: z.discriminatedUnion("kind", [card, voucher]) });
-    const model = new TaskModel({ input: { payment: { kind, euro: 5 } } });
-    await model.run(withType(() => {}, { capability: "job", input }));
-    return model.warningCodes;
-  }
-
-  assert.deepEqual([await warningsFor("voucher"), await warningsFor("card")], [[], ["input_field_ignored"]]);
-});
-
-test("a field that the schema renames is not reported", async () => {
-  async function warningsFor(unitPrice, sent) {
-    const camelize = ({ unit_price, ...rest }) => ({ unitPrice: unit_price, ...rest });
-    const input = z.object({ items: z.array(z.preprocess(camelize, z.object({ unitPrice }))) });
-    const model = new TaskModel({ input: { items: [sent] } });
-    await model.run(withType(() => {}, { capability: "job", input }));
-    return model.warningCodes;
-  }
-
-  for (const unitPrice of [z.number(), z.number().optional(), z.number().default(0)]) {
-    assert.deepEqual(await warningsFor(unitPrice, { unit_price: 1 }), []);
-  }
-  for (const unitPrice of [z.number().optional(), z.number().default(0)]) {
-    assert.deepEqual(await warningsFor(unitPrice, { unitPrise: 1 }), ["input_field_ignored"]);
-  }
-
-  const input = z.preprocess(({ unit_price }) => ({ unitPrice: unit_price }), z.object({ unitPrice: z.number() }));
-  const topLevel = new TaskModel({ input: { unit_price: 1 } });
-  await topLevel.run(withType(() => {}, { capability: "job", input }));
-  assert.deepEqual(topLevel.warningCodes, []);
+  assert.deepEqual(model.warningCodes, ["input_varies"]);
 });
 
 test("a schema that adds a function, or that accepts an input only once, is not reported", async () => {
@@ -168,20 +115,6 @@ test("a cleanup whose input changes is reported", async () => {
     await park(task);
   });
   assert.deepEqual(model.warningCodes, ["step_not_replayed"]);
-});
-
-test("output fields that the schema drops are reported, but renamed fields are not", async () => {
-  async function warningsWith(parseUser) {
-    const output = { "~standard": { validate: ({ users }) => ({ value: { users: users.map(parseUser) } }) } };
-    const model = new TaskModel();
-    await model.run(withType(() => ({ users: [{ id: 1, hash: "secret" }] }), { capability: "job", output }));
-    return model.warnings;
-  }
-
-  const [warning] = await warningsWith(({ id }) => ({ id }));
-  assert.equal(warning.code, "output_field_undeclared");
-  assert.match(warning.message, /'users\[\]\.hash'/);
-  assert.deepEqual(await warningsWith(({ id, hash }) => ({ id, digest: hash })), []);
 });
 
 test("a step that has awaited other work stays on the worker while it acquires", async () => {
@@ -293,13 +226,6 @@ test("only an unmistakable credential in a result is reported", async () => {
 
   const results = [`Bearer ${secret}`, secret, { nextPageToken: secret }, { password: "too short" }];
   assert.deepEqual(results.map(containsCredential), [true, false, false, false]);
-});
-
-test("a second data part is reported", async () => {
-  const part = { type: "data", data: 1 };
-  const model = new TaskModel({ input: { message: { parts: [part, part] } } });
-  await model.run(withType(() => {}, { capability: "job", input: z.number() }));
-  assert.deepEqual(model.warningCodes, ["input_field_ignored"]);
 });
 
 test("a step after a cancellation is logged", async () => {

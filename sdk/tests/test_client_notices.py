@@ -36,15 +36,11 @@ class ClientNotices(unittest.IsolatedAsyncioTestCase):
         [line] = logs.output
         self.assertIn("`tasks()` returned only the first 100", line)
 
-    async def test_an_ignored_option_and_the_sellers_of_a_deleted_conversation_are_logged(self):
-        client = self.client(
-            {"data": {"remaining_with_sellers": ["seller"]}, "meta": {"ignored": ["budget"]}}
-        )
+    async def test_the_sellers_of_a_deleted_conversation_are_logged(self):
+        client = self.client({"data": {"remaining_with_sellers": ["seller"]}})
         with self.assertLogs("muster_agents") as logs:
-            await client.rule("daily")
             await client.conversation("chat").delete()
-        ignored, sellers = logs.output
-        self.assertIn("ignored `budget`", ignored)
+        [sellers] = logs.output
         self.assertIn("The agents are: seller", sellers)
 
     def test_a_program_that_never_reads_the_omitted_system_messages_is_warned(self):

@@ -8,7 +8,6 @@ import logging
 import sys
 import threading
 import uuid
-from typing import Literal
 from unittest import mock
 
 from test_error_handling import HandlerTest, StoredTask
@@ -18,9 +17,6 @@ from muster_agents._attempt import children, endless_retries, going_on, unstoppe
 from muster_agents._operations import meters, steps
 from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
 from muster_agents._operations.result_credentials import contains_credential
-from muster_agents._typed.codecs import codec_of
-from muster_agents._typed.misspelt_fields import misspelt_fields
-from muster_agents._typed.task_type import input_warnings
 from muster_agents._worker.handler import with_type
 
 
@@ -29,28 +25,6 @@ class Order:
     number: int
     euros: int = 40
     reference: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
-
-
-@dataclasses.dataclass
-class Basket:
-    orders: list[Order] | None
-
-
-@dataclasses.dataclass
-class Card:
-    kind: Literal["card"]
-    euros: int = 40
-
-
-@dataclasses.dataclass
-class Voucher:
-    kind: Literal["voucher"]
-    euro: int = 0
-
-
-@dataclasses.dataclass
-class Checkout:
-    payment: Card | Voucher
 
 
 class SilentRepeats(HandlerTest):
@@ -108,46 +82,14 @@ class SilentRepeats(HandlerTest):
             (self.task.ending["output"], self.task.warnings), ([True, False], ["result_keys_changed"])
         )
 
-    async def test_a_misspelt_field_and_a_random_default_are_reported(self):
+    async def test_a_random_default_is_reported(self):
         async def order(task, _order):
             await self.step(task, "charge")
             await self.pause(task)
 
-        self.task.view["input"] = {"number": 7, "euro": 5}
-        typed = with_type(order, TaskType("order", Order))
-        await self.task.attempt(typed)
-        self.assertEqual(self.task.warnings, ["input_field_ignored"])
         self.task.view["input"] = {"number": 7}
-        await self.task.attempt(typed)
-        self.assertEqual(self.task.warnings[1:], ["input_varies"])
-
-    async def test_a_nested_field_is_reported_only_if_it_resembles_an_absent_one(self):
-        basket = TaskType("basket", Basket)
-
-        def messages(*orders):
-            return [
-                warning.message for warning in input_warnings(basket, {"orders": [*orders]}, is_replay=False)
-            ]
-
-        self.assertEqual(messages({"number": 7, "colour": "red", "euros2": 1}), [])
-        (message,) = messages({"number": 7, "euro": 5}, {"number": 8, "eruos": 5})
-        self.assertIn("fields 'orders[].eruos', 'orders[].euro', and lacks", message)
-
-    async def test_a_field_is_checked_against_the_member_of_a_union_that_its_tag_selects(self):
-        codec = codec_of(Checkout, "the input")
-        self.assertEqual(misspelt_fields(codec, {"payment": {"kind": "voucher", "euro": 5}}), {})
-        self.assertEqual(
-            misspelt_fields(codec, {"payment": {"kind": "card", "euro": 5}}),
-            {"payment.euro": "payment.euros"},
-        )
-
-    async def test_only_ten_nested_fields_are_checked(self):
-        order = {"number": 7} | {"euros" + "_" * count: 5 for count in range(1, 200)}
-        basket = codec_of(Basket, "the input")
-        codec = mock.Mock(wraps=basket, schema=basket.schema)
-
-        self.assertEqual(len(misspelt_fields(codec, {"orders": [order]})), 10)
-        self.assertEqual(codec.read.call_count, 10)
+        await self.endings(with_type(order, TaskType("order", Order)), 2)
+        self.assertEqual(self.task.warnings, ["input_varies"])
 
     async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
         async def order(task):
@@ -403,13 +345,6 @@ class SilentLosses(HandlerTest):
         self.assertTrue(contains_credential(f"Bearer {secret}"))
         for result in (secret, {"next_page_token": secret}, {"password": "too short"}):
             self.assertFalse(contains_credential(result))
-
-    def test_a_second_data_part_is_reported(self):
-        part = {"type": "data", "data": 1}
-        for count in (1, 2):
-            input = {"message": {"parts": [part] * count}}
-            found = input_warnings(TaskType("count", int, int), input, is_replay=False)
-            self.assertEqual([warning.code for warning in found], ["input_field_ignored"] * (count - 1))
 
     async def test_a_request_that_passes_a_spent_budget_is_reported(self):
         async def order(task):

@@ -107,9 +107,3 @@ test("a task that parks inside a step reports nothing", async () => {
   await model.attempt.stopReports.reportStopped();
   assert.deepEqual(model.requests, []);
 });
-
-test("a misspelled undo gets a warning", async () => {
-  const model = new TaskModel();
-  await model.run((task) => task.step({ name: "charge", undoo: "refund" }, () => {}));
-  assert.equal(model.warnings[0].remedy, 'Did you mean "undo"?');
-});

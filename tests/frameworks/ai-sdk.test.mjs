@@ -396,7 +396,7 @@ test("a crash between parallel tools neither loses nor repeats a change to their
   }
 });
 
-test("two runs with their own prompts share a named memory, and two that read the conversation are reported", async () => {
+test("two runs with their own prompts share a named memory, and the second that reads the conversation fails", async () => {
   async function turn(world, text) {
     const options = text === "own" ? { prompt: "go", memory: "notes" } : {};
     await world.run(plainly(world), options);
@@ -404,8 +404,8 @@ test("two runs with their own prompts share a named memory, and two that read th
   }
   const world = await comparison.onMuster({ turns: ["own", "own", "shared"], script: echo, turn });
   assert.equal(world.requests[3].prompt.length, 7);
-  const codes = world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
-  assert.deepEqual(codes, [[], [], ["memory_conflict"]]);
+  assert.deepEqual([world.requests.length, world.results[2]], [5, { failed: "Fatal" }]);
+  assert.match(world.failure.message, /overwrite each other's memory/);
 });
 
 test("useChat shows text, calls and approvals, and the model gets its answers", async () => {
@@ -697,6 +697,7 @@ test("a summary can have a model of its own, and is refused without a memory, wi
   );
   for (const [options, message] of [
     [{ summary: true, memory: null }, /requires the `memory` option/],
+    [{ aprover: "owner" }, /Did you mean "approver"/],
     [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
     [{ summary: true, prepareStep: () => ({}) }, /which model should write summaries/],
   ])

@@ -166,7 +166,7 @@ test("schedules come in their turn, and a crash neither starts nor posts twice",
   await muster.skip(1.5 * DAY_MS);
   await assert.rejects(muster.skipTo("busy"), /the run of 'busy' was skipped/);
   assert.equal(notes.filter((noted) => noted === text).length, 3);
-  await assert.rejects(muster.client.schedule("a", "job", null, { timeZone: "UTC" }), /is misspelt: use "time_zone"/);
+  await assert.rejects(muster.client.schedule("a", "job", null, { timeZone: "UTC" }), /Did you mean "time_zone"/);
 });
 
 test("a turn that posts has a conversation of its own in each crash", async (t) => {

@@ -121,6 +121,21 @@ for (const [heading, [file, code]] of Object.entries(WORKERS)) {
       await declare(other, null);
       assert.doesNotMatch(await card(headers), /euros/);
     });
+
+    await t.test("keeps the schema of the highest handler version when older workers start", async () => {
+      const newer = code
+        .replace("task(refund,", "task(refund, { version: 2 },")
+        .replace('task("refund")', 'task("refund", version=2)');
+      assert.notEqual(newer, code);
+      const started = await project.startFile(file, newer);
+      await started.says(/Serving refund/);
+      await started.kill();
+
+      const body = { add_capabilities: ["refund"], input_schemas: { refund: null }, handler_versions: { refund: 1 } };
+      const other = await server.agent({ owner: project.owner });
+      for (const key of [project.env.MUSTER_KEY, other.key]) await server.ok("PUT", "/api/v1/agents/me", { key, body });
+      assert.match(await card(headers), /euros/);
+    });
   });
 }
 
@@ -156,12 +171,7 @@ test("typed calls in TypeScript", async (t) => {
   assert.equal((await muster.run(note, { text: '{"text": "inner"}' })).text, '{"text": "inner"}');
   await assert.rejects(muster.run("misread"), { code: "invalid_output" });
 
-  const { mock } = t.mock.method(console, "warn", () => {});
-  for (const day of [1, 2]) await muster.run("due", { day }, { conversaton: "c" });
-  assert.deepEqual(
-    mock.calls.flatMap((call) => call.arguments),
-    ['"conversaton" is not an option of a task. Did you mean "conversation"?'],
-  );
+  await assert.rejects(muster.run("due", { day: 1 }, { conversaton: "c" }), /Did you mean "conversation"/);
 });
 
 test("typed calls in Python", (t) => pytest(t, ["tests/libraries/programs/test_typed.py"]));

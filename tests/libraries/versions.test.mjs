@@ -7,6 +7,7 @@ import { pipeline } from "node:stream";
 import { describe, test } from "node:test";
 import { build } from "esbuild";
 import { Client, host, Worker } from "muster-agents";
+import { WebSocket } from "ws";
 import { App } from "../harness/realtime.mjs";
 import { listen } from "./lib/forward-proxy.mjs";
 import { onNode } from "./lib/project.mjs";
@@ -156,5 +157,33 @@ describe("the version check", { timeout: 300_000 }, () => {
 
     const { version } = await project.get("/version");
     assert.deepEqual(proxy.requests, [{ path: "/api/v1/tasks?limit=100", version }]);
+  });
+
+  test("typescript: a browser's sockets share a session token, and never have the agent key in their URL", async (t) => {
+    const project = await open(t, "typescript");
+    const stdin = { contents: 'export { Client } from "muster-agents/client";', resolveDir: import.meta.dirname };
+    const bundling = { stdin, bundle: true, platform: "browser", format: "esm", write: false };
+    const { outputFiles } = await build({ ...bundling, define: { WebSocket: "globalThis.RecordedSocket" } });
+    const browser = await import(
+      `data:text/javascript;base64,${Buffer.from(outputFiles[0].contents).toString("base64")}`
+    );
+
+    const credentials = [];
+    globalThis.RecordedSocket = class extends WebSocket {
+      constructor(url) {
+        super(url);
+        credentials.push(new URL(url).searchParams.get("api_key"));
+      }
+    };
+    t.after(() => delete globalThis.RecordedSocket);
+
+    const client = new browser.Client({ url: project.server.url, key: project.env.MUSTER_CLIENT_KEY });
+    for (let round = 0; round < 2; round++) {
+      const changes = client.watchAgents();
+      await changes.next();
+      await changes.return();
+    }
+    assert.match(credentials[0], /^as_/);
+    assert.deepEqual(credentials, [credentials[0], credentials[0]]);
   });
 });

@@ -1,5 +1,6 @@
 //! Stores and looks up the input schemas of capabilities. If several agents declare different
-//! schemas for one capability, the most recently set schema applies.
+//! schemas for one capability, the most recently set schema applies. Among one owner's agents, a
+//! higher handler version takes precedence.
 //!
 //! Terms used here:
 //!
@@ -11,7 +12,7 @@
 
 use muster_protocol::agents::agent::{Agent, check_capabilities};
 use muster_protocol::agents::capability::{is_same, normalized};
-use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChange};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
@@ -38,18 +39,19 @@ impl Conversations {
     pub async fn set_input_schemas(
         &self,
         agent: &Agent,
-        changes: SchemaChanges,
+        changes: Vec<SchemaChange>,
     ) -> Result<(), Refusal> {
         let context = &self.context;
         let stored = self
             .store()
             .input_schemas(search_in(QueueAudience::Provider(agent.id)), false)
             .await?;
-        let growth = |(capability, schema): (&String, &Option<Json>)| {
+        let growth = |change: &SchemaChange| {
             let old = stored
                 .iter()
-                .find(|old| is_same(&old.capability, capability));
-            schema
+                .find(|old| is_same(&old.capability, &change.capability));
+            change
+                .schema
                 .as_ref()?
                 .as_bytes()
                 .len()

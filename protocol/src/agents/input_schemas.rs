@@ -16,6 +16,19 @@ const FIELD: &str = "input_schemas";
 /// The new schemas by capability. `None` removes a schema.
 pub type SchemaChanges = BTreeMap<String, Option<Json>>;
 
+/// The version of each capability's handler. A capability that is not listed has version 0.
+pub type HandlerVersions = BTreeMap<String, u32>;
+
+/// A valid change to one capability's schema. It does not replace the schema of a higher handler
+/// version, so an old worker that restarts cannot publish its old schema again.
+#[derive(Clone, Debug)]
+pub struct SchemaChange {
+    /// The normalized name.
+    pub capability: String,
+    pub schema: Option<Json>,
+    pub handler_version: u32,
+}
+
 #[derive(Clone, Debug)]
 pub struct InputSchema {
     pub capability: String,
@@ -23,18 +36,27 @@ pub struct InputSchema {
 }
 
 /// Validates changes to an agent's input schemas. `capabilities` are the agent's capabilities.
-/// Returns the changes, keyed by the normalized name of each capability.
 pub fn validate_changes(
     changes: &SchemaChanges,
+    versions: Option<&HandlerVersions>,
     capabilities: &[String],
     limits: &Limits,
-) -> Result<SchemaChanges, Refusal> {
+) -> Result<Vec<SchemaChange>, Refusal> {
     let invalid = |message| Refusal::field(ErrorCode::InvalidPayload, FIELD, message);
     if !changes
         .keys()
         .all(|capability| has(capabilities, capability))
     {
         return Err(invalid("must contain only capabilities that the agent has"));
+    }
+
+    let mut versioned = versions.into_iter().flat_map(BTreeMap::keys);
+    if !versioned.all(|capability| changes.contains_key(capability)) {
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "handler_versions",
+            "must contain only keys of `input_schemas`",
+        ));
     }
 
     for schema in changes.values().flatten() {
@@ -46,8 +68,11 @@ pub fn validate_changes(
         }
     }
 
-    Ok(changes
-        .iter()
-        .map(|(capability, schema)| (normalized(capability), schema.clone()))
-        .collect())
+    let version_of = |capability: &str| versions?.get(capability).copied();
+    let to_change = |(capability, schema): (&String, &Option<Json>)| SchemaChange {
+        capability: normalized(capability),
+        schema: schema.clone(),
+        handler_version: version_of(capability).unwrap_or(0),
+    };
+    Ok(changes.iter().map(to_change).collect())
 }

@@ -137,7 +137,8 @@ impl Error {
         }
     }
 
-    /// Creates an error that fails a [`Worker`](crate::Worker) task without retrying.
+    /// Creates an error that fails a [`Worker`](crate::Worker) task without retrying. A client of
+    /// another owner sees the message, but an end user does not.
     #[must_use]
     #[track_caller]
     pub fn fatal(message: impl fmt::Display) -> Self {
@@ -359,6 +360,16 @@ impl Error {
         }
     }
 
+    /// Makes the error fatal if the request itself is wrong, for example because a field is
+    /// misspelt. Another try of a handler would send the same request.
+    pub(crate) fn fatal_if_invalid(self) -> Self {
+        if self.code() == Some("invalid_payload") {
+            self.into_fatal()
+        } else {
+            self
+        }
+    }
+
     /// Like [`Self::retry_later`], but keeps this error's code and message.
     pub(crate) fn into_retry_later(self, after_ms: u64) -> Self {
         Self {
@@ -420,6 +431,41 @@ impl Error {
         }
 
         json!({ "type": self.code().unwrap_or(kind), "message": message, "details": details })
+    }
+
+    /// Like [`Self::to_report`], for the error with which a handler has failed. With `for_client`,
+    /// another owner may read the message.
+    pub(crate) fn to_failure_report(&self, step: Option<&str>) -> Value {
+        let mut report = self.to_report(step);
+        if self.is_for_client() {
+            report["details"]["for_client"] = true.into();
+        }
+        report
+    }
+
+    /// A handler writes the message of a fatal error for the task's client. The library creates the
+    /// same kinds of errors with texts that describe the handler's code, so the location decides.
+    fn is_for_client(&self) -> bool {
+        let is_deliberate = self.is_fatal() || self.retry_after_ms().is_some();
+        let is_passed_on = self.code.is_some() && !self.has_own_code;
+        if !is_deliberate || is_passed_on || !self.causes.is_empty() {
+            return false;
+        }
+
+        let library_folder = file!().trim_end_matches("error.rs");
+        let is_from_handler = self
+            .location
+            .is_some_and(|location| !location.file().starts_with(library_folder));
+        let is_own_input = self.code() == Some("invalid_input");
+        is_from_handler || is_own_input || self.known_details().client_fault
+    }
+
+    /// Marks an error with a code as describing this task, and not a request or another task.
+    pub(crate) fn about_own_task(self) -> Self {
+        Self {
+            has_own_code: true,
+            ..self
+        }
     }
 
     pub(crate) fn from_panic(panic: &(dyn Any + Send)) -> Self {

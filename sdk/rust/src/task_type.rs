@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::{Client, Conversation, Scheduling, Submission};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::typed_values::decode_input;
 use crate::worker::{Call, Defer, HandlerOptions, Post, Start, Task, Worker};
 
@@ -93,6 +93,15 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
     }
 }
 
+fn input_of<Input: DeserializeOwned>(task: &Task) -> Result<Input> {
+    let (input, mismatch) = decode_input(task.input()).map_err(Error::about_own_task)?;
+    // A task that has records has already run with this input, so it must be able to go on.
+    if !task.0.has_records() {
+        mismatch.check().map_err(Error::about_own_task)?;
+    }
+    Ok(input)
+}
+
 impl Worker {
     /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with
     /// an invalid input fails without retrying.
@@ -108,10 +117,7 @@ impl Worker {
         F: Future<Output = Result<Output>> + Send + 'static,
     {
         self.task_with(task_type.capability, options, move |task| {
-            let running = decode_input(task.input()).and_then(|(input, mismatch)| {
-                task.0.warn_of_ignored_fields(&mismatch)?;
-                Ok(handler(task, input))
-            });
+            let running = input_of(&task).map(|input| handler(task, input));
             async move { running?.await }
         })
     }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-pub use self::fields::FieldMismatch;
+use self::fields::FieldMismatch;
 use crate::error::{Error, Result};
 use crate::json::{into_record, object_or_default, or_default, view};
 use crate::parts::{DataPart, PartView, TurnMessage};
@@ -59,17 +59,19 @@ pub fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Res
             segments.push(path.as_str());
         }
         segments.extend(missing_field);
-        let field = segments.join(".");
-
-        let location = if field.is_empty() {
-            String::new()
-        } else {
-            format!(" at {field}")
-        };
-        Error::coded(code, format!("{what} is invalid{location}: {reason}"))
-            .with_details(json!({ "field": field }))
-            .into_fatal()
+        invalid_value(code, what, &segments.join("."), &reason)
     })
+}
+
+fn invalid_value(code: &str, what: &str, field: &str, reason: &str) -> Error {
+    let location = if field.is_empty() {
+        String::new()
+    } else {
+        format!(" at {field}")
+    };
+    Error::coded(code, format!("{what} is invalid{location}: {reason}"))
+        .with_details(json!({ "field": field }))
+        .into_fatal()
 }
 
 /// Deserializes a task's output. If a handler returns nothing, its streamed text becomes the

@@ -1,8 +1,6 @@
 """Turns that have failed, graphs that have changed, and messages that are not LangChain's objects."""
 
-import asyncio
 import operator
-import threading
 from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
@@ -88,7 +86,7 @@ def test_a_blocked_message_does_not_reach_a_graph_without_memory(bench, is_subgr
 
     async def handler(task):
         async def inner(_state):
-            return await run(task, agent, stream=False)
+            return await run(task, agent)
 
         graph = sequence(inner=inner).compile() if is_subgraph else agent
         return said(await run(task, graph, memory=None))
@@ -98,7 +96,21 @@ def test_a_blocked_message_does_not_reach_a_graph_without_memory(bench, is_subgr
     turn = bench.turn("two")
     assert turn.result[-2:] == ["two", "Hi."]
     assert "example.com" not in str(turn.result)
-    assert codes(turn) == (["option_ignored"] if is_subgraph else [])
+    assert codes(turn) == []
+
+
+def test_an_option_that_a_graph_would_ignore_fails_the_task(bench):
+    agent = create_agent(saying("Hi."))
+
+    async def handler(task):
+        async def inner(state):
+            return await run(task, agent, state, stream=False)
+
+        await run(task, sequence(inner=inner).compile(), **({"memroy": None} if task.text == "typo" else {}))
+
+    bench.use(handler)
+    assert "Did you mean 'memory'" in str(bench.failure("typo"))
+    assert "`stream` has no effect" in str(bench.failure("subgraph"))
 
 
 @pytest.mark.parametrize(("stop", "depth"), [("question", 0), ("error", 0), ("question", 2), ("error", 1)])
@@ -187,7 +199,7 @@ class Counted(MessagesState):
     count: int
 
 
-def test_a_state_that_is_foreign_or_not_saved_is_reported(bench):
+def test_a_state_that_is_foreign_or_would_not_be_saved_fails_the_task(bench):
     async def handler(task):
         node, thread, *again = task.text.split()
         graph = StateGraph(Counted).add_node(node, lambda _: {"count": 1}).add_edge(START, node).compile()
@@ -196,34 +208,9 @@ def test_a_state_that_is_foreign_or_not_saved_is_reported(bench):
 
     bench.use(handler)
     assert codes(bench.turn("a first")) == codes(bench.turn("a first")) == []
-    assert codes(bench.turn("a second")) == ["option_ignored"]
-    assert codes(bench.turn("b second")) == codes(bench.turn("b second again")) == ["memory_conflict"]
-
-
-@pytest.mark.parametrize("ending", ["stop", "fail"])
-@pytest.mark.parametrize(("state", "expected"), [(Counted, ["memory_conflict"]), (MessagesState, [])])
-def test_the_turn_after_an_unfinished_one_reports_the_state_that_it_lacks(bench, state, expected, ending):
-    is_waiting = threading.Event()
-
-    async def finish(values):
-        if values["messages"][-1].text == "fail":
-            raise Fatal("no")
-        if values["messages"][-1].text == "stop":
-            is_waiting.set()
-            await asyncio.sleep(60)
-
-    bench.use_graph(sequence(state, add=lambda _: {"count": 1}, finish=finish).compile())
-    assert codes(bench.turn()) == []
-
-    if ending == "stop":
-        turn = bench.server.client.submit("bench", "stop", conversation=bench.conversation)
-        assert is_waiting.wait(60)
-        turn.cancel()
-    else:
-        bench.failure("fail")
-
-    assert codes(bench.turn()) == expected
-    assert codes(bench.turn()) == []
+    assert "`thread_id` has no effect" in str(bench.failure("a second"))
+    assert "a graph with other nodes" in str(bench.failure("b first"))
+    assert "would not be saved" in str(bench.failure("a first again"))
 
 
 def test_the_turn_after_a_blocked_one_reports_no_lost_state(bench):
@@ -375,7 +362,7 @@ def test_a_message_that_the_handler_refused_is_hidden(comparison):
     check_refused_messages(comparison, lambda world, task: run(task, create_agent(model_of(world))))
 
 
-def test_unnamed_agents_with_other_tools_or_fields_are_reported(bench):
+def test_unnamed_agents_with_other_tools_or_fields_do_not_share_a_state(bench):
     class WithNote(AgentState):
         note: str
 
@@ -388,25 +375,9 @@ def test_unnamed_agents_with_other_tools_or_fields_are_reported(bench):
         await run(task, create_agent(saying("Hi."), tools, middleware=[note] * ("noting" in task.text)))
 
     bench.use(handler)
-    turns = ["look", "look pay", "pay noting", "pay", "refund"]
-    assert [codes(bench.turn(text)) for text in turns] == [[], [], [], *[["memory_conflict"]] * 2]
-
-
-def test_a_graph_with_its_own_input_reports_an_unfinished_turn(bench):
-    class Cart(TypedDict):
-        items: Annotated[list, operator.add]
-
-    def check(state):
-        if "fail" in state["items"]:
-            raise Fatal("no")
-
-    async def handler(task):
-        await run(task, sequence(Cart, check=check).compile(), {"items": [task.text]})
-
-    bench.use(handler)
-    assert codes(bench.turn("tea")) == []
-    bench.failure("fail")
-    assert [codes(bench.turn("jam")) for _ in range(2)] == [["memory_conflict"], []]
+    assert [codes(bench.turn(text)) for text in ("look", "look pay", "pay noting")] == [[], [], []]
+    for text in ("pay", "refund noting"):
+        assert "memory='langgraph:LangGraph'" in str(bench.failure(text))
 
 
 def test_a_subgraph_that_runs_over_budget_is_reported(bench):

@@ -193,7 +193,7 @@ def test_a_caught_rejection_hides_the_message_from_other_agents_unless_one_answe
 
 
 @pytest.mark.parametrize("uses_adapter", [True, False])
-def test_a_guardrail_that_shows_its_agents_output_causes_a_warning(comparison, uses_adapter):
+def test_the_output_of_a_guardrails_agent_is_hidden(comparison, uses_adapter):
     world = ResponsesWorld(Pattern("", lambda _: say("Yes."), None, None))
 
     async def screen(context, _agent, _items):
@@ -211,8 +211,7 @@ def test_a_guardrail_that_shows_its_agents_output_causes_a_warning(comparison, u
     worker.task(name)(handler)
     comparison.server.serve(worker)
     outcome = comparison.server.run(name, "Hello")
-    assert outcome.text.count("Yes.") == (2 if uses_adapter else 1)
-    assert [it["code"] for it in outcome.warnings] == (["guardrail_output_shown"] if uses_adapter else [])
+    assert (outcome.text, outcome.warnings) == ("Yes.", [])
 
 
 def test_a_hook_may_change_its_own_fields(converse):

@@ -109,23 +109,34 @@ def test_turns_of_other_code_come_before_and_after_the_kept_messages(comparison)
     ]
 
 
-@pytest.mark.parametrize("how", ["none", "in a step", "shared"])
+@pytest.mark.parametrize("how", ["none", "in a step"])
 def test_without_a_memory_the_agent_reads_what_was_shown(comparison, how):
     async def handler(world, task):
         agent = Agent(model(world), system_prompt=f"Now {task.text}.")
         if how == "in a step":
             await task.step("agent", run, task, agent)
-        elif how == "none":
-            await run(task, agent, memory=None)
         else:
-            await run(task, agent)
-            await run(task, agent)
+            await run(task, agent, memory=None)
         await task.write(" More.")
 
     chat = Chat(comparison, replies(), handler)
     first = chat.send("one")
     chat.send("two")
     assert chat.said == [("system", "Now two."), ("user", "one"), ("assistant", first.text), ("user", "two")]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({}, "overwrite each other's memory"), ({"aprover": "owner"}, "Did you mean 'approver'")],
+)
+def test_a_second_run_with_the_same_memory_or_a_wrong_option_makes_no_request(comparison, options, message):
+    async def handler(world, task):
+        await run(task, Agent(model(world)))
+        await run(task, Agent(model(world)), **options)
+
+    chat = Chat(comparison, replies(), handler)
+    assert message in str(chat.failure("one"))
+    assert len(chat.world.requests) == 1
 
 
 def test_two_agents_of_a_turn_keep_their_own_messages(comparison):

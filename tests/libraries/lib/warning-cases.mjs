@@ -142,15 +142,12 @@ export const WARNING_CASES = {
     assert.deepEqual((worker.out + worker.err).match(/steps named '\w+'/g), ["steps named 'looped'"]);
   },
 
-  async "a state that a child keeps is reported, and one outside any conversation is logged"(projects) {
+  async "a state that a child keeps fails the child, and one outside any conversation is logged"(projects) {
     const project = await projects.fresh();
     const worker = await project.worker();
     const keep = ["keep", 1];
     const task = await project.submit([keep, ["call", "script", [keep]]]);
-    await task.result();
-    const [child] = await project.children(task);
-    const childWarnings = await warningsOf(project.client.task(child.id));
-    assert.deepEqual([await warningsOf(task), childWarnings], [[], ["option_ignored"]]);
+    await assert.rejects(task.result(), /keep\(\) has no effect/);
     await worker.says(/not a turn of a conversation. This is logged only once/);
   },
 
@@ -163,7 +160,7 @@ export const WARNING_CASES = {
     assert.deepEqual(await warningsOf(task), ["message_unread"]);
   },
 
-  async "a handler that trusts the end user of another owner's task is reported"(projects) {
+  async "a handler gets the end user of another owner's task only from a listed client"(projects) {
     const project = await projects.fresh();
     const { server, env, owner } = project;
     const seller = await project.get("/agents/me", env.MUSTER_KEY);
@@ -176,18 +173,16 @@ export const WARNING_CASES = {
     await openTo("everybody");
     const stranger = await server.agent({ owner: await server.user() });
     const strangersClient = new Client({ url: server.url, key: stranger.key });
-    async function warningsFor(client, script) {
+    async function usersFor(client) {
       const target = { id: seller.id, capability: "script" };
-      const task = await client.submit(target, "hello", { options: script, user: "alice" });
-      await task.result();
-      return warningsOf(task);
+      const task = await client.submit(target, "hello", { options: [["users"]], user: "alice" });
+      return task.result();
     }
 
-    assert.deepEqual(await warningsFor(strangersClient, [["fields"]]), ["user_of_other_owner"]);
-    assert.deepEqual(await warningsFor(strangersClient, []), []);
-    assert.deepEqual(await warningsFor(project.client, [["fields"]]), []);
+    assert.deepEqual(await usersFor(strangersClient), [null, "alice", stranger.id]);
+    assert.equal((await usersFor(project.client))[0], "alice");
     await openTo([stranger.id]);
-    assert.deepEqual(await warningsFor(strangersClient, [["fields"]]), []);
+    assert.deepEqual(await usersFor(strangersClient), ["alice", "alice", stranger.id]);
   },
 
   async "a strict worker stops before a renamed step repeats its work"(projects) {

@@ -48,7 +48,7 @@ async def misread(task):
     await task.call(as_number, Day(ofMonth=1))
 
 
-def test_typed_calls(muster, caplog):
+def test_typed_calls(muster):
     muster.serve(worker)
     assert muster.run(PLAN, [2, 0]).result == [1, 2, "invalid_output"]
     turn = muster.run(due, Day(ofMonth=3), conversation="c")
@@ -58,9 +58,5 @@ def test_typed_calls(muster, caplog):
         muster.run("misread")
     assert failure.value.code == "invalid_output"
 
-    caplog.clear()
-    for day in (1, 2):
-        muster.run("due", {"ofMonth": day}, conversaton="c")
-    suggestion, from_server = caplog.messages
-    assert suggestion == "'conversaton' is not an option of a task. Did you mean 'conversation'?"
-    assert from_server.startswith("The server ignored `conversaton`")
+    with pytest.raises(TypeError, match="Did you mean 'conversation'"):
+        muster.run("due", {"ofMonth": 1}, conversaton="c")

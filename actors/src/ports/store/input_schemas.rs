@@ -4,7 +4,7 @@
 //! of agents that it covers.
 
 use async_trait::async_trait;
-use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChange};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 
@@ -12,14 +12,14 @@ use super::{CapabilitySearch, StoreResult};
 
 #[async_trait]
 pub trait InputSchemaStore: Send + Sync + 'static {
-    /// Updates an agent's schemas. The capability names in `changes` must be normalized.
+    /// Updates an agent's schemas, except those that a higher handler version has set.
     async fn set_input_schemas(
         &self,
         agent: AgentId,
-        changes: SchemaChanges,
+        changes: Vec<SchemaChange>,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// Returns the most recently set schema for each capability of active agents. If
+    /// Returns the newest schema for each capability of active agents. If
     /// `ignore_audience` is set, the agents are not limited to the search's audience.
     async fn input_schemas(
         &self,

@@ -24,6 +24,7 @@ from ._shared.errors import (
     MusterError,
     NoDeal,
     NotFound,
+    RejectedOption,
     Restarted,
     Retry,
     RetryLater,
@@ -73,6 +74,7 @@ from ._typed.task_type import TaskType
 from ._worker.middleware import Call
 from ._worker.sync_task import SyncTask
 from ._worker.task import Task
+from ._worker.task_fields import ClientUser
 from ._worker.worker import Worker
 
 __all__ = [
@@ -95,6 +97,7 @@ __all__ = [
     "ChannelMessage",
     "Cleanup",
     "Client",
+    "ClientUser",
     "Conflict",
     "Conversation",
     "DataPart",
@@ -124,6 +127,7 @@ __all__ = [
     "RawPart",
     "ReasoningPart",
     "Refund",
+    "RejectedOption",
     "RestartPart",
     "Restarted",
     "Retry",

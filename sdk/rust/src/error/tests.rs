@@ -150,6 +150,18 @@ fn only_the_handlers_own_message_is_shown_to_the_end_user() {
 }
 
 #[test]
+fn another_owner_reads_only_the_messages_that_were_written_for_it() {
+    let is_shared = |error: Error| error.to_failure_report(None)["details"]["for_client"] == true;
+    let invalid_input = || Error::coded("invalid_input", "no number").into_fatal();
+
+    assert!(is_shared(Error::client_fault("too long")));
+    assert!(is_shared(invalid_input().about_own_task()));
+    assert!(!is_shared(invalid_input()), "a child's error");
+    assert!(!is_shared(Error::fatal("created in the library's source")));
+    assert!(!is_shared(Error::new("the password is wrong")));
+}
+
+#[test]
 fn a_parent_does_not_pass_on_that_it_was_a_childs_faulty_client() {
     let report = Error::client_fault("too long").to_report(None);
     assert_eq!(report["details"]["client_fault"], true);

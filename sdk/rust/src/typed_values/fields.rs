@@ -1,9 +1,8 @@
 //! Compares the fields of a valid input with those of its type, which serde passes only to a
 //! deserializer.
 //!
-//! A nested object often comes from another system, and has many fields that the type does not
-//! need. Below the top level, an unknown field therefore counts only if its name resembles that of
-//! an absent one.
+//! A field is *misspelt* if it differs from an absent optional field only in case or separators,
+//! such as `unitPrice` for `unit_price`. The handler would silently get that field's default.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,17 +12,12 @@ use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Map, Value};
 
-/// Shorter names, such as `x` and `y`, resemble each other without being misspelt.
-const NAME_CHARS_MIN: usize = 4;
+use super::invalid_value;
 
 /// How the fields of a valid input differ from those of its type.
 #[derive(Default)]
 pub struct FieldMismatch {
-    /// The top-level fields that the type does not have.
-    pub unknown: Vec<String>,
-    /// The top-level fields that the input does not have.
-    pub absent: Vec<String>,
-    /// Maps the path of each misspelt nested field, such as `items[].euro`, to the path that was
+    /// Maps the path of each misspelt field, such as `items[].unitPrice`, to the path that was
     /// meant.
     pub misspelt: BTreeMap<String, String>,
     /// Whether the message has further `data` parts after the one that contains the input.
@@ -44,66 +38,39 @@ impl FieldMismatch {
         mismatch.into_inner()
     }
 
-    fn compare(&mut self, path: &str, declared: &[&str], sent: &Map<String, Value>) {
-        let mut absent = Vec::new();
-        for name in declared {
-            if !sent.contains_key(*name) {
-                absent.push((*name).to_owned());
+    /// Fails with `invalid_input` if the handler would miss a part of the input.
+    pub fn check(&self) -> crate::error::Result {
+        let invalid =
+            |field: &str, reason: &str| invalid_value("invalid_input", "the input", field, reason);
+        if self.has_more_data_parts {
+            return Err(invalid("", "the message must have only one `data` part"));
+        }
+        if let Some((field, meant)) = self.misspelt.first_key_value() {
+            let reason = format!("the field is unknown. Did you mean \"{meant}\"?");
+            return Err(invalid(field, &reason));
+        }
+        Ok(())
+    }
+
+    /// `prefix` is the path of the object, with a trailing dot unless it is empty.
+    fn compare(&mut self, prefix: &str, declared: &[&str], sent: &Map<String, Value>) {
+        for name in sent.keys() {
+            if declared.contains(&name.as_str()) {
+                continue;
             }
-        }
-        let unknown = sent
-            .keys()
-            .filter(|name| !declared.contains(&name.as_str()));
 
-        if path.is_empty() {
-            // The client's options travel beside a text input.
-            self.unknown = unknown.filter(|name| *name != "options").cloned().collect();
-            self.absent = absent;
-            return;
-        }
-
-        for name in unknown {
-            if let Some(meant) = absent.iter().find(|other| are_similar(name, other)) {
+            let letters = letters_of(name);
+            let mut absent = declared.iter().filter(|other| !sent.contains_key(**other));
+            if let Some(meant) = absent.find(|other| letters_of(other) == letters) {
                 self.misspelt
-                    .insert(format!("{path}.{name}"), format!("{path}.{meant}"));
+                    .insert(format!("{prefix}{name}"), format!("{prefix}{meant}"));
             }
         }
     }
 }
 
-/// Returns whether two names differ only in case, in separators, and in one letter or one swap of
-/// neighbouring letters.
-fn are_similar(name: &str, other_name: &str) -> bool {
-    let letters = |name: &str| -> Vec<char> {
-        name.to_lowercase()
-            .replace(['_', '-'], "")
-            .chars()
-            .collect()
-    };
-    let mut one = letters(name);
-    let mut other = letters(other_name);
-    if one == other {
-        return true;
-    }
-    if one.len().max(other.len()) < NAME_CHARS_MIN {
-        return false;
-    }
-
-    while !one.is_empty() && one.last() == other.last() {
-        one.pop();
-        other.pop();
-    }
-    while !one.is_empty() && one.first() == other.first() {
-        one.remove(0);
-        other.remove(0);
-    }
-
-    // Names such as `line1` and `line2` belong to different fields.
-    if one.iter().chain(&other).any(char::is_ascii_digit) {
-        return false;
-    }
-    let is_swap = one.len() == 2 && one.iter().eq(other.iter().rev());
-    is_swap || one.len().max(other.len()) == 1
+fn letters_of(name: &str) -> String {
+    name.to_lowercase().replace(['_', '-', '.', ' '], "")
 }
 
 /// A deserializer that compares each struct's fields with those of the value.
@@ -157,13 +124,12 @@ impl<'a> Deserializer<'a> for FieldProbe<'a> {
         let Value::Object(sent) = self.value else {
             return self.deserialize_any(visitor);
         };
-        self.mismatch
-            .borrow_mut()
-            .compare(&self.path, declared, sent);
-
         let separator = if self.path.is_empty() { "" } else { "." };
+        let prefix = format!("{}{separator}", self.path);
+        self.mismatch.borrow_mut().compare(&prefix, declared, sent);
+
         let fields = sent.iter().map(|(name, value)| {
-            let path = format!("{}{separator}{name}", self.path);
+            let path = format!("{prefix}{name}");
             (name.as_str(), self.child(value, path))
         });
         visitor.visit_map(MapDeserializer::new(fields))

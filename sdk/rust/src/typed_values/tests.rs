@@ -63,43 +63,38 @@ fn an_input_that_looks_like_a_text_or_a_message_arrives_as_it_is() {
 }
 
 #[test]
-fn a_misspelt_optional_field_is_both_unknown_and_absent() {
-    #[derive(Serialize, Deserialize)]
-    struct Refund {
-        number: u32,
-        euros: Option<u32>,
-    }
-
-    let (_, mismatch) = decode_input::<Refund>(&json!({ "number": 7, "euro": 5 })).unwrap();
-    assert_eq!(mismatch.unknown, ["euro"]);
-    assert_eq!(mismatch.absent, ["euros"]);
-}
-
-#[test]
-fn a_nested_field_is_misspelt_only_if_it_resembles_an_absent_one() {
+fn a_field_that_differs_only_in_case_or_separators_is_rejected() {
     #[derive(Serialize, Deserialize)]
     struct Line {
-        euros: Option<u32>,
+        unit_price: Option<u32>,
     }
     #[derive(Serialize, Deserialize)]
     struct Basket {
         lines: Option<Vec<Line>>,
     }
 
-    let input =
-        json!({ "lines": [{ "colour": "red", "euros2": 1 }, { "euro": 5 }, { "eruos": 5 }] });
-    let (_, mismatch) = decode_input::<Basket>(&input).unwrap();
-    let paths: Vec<String> = mismatch.misspelt.into_keys().collect();
-    assert_eq!(paths, ["lines[].eruos", "lines[].euro"]);
+    let rejected_field = |input: Value| {
+        let (_, mismatch) = decode_input::<Basket>(&input).unwrap();
+        mismatch
+            .check()
+            .err()
+            .map(|error| error.details()["field"].clone())
+    };
+    assert_eq!(rejected_field(json!({ "Lines": [] })), Some(json!("Lines")));
+    assert_eq!(
+        rejected_field(json!({ "lines": [{ "unitPrice": 5 }] })),
+        Some(json!("lines[].unitPrice"))
+    );
+    assert_eq!(rejected_field(json!({ "lines": [{ "price": 5 }] })), None);
 }
 
 #[test]
-fn a_second_data_part_is_noticed() {
+fn a_second_data_part_is_rejected() {
     let part = json!({ "type": "data", "data": { "text": "a" } });
     let has_more = |parts: Value| {
         let (_, mismatch) =
             decode_input::<Note>(&json!({ "message": { "parts": parts } })).unwrap();
-        mismatch.has_more_data_parts
+        mismatch.check().is_err()
     };
     assert!(has_more(json!([part, part])));
     assert!(!has_more(json!([{ "type": "text", "text": "b" }, part])));

@@ -8,14 +8,16 @@
 // turn saves for the next turn.
 
 import * as ai from "ai";
+import { checkForwardedOptionNames, inapplicableOption } from "../client/option-names.js";
 import type { Json } from "../client/values.js";
+import { checkOptions, failIfNew } from "../worker/attempt/new-mistakes.js";
 import { runningAgent } from "../worker/attempt/step-restarts.js";
-import { optionIgnored, SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
+import { SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
 import { watchingDirectCalls } from "./direct-calls.js";
 import { throwFatalIfSdkError } from "./errors.js";
-import { readMessages } from "./memory.js";
+import { readMessages, usingMemory } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, AgentRun } from "./run.js";
 import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
@@ -37,6 +39,8 @@ type Refused = "experimental_transform" | "experimental_steering" | "experimenta
 /** The return type of `run`. It is the structured output type if one is configured, and `string` otherwise. */
 type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.InferGenerateOutput<OUTPUT>;
 
+const RUN_OPTIONS = ["approver", "cost", "memory", "quiet", "steering", "summary", "prompt", "messages"];
+
 /** The options of `run`. */
 export interface RunOptions {
   /**
@@ -51,8 +55,8 @@ export interface RunOptions {
   cost?: Cost;
   /**
    * The name under which `run()` saves the AI SDK agent's message history. In the conversation's next turn, a `run()`
-   * call with the same name continues from that history. Pass `null` to disable saving. If two calls in one turn
-   * overwrite each other's history, the task gets the warning `memory_conflict`.
+   * call with the same name continues from that history. Pass `null` to disable saving. A call that would overwrite
+   * the history of another call in the same turn fails the task.
    */
   memory?: string | null;
   /**
@@ -130,6 +134,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   const input = prompt ?? messages;
 
   const agentRun = new AgentRun(task, approver, quiet, cost);
+  checkOptions(agentRun.attempt, "run()", allOptions, RUN_OPTIONS, checkForwardedOptionNames);
   const steering = isSteered ? new Steering(agentRun) : undefined;
   // `start` calls the AI SDK with the wrapped model and tools. The fourth argument says whether the messages come from
   // the conversation's history.
@@ -138,17 +143,13 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   const defaultMemoryName = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
   const memoryName = agentRun.isInStep || memory === null ? null : (memory ?? defaultMemoryName);
   if (memory && agentRun.isInStep && task.conversation !== null) {
-    agentRun.attempt.warn(optionIgnored("memory", "run() was called inside a step or another run"));
+    failIfNew(agentRun.attempt, inapplicableOption("memory", "run() was called inside a step or another run"));
   }
 
-  const summaryOptions = summary ? checkedSummary(summary, memoryName !== null) : undefined;
+  const summaryOptions = summary ? checkedSummary(agentRun.attempt, summary, memoryName !== null) : undefined;
   const identity = [id, instructions ?? settings.system, input, settings.options];
-  const [, { messages: history, save: saveHistory }] = await Promise.all([
-    agentRun.begin(identity),
-    readMessages(task, memoryName, input),
-  ]);
 
-  if (summaryOptions) {
+  async function shorten(history: ai.ModelMessage[], summaryOptions: Summary): Promise<void> {
     const agentSettings: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
     // An agent's `prepareCall` or `prepareStep` hook may choose a tenant's model, key or region, but the summary
     // request does not run these hooks. Do not guess the model, because the conversation could then be sent to the
@@ -164,10 +165,9 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     );
   }
 
-  // An agent's `prepareCall` hook may read the `prompt` option, so avoid converting the prompt to messages if possible.
-  const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
-  async function callUntilFinished(): Promise<unknown> {
-    let call: Settings = first;
+  async function callUntilFinished(history: ai.ModelMessage[]): Promise<unknown> {
+    // An agent's `prepareCall` hook may read the `prompt` option, so convert the prompt to messages only if necessary.
+    let call: Settings = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
     for (;;) {
       const result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
       warnIfPastTimeout(agentRun, settings.timeout);
@@ -185,9 +185,17 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     }
   }
 
-  const output = await runningAgent(() => currentRun.run(agentRun, callUntilFinished));
-  saveHistory();
-  return output;
+  return usingMemory(agentRun.attempt, memoryName, input !== undefined, async () => {
+    const [, { messages: history, save: saveHistory }] = await Promise.all([
+      agentRun.begin(identity),
+      readMessages(task, memoryName, input),
+    ]);
+    if (summaryOptions) await shorten(history, summaryOptions);
+
+    const output = await runningAgent(() => currentRun.run(agentRun, () => callUntilFinished(history)));
+    saveHistory();
+    return output;
+  });
 }
 
 /**

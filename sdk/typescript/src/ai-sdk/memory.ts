@@ -6,7 +6,9 @@ import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
-import { HISTORY_SHORTENED, memoryConflict } from "../worker/attempt/warnings.js";
+import { failIfNew } from "../worker/attempt/new-mistakes.js";
+import { HISTORY_SHORTENED } from "../worker/attempt/warnings.js";
+import { Fatal } from "../worker/errors.js";
 import { attachmentsOf, attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
@@ -38,6 +40,36 @@ const mapItems = (message: ModelMessage, change: (item: Item) => Item): ModelMes
 
 const callIdsIn = (messages: ModelMessage[]): string[] =>
   messages.flatMap(itemsOf).flatMap((item) => (item.type === "tool-call" ? item.toolCallId : []));
+
+/** The memory names of the runs that have not ended. */
+const namesInUse = new WeakMap<Attempt, Set<string>>();
+
+/** Runs `work`, which saves the memory `name`. Fails the task first if that would overwrite another run's messages. */
+export async function usingMemory<Result>(
+  attempt: Attempt,
+  name: string | null,
+  hasOwnInput: boolean,
+  work: () => Promise<Result>,
+): Promise<Result> {
+  if (name === null || attempt.conversation === null) return work();
+
+  const names = namesInUse.get(attempt) ?? new Set<string>();
+  namesInUse.set(attempt, names);
+  // Only a run with its own input continues from what an earlier run of this turn has saved.
+  if (names.has(name) || (!hasOwnInput && attempt.states.has(name))) {
+    const message =
+      `two calls to run() in one turn would overwrite each other's memory '${name}'. Pass a different \`memory\` ` +
+      "name to each call, or pass `memory: null`";
+    failIfNew(attempt, new Fatal(message));
+  }
+
+  names.add(name);
+  try {
+    return await work();
+  } finally {
+    names.delete(name);
+  }
+}
 
 /**
  * Returns the messages that were saved under `name`, followed by `input`. If there is no `input`, the saved messages
@@ -73,7 +105,6 @@ export async function readMessages(
   function save(): void {
     // Only a conversation has a next turn that could read the state.
     if (name === null || task.conversation === null) return;
-    if (attempt.states.get(name) !== continued) attempt.warn(memoryConflict(name));
     const state: SavedMemory = { upto: task.id, ...withPlaceholders(attachments, withResults(allMessages), files) };
     task.keep(limitDepth(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }

@@ -1,7 +1,8 @@
 // Replaces the older messages of a long conversation with a rolling summary.
 
 import type { LanguageModel, ModelMessage, UserModelMessage } from "ai";
-import { warnOfUnknown } from "../client/tasks/options.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
+import { checkOptions } from "../worker/attempt/new-mistakes.js";
 import { Fatal } from "../worker/errors.js";
 
 const AFTER_TURNS = 12;
@@ -33,7 +34,7 @@ export interface SummaryOptions {
 export type Summary = Required<Omit<SummaryOptions, "model">> & { model: LanguageModel | undefined };
 
 /** @internal */
-export function checkedSummary(summary: SummaryOptions | true, hasMemory: boolean): Summary {
+export function checkedSummary(attempt: Attempt, summary: SummaryOptions | true, hasMemory: boolean): Summary {
   // Without saved messages, each turn would pay for a summary of the whole conversation.
   if (!hasMemory) {
     throw new Fatal(
@@ -43,7 +44,7 @@ export function checkedSummary(summary: SummaryOptions | true, hasMemory: boolea
   }
 
   const options = summary === true ? {} : summary;
-  warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
+  checkOptions(attempt, "a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
   const { afterTurns = AFTER_TURNS, keepTurns = Math.min(KEEP_TURNS, afterTurns), model, prompt = PROMPT } = options;
   if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns) {
     throw new Fatal(

@@ -6,7 +6,7 @@
 import { type AgUiAssistantRuntime, useAgUiRuntime, type UseAgUiRuntimeOptions } from "@assistant-ui/react-ag-ui";
 import { useEffect, useMemo, useRef, useState } from "react";
 import { randomKey } from "../client/values.js";
-import { warnOnce } from "../client/warn-once.js";
+import { checkForwardedOptionNames, inapplicableOption } from "../client/option-names.js";
 import type { Conversations } from "../react/conversations.js";
 import { useCurrentUser } from "../react/current-user.js";
 import type { UserClient } from "../react/user-client.js";
@@ -30,14 +30,11 @@ export interface MusterRuntimeOptions
 }
 
 /** The type of the options does not protect a page that is written in JavaScript. */
-function withoutJoinStrategy(options: MusterRuntimeOptions & { joinStrategy?: unknown }): MusterRuntimeOptions {
-  const { joinStrategy, ...supported } = options;
-  if (joinStrategy !== undefined) {
-    warnOnce(
-      "useMusterRuntime() ignores `joinStrategy`, because a crashed worker's text would stay on screen. Remove it.",
-    );
+function checkOptions(options: MusterRuntimeOptions & { joinStrategy?: unknown }): void {
+  checkForwardedOptionNames("useMusterRuntime()", options, ["target", "threadId", "onThreadIdChange", "conversations"]);
+  if (options.joinStrategy !== undefined) {
+    throw inapplicableOption("joinStrategy", "a crashed worker's text would stay on screen");
   }
-  return supported;
 }
 
 /**
@@ -45,7 +42,8 @@ function withoutJoinStrategy(options: MusterRuntimeOptions & { joinStrategy?: un
  * `useAgUiRuntime` are supported.
  */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
-  const { target, threadId, onThreadIdChange, conversations, ...runtimeOptions } = withoutJoinStrategy(options);
+  checkOptions(options);
+  const { target, threadId, onThreadIdChange, conversations, ...runtimeOptions } = options;
   // The id is wrapped in an object, so that every switch creates a new thread, even a switch back to the same id.
   const [selected, setSelected] = useState({ id: threadId });
   const [isLoading, setLoading] = useState(true);

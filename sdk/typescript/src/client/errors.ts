@@ -21,6 +21,12 @@ export class InvalidRequest extends MusterError {
   override name = "InvalidRequest";
 }
 
+/**
+ * A function was given an option that it does not know or cannot honour. `details.field` names the option. In a
+ * handler, this error fails the task without retrying.
+ */
+export class RejectedOption extends InvalidRequest {}
+
 /** The key is missing, is unknown, or does not have permission for this request. */
 export class Unauthorized extends MusterError {
   override name = "Unauthorized";

@@ -18,21 +18,23 @@ import {
 import type { ChannelEvent, ChannelMessage, Peer, SubscribeOptions, SubscribeStart } from "./channels/events.js";
 import { listPeers, type Publication, publishData, sendDirect } from "./channels/requests.js";
 import { Subscription } from "./channels/subscription.js";
-import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
+import { Api, CONNECTION_OPTIONS, type ConnectionOptions, pathOf } from "./http/api.js";
 import { Conversation } from "./tasks/conversation.js";
 import { declare } from "./tasks/declarations.js";
 import { type AgentSummary, discover, type DiscoveredAgent, type DiscoverOptions } from "./agents/discovery.js";
 import { NotFound, Unauthorized } from "./errors.js";
 import type { FileLike, StoredFile } from "./files/file-values.js";
 import { sendMessage } from "./agents/messaging.js";
+import { checkOptionNames } from "./option-names.js";
 import type { Tags, TaskOptions, TurnOptions } from "./tasks/options.js";
 import { watchAgents, type WatchOptions } from "./agents/presence.js";
 import type { AgentChange } from "./agents/roster.js";
-import type { Rule, RuleView } from "./tasks/rules.js";
+import { type Rule, RULE_OPTIONS, type RuleView } from "./tasks/rules.js";
 import {
   deleteSchedule,
   listSchedules,
   queryOf,
+  SCHEDULE_OPTIONS,
   type ScheduleOwner,
   scheduleRequest,
   type ScheduleRun,
@@ -53,11 +55,19 @@ import {
   type TaskFilter,
   type TaskListOptions,
 } from "./tasks/selection.js";
-import { taskRequest } from "./tasks/submission.js";
+import { checkSubmitOptions, taskRequest } from "./tasks/submission.js";
 import { resolveTarget, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./tasks/targets.js";
 import { TaskHandle } from "./tasks/task-handle.js";
 import type { TaskType } from "./typed/task-type.js";
-import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./files/transfers.js";
+import {
+  FILE_URL_OPTIONS,
+  type FileData,
+  type FileUrlOptions,
+  runningHandler,
+  Transfers,
+  UPLOAD_OPTIONS,
+  type UploadOptions,
+} from "./files/transfers.js";
 import { explicitEntries, explicitOptions } from "./tasks/unset-values.js";
 import { type UsageQuery, type UsageSum, usageSums } from "./tasks/usage.js";
 import {
@@ -127,6 +137,7 @@ export class Client {
    * `signingKey` signs the messages whose protocol version requires a signature. The default is `MUSTER_SIGNING_KEY`.
    */
   constructor(options: ConnectionOptions & { signingKey?: string | undefined } = {}) {
+    checkOptionNames("a client", options, [...CONNECTION_OPTIONS, "signingKey"]);
     this.#api = new Api(options, "MUSTER_CLIENT_KEY");
     this.#signer = new Signer(this.#api, options.signingKey);
   }
@@ -150,6 +161,7 @@ export class Client {
     input?: unknown,
     { conversation, user, ...given }: SubmitOptions = {},
   ): Promise<TaskHandle> {
+    checkSubmitOptions(given, conversation !== undefined);
     const { target, type, options } = resolveTarget(callee, given);
     if (conversation !== undefined) {
       return this.conversation(conversation, { user }).addTurn(input, type ?? target, options);
@@ -179,8 +191,9 @@ export class Client {
    * for (const message of await chat.history()) console.log(message.role, message.text);
    * ```
    */
-  conversation(name: string, { user }: { user?: string | null | undefined } = {}): Conversation {
-    return new Conversation(this.#api, name, user ?? undefined);
+  conversation(name: string, options: { user?: string | null | undefined } = {}): Conversation {
+    checkOptionNames("conversation()", options, ["user"]);
+    return new Conversation(this.#api, name, options.user ?? undefined);
   }
 
   /**
@@ -192,15 +205,11 @@ export class Client {
    * conversations, set the `user` option. Pass `search` to list only conversations whose title contains every search
    * word.
    */
-  async conversations({
-    user,
-    search,
-    limit,
-  }: {
-    user?: string | null | undefined;
-    search?: string | undefined;
-    limit?: number | undefined;
-  } = {}): Promise<ConversationView[]> {
+  async conversations(
+    options: { user?: string | null | undefined; search?: string | undefined; limit?: number | undefined } = {},
+  ): Promise<ConversationView[]> {
+    checkOptionNames("conversations()", options, ["user", "search", "limit"]);
+    const { user, search, limit } = options;
     const query = new URLSearchParams();
     if (user !== undefined && user !== null) query.set("external_client", user);
     if (search) query.set("search", search);
@@ -211,23 +220,32 @@ export class Client {
    * Uploads a file. Pass the result in the `files` option or in the input of a task. The file expires after one day if
    * no task uses it.
    */
-  upload(data: FileData, options?: UploadOptions): Promise<StoredFile> {
+  async upload(data: FileData, options?: UploadOptions): Promise<StoredFile> {
+    checkOptionNames("upload()", options, UPLOAD_OPTIONS);
     return new Transfers(this.#api).upload(data, options);
   }
 
-  /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
+  /** A task's input may name another client's file, so a handler reads only the files of its task. */
+  #downloads(): Transfers {
+    return new Transfers(this.#api, runningHandler.taskId());
+  }
+
+  /**
+   * Returns the content of a stored file or a `data:` URL. External URLs are rejected. Inside a handler, the client can
+   * read only the files of the handler's task.
+   */
   read(file: FileLike): Promise<Uint8Array<ArrayBuffer>> {
-    return new Transfers(this.#api).read(file);
+    return this.#downloads().read(file);
   }
 
   /** Yields the content of a stored file or a `data:` URL in chunks. */
   readStream(file: FileLike): AsyncGenerator<Uint8Array, void> {
-    return new Transfers(this.#api).readStream(file);
+    return this.#downloads().readStream(file);
   }
 
   /** Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file. */
   download(file: FileLike, path: string): Promise<void> {
-    return new Transfers(this.#api).download(file, path);
+    return this.#downloads().download(file, path);
   }
 
   /**
@@ -235,8 +253,9 @@ export class Client {
    * one hour. If you pass a file that is not stored in Muster, such as an external link, the method returns the file's
    * existing URL.
    */
-  fileUrl(file: FileLike, options?: FileUrlOptions): Promise<string> {
-    return new Transfers(this.#api).url(file, options);
+  async fileUrl(file: FileLike, options?: FileUrlOptions): Promise<string> {
+    checkOptionNames("fileUrl()", options, FILE_URL_OPTIONS);
+    return this.#downloads().url(file, options);
   }
 
   /**
@@ -274,7 +293,7 @@ export class Client {
    * Pass an idempotency `key` to make `client.notify` safe to repeat. If delivery to one task fails, the method still
    * sends the event to the other tasks, and then throws `Conflict`.
    */
-  notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
+  async notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
     return notify(this.#api, tags, eventRequest(name, body, options));
   }
 
@@ -285,6 +304,7 @@ export class Client {
    * each limit is in use.
    */
   async rule(name: string, rule: Rule): Promise<RuleView> {
+    checkOptionNames("a rule", rule, RULE_OPTIONS);
     return declare(this.#api, pathOf("rules", name), { ...rule, match: explicitEntries(rule.match) });
   }
 
@@ -322,6 +342,7 @@ export class Client {
     input: unknown,
     { user, conversation = null, ...terms }: ScheduleTerms & ScheduleOwner = {},
   ): Promise<ScheduleView> {
+    checkOptionNames("a schedule", terms, [...SCHEDULE_OPTIONS, "user"]);
     const request = scheduleRequest(target, input, { ...terms, conversation });
     return declare(this.#api, pathOf("schedules", name) + queryOf({ user }), request);
   }
@@ -330,7 +351,7 @@ export class Client {
    * Returns the client's schedules, sorted by name. Pass `user` to list the schedules of that end user instead. Each
    * schedule includes its `next_times` and its recent `runs`.
    */
-  schedules(owner: ScheduleOwner = {}): Promise<ScheduleView[]> {
+  async schedules(owner: ScheduleOwner = {}): Promise<ScheduleView[]> {
     return listSchedules(this.#api, `/api/v1/schedules${queryOf(owner)}`);
   }
 
@@ -393,13 +414,14 @@ export class Client {
    * If `payload` is a string, `client.send` sends it as `{"text": payload}`. Pass an idempotency `key` to make the call
    * safe to repeat.
    */
-  send(
+  async send(
     agent: AgentTarget,
     type: string,
     payload?: unknown,
-    { key }: { key?: string | undefined } = {},
+    options: { key?: string | undefined } = {},
   ): Promise<string> {
-    return sendMessage(this.#api, this.#signer, agent, type, payload, key ?? randomKey());
+    checkOptionNames("send()", options, ["key"]);
+    return sendMessage(this.#api, this.#signer, agent, type, payload, options.key ?? randomKey());
   }
 
   /**
@@ -444,12 +466,16 @@ export class Client {
   }
 
   /** Returns task, message and revenue totals for this client's agent. */
-  analytics({ period = "24h" }: AnalyticsOptions = {}): Promise<Analytics> {
+  async analytics(options: AnalyticsOptions = {}): Promise<Analytics> {
+    checkOptionNames("analytics()", options, ["period"]);
+    const { period = "24h" } = options;
     return this.#api.request("GET", `/api/v1/analytics/agents/me/metrics?period=${encodeURIComponent(period)}`);
   }
 
   /** Compares this client's agent with the other sellers of one of its capabilities. */
-  benchmarks(capability: string, { period = "24h" }: AnalyticsOptions = {}): Promise<Benchmarks> {
+  async benchmarks(capability: string, options: AnalyticsOptions = {}): Promise<Benchmarks> {
+    checkOptionNames("benchmarks()", options, ["period"]);
+    const { period = "24h" } = options;
     const query = new URLSearchParams({ capability, period });
     return this.#api.request("GET", `/api/v1/analytics/agents/me/benchmarks?${query.toString()}`);
   }
@@ -499,8 +525,9 @@ export class Client {
    *
    * Without `limit`, you get at most 100, and a warning is logged if there are more.
    */
-  disputedTasks({ limit }: { limit?: number } = {}): Promise<TaskView[]> {
-    return disputedTasks(this.#api, limit);
+  async disputedTasks(options: { limit?: number } = {}): Promise<TaskView[]> {
+    checkOptionNames("disputedTasks()", options, ["limit"]);
+    return disputedTasks(this.#api, options.limit);
   }
 
   /** Creates a team that consists of this client's agent and the given members. Team names do not have to be unique. */
@@ -514,7 +541,9 @@ export class Client {
    * capability name or an agent id. If you pass `tags`, Muster adds those tags to every task that is submitted with the
    * token.
    */
-  async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
+  async userToken(user: string, options: TokenOptions): Promise<string> {
+    checkOptionNames("userToken()", options, ["targets", "claims", "tags", "expiresInMs"]);
+    const { targets, claims, tags, expiresInMs = 3_600_000 } = options;
     if (!Array.isArray(targets)) {
       throw new TypeError(
         "`targets` must list the capabilities or agents that the end user may call: name the targets, as in " +

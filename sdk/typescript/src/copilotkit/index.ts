@@ -10,6 +10,7 @@ import { requestConversation, asResponse, type RunInput } from "../ag-ui/endpoin
 import { InvalidRequest, Unauthorized } from "../client/errors.js";
 import { findUrl } from "../client/http/settings.js";
 import { randomKey, type Turn } from "../client/values.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { UserClient } from "../react/user-client.js";
 import { runWithReconnects } from "./reconnect.js";
 
@@ -145,6 +146,7 @@ export function musterAgents(options: MusterAgentsOptions): {
   agents: Record<string, HttpAgent>;
   runner: MusterRunner;
 } {
+  checkOptionNames("musterAgents()", options, ["url", "targets", "token"]);
   const url = findUrl(options.url);
   const agents = Object.entries(options.targets).map(([id, target]): [string, HttpAgent] => [
     id,

@@ -5,6 +5,7 @@
 
 import type { ChatOnToolCallCallback, ChatTransport, UIMessage, UIMessageChunk } from "ai";
 import { InvalidRequest } from "../client/errors.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { type PendingRequest, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
 import { runOnOneDevice } from "./tool-leases.js";
@@ -173,8 +174,10 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
  */
 export function chatOptions<Message extends UIMessage = UIMessage>(
   client: UserClient,
-  { target, id, onToolCall }: ChatSettings<Message>,
+  settings: ChatSettings<Message>,
 ): ChatOptions<Message> {
+  checkOptionNames("chatOptions()", settings, ["target", "id", "onToolCall"]);
+  const { target, id, onToolCall } = settings;
   if (!target || !id) throw new InvalidRequest("chatOptions() needs a `target` and an `id`.", "invalid_payload");
 
   const chatId = [client.number, target, id].map(encodeURIComponent).join("/");

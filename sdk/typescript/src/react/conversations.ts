@@ -7,6 +7,7 @@ import { useCallback, useMemo, useState } from "react";
 import { pathOf } from "../client/http/api.js";
 import { NotFound } from "../client/errors.js";
 import type { ConversationView } from "../client/values.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { useCurrentUser } from "./current-user.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive, whileVisible } from "./live.js";
 import { withRetries, type UserClient } from "./user-client.js";
@@ -135,6 +136,7 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
  */
 export function useConversations(client: UserClient, options: { search?: string | undefined } = {}): Conversations {
   const user = useCurrentUser(client);
+  checkOptionNames("useConversations()", options, ["search"]);
   const search = options.search?.trim() ?? "";
   const [requested, setRequested] = useState<Query>({ search, count: PAGE_ITEMS });
   if (requested.search !== search) setRequested({ search, count: PAGE_ITEMS });

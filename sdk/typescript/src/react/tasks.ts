@@ -2,6 +2,7 @@
 
 import { useCallback, useEffect, useRef, useState } from "react";
 import { InvalidRequest, Unavailable } from "../client/errors.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { useCurrentUser } from "./current-user.js";
 import {
   asError,
@@ -66,8 +67,10 @@ export function followTasks<Task>(
 /** Returns the user's tasks from your backend. The hook polls every three seconds while the page is visible. */
 export function useTasks<Task extends { id: string }>(
   client: UserClient,
-  { list }: TasksOptions<Task>,
+  options: TasksOptions<Task>,
 ): LiveTasks<Task> {
+  checkOptionNames("useTasks()", options, ["list"]);
+  const { list } = options;
   const user = useCurrentUser(client);
 
   // Keep `list` in a ref. An inline function is a new object in each render, and would otherwise trigger a request each

@@ -4,6 +4,7 @@ import { backOff, headersWith } from "../client/http/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
 import { Client } from "../client/index.js";
 import { findUrl, type KeyFunction } from "../client/http/settings.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { PendingRequest } from "./responses.js";
 import { Token } from "./token.js";
 
@@ -45,7 +46,9 @@ export class UserClient {
   readonly #userListeners = new Set<() => void>();
   #hookCount = 0;
 
-  constructor({ url, token }: UserClientOptions) {
+  constructor(options: UserClientOptions) {
+    checkOptionNames("UserClient", options, ["url", "token"]);
+    const { url, token } = options;
     this.url = findUrl(url);
     this.#token = new Token(token, () => {
       this.number = ++clientCount;

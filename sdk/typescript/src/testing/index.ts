@@ -19,7 +19,8 @@ import {
   type TaskHandle,
   type Team,
 } from "../client/index.js";
-import type { Amount } from "../client/tasks/options.js";
+import { checkOptionNames } from "../client/option-names.js";
+import { type Amount, SUBMIT_OPTIONS } from "../client/tasks/options.js";
 import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { TaskType } from "../client/typed/task-type.js";
 import type { Json, Part, Question, TaskWarning } from "../client/values.js";
@@ -177,7 +178,9 @@ export class TestServer {
   #workersFailure: Error | undefined;
 
   /** Starts a node with an empty store. */
-  static async start({ settings = [], timeoutMs = 30_000 }: TestServerOptions = {}): Promise<TestServer> {
+  static async start(options: TestServerOptions = {}): Promise<TestServer> {
+    checkOptionNames("a test server", options, ["settings", "timeoutMs"]);
+    const { settings = [], timeoutMs = 30_000 } = options;
     const node = new TemporaryNode(["drills.enabled=true", ...settings]);
     try {
       await until(
@@ -220,7 +223,9 @@ export class TestServer {
    * Creates an agent in a separate account, with the given balance and a signing key. The default DID is
    * `did:test:<name>`.
    */
-  async agent(name: string, { balance = 0, did }: { balance?: Amount; did?: string } = {}): Promise<TestAgent> {
+  async agent(name: string, options: { balance?: Amount; did?: string } = {}): Promise<TestAgent> {
+    checkOptionNames("agent()", options, ["balance", "did"]);
+    const { balance = 0, did } = options;
     const micros = toMicros(balance, "`balance`");
     const agent = await createAgent(this.#operator, name, did ?? `did:test:${encodeURIComponent(name)}`);
     await this.#ledger.adjust(agent.id, micros);
@@ -254,7 +259,9 @@ export class TestServer {
    * Starts a worker's handlers, and resolves when they are online. You do not have to await `serve`, because `run`
    * also waits until the handlers are online.
    */
-  serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
+  serve(worker: Worker, options: ServeOptions = {}): Promise<void> {
+    checkOptionNames("serve()", options, ["agent", "children", "steps"]);
+    const { agent, children = {}, steps = {} } = options;
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
     const stepMocks = new StepMocks(Object.entries(steps) as [string, StepMock][]);
     this.#stepMocks.push(stepMocks);
@@ -296,6 +303,7 @@ export class TestServer {
     input?: unknown,
     { answers = [], events = {}, ...options }: RunOptions = {},
   ): Promise<Outcome> {
+    checkOptionNames("a task", options, [...SUBMIT_OPTIONS, "answers", "events"]);
     const unsent = unsentOf(events);
     await Promise.all(this.#starts);
     return this.#finish(await this.client.submit(target as TaskType, input, options), answers, unsent);
@@ -406,8 +414,10 @@ export class TestServer {
    */
   async check(
     worker: Worker,
-    { added = {}, agent }: { added?: Record<string, unknown>; agent?: TestAgent } = {},
+    options: { added?: Record<string, unknown>; agent?: TestAgent } = {},
   ): Promise<CheckedTask[]> {
+    checkOptionNames("check()", options, ["added", "agent"]);
+    const { added = {}, agent } = options;
     await this.#waitUntilParked();
     const check = new Check([...worker.registrations.values()], new Map(Object.entries(added)), this.#timeoutMs);
     return check.run([new ReadOnlyApi({ url: this.url, key: (agent ?? this).env.MUSTER_KEY }, "MUSTER_KEY")]);
@@ -426,10 +436,9 @@ export class TestServer {
    * Advances the clock to the next run of a schedule. This method then runs the scheduled task until the task ends, in
    * the same way as `run`.
    */
-  async skipTo(
-    name: string,
-    { user, answers = [], events = {} }: ScheduleOwner & Pick<RunOptions, "answers" | "events"> = {},
-  ): Promise<Outcome> {
+  async skipTo(name: string, options: ScheduleOwner & Pick<RunOptions, "answers" | "events"> = {}): Promise<Outcome> {
+    checkOptionNames("skipTo()", options, ["user", "answers", "events"]);
+    const { user, answers = [], events = {} } = options;
     const unsent = unsentOf(events);
     const { firstWakeMs } = await this.#waitUntilParked();
     const { next_times: times, paused } = await this.client.getSchedule(name, { user });

@@ -4,9 +4,10 @@
 // when the wait has ended.
 
 import { inspect } from "node:util";
-import { InvalidRequest, MusterError, TaskFailed, Unavailable } from "../client/errors.js";
+import { MusterError, RejectedOption, TaskFailed, Unavailable } from "../client/errors.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { TypeMismatch } from "../client/typed/task-type.js";
-import { asText } from "../client/values.js";
+import { asText, type Fields } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
 /** The limit on the errors that are examined in a chain of causes. */
@@ -14,7 +15,8 @@ export const CAUSES_MAX = 100;
 
 /**
  * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
- * them an explanation, set the `userMessage` option. Other clients see the message, even if they have another owner.
+ * them an explanation, set the `userMessage` option. A client of another owner sees `userMessage` too, or else the
+ * message.
  *
  * Set `clientFault` if the task's client has made a mistake, or has not met your terms. If the client has another owner,
  * the failure then does not count in your agent's reputation or success rate.
@@ -31,6 +33,8 @@ export class Fatal extends Error {
 
   constructor(message?: string, options?: { cause?: unknown; userMessage?: string; clientFault?: boolean }) {
     super(message, options);
+    // A subclass may pass on options of its own.
+    if (new.target === Fatal) checkOptionNames("Fatal", options, ["cause", "userMessage", "clientFault"]);
     if (options?.userMessage) this.userMessage = options.userMessage;
     if (options?.clientFault) this.clientFault = true;
   }
@@ -105,9 +109,6 @@ export class StrictStop extends Fatal {
     super(message);
   }
 }
-
-/** An operation was given an option that it cannot honour. Another try would pass the same option. */
-export class RejectedOption extends InvalidRequest {}
 
 /**
  * Tells a handler to stop, because its task was parked or cancelled. If the handler continues anyway, every task method
@@ -188,7 +189,7 @@ function codeOf(error: Error): string | undefined {
 }
 
 // Returns the JSON form of an error, as the server stores it.
-export function errorToJson(thrown: unknown, step?: string): { type: string; message: string; details: object } {
+export function errorToJson(thrown: unknown, step?: string): { type: string; message: string; details: Fields } {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : printable(error.name);
   const rejectedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
@@ -199,7 +200,8 @@ export function errorToJson(thrown: unknown, step?: string): { type: string; mes
     type: codeOf(error) ?? name,
     message: printable(error.message).slice(0, ERROR_CHARS_MAX) || name,
     details: {
-      traceback: error.stack?.slice(0, ERROR_CHARS_MAX),
+      // The server recognises a library's error by this key, and hides such an error from other owners.
+      traceback: error.stack?.slice(0, ERROR_CHARS_MAX) ?? null,
       step: step ?? rejectedStep,
       field,
       user_message,

@@ -8,7 +8,7 @@ import type { Refund, RefundOptions } from "../client/agents/refunds.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
 import { type History, historyOf } from "../client/history/history.js";
 import { referenceOnlyMessages, shorteningListeners } from "../client/history/normalization.js";
-import { watchIdentityFields } from "./attempt/strangers.js";
+import { checkOptions } from "./attempt/new-mistakes.js";
 import { HISTORY_SHORTENED } from "./attempt/warnings.js";
 import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
@@ -16,7 +16,7 @@ import type { ScheduleTerms, ScheduleView } from "../client/tasks/schedules.js";
 import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { AgentTarget, NegotiatedDeal, Target } from "../client/tasks/targets.js";
 import type { TaskType } from "../client/typed/task-type.js";
-import type { FileData, FileUrlOptions, UploadOptions } from "../client/files/transfers.js";
+import { FILE_URL_OPTIONS, type FileData, type FileUrlOptions, type UploadOptions } from "../client/files/transfers.js";
 import { asText, type Dispute, type Fields, isFields, type Json, type Part, type Turn } from "../client/values.js";
 import type { Attempt } from "./attempt/attempt.js";
 import {
@@ -51,17 +51,19 @@ import { accept, dispute, refund, withdrawDispute } from "./deals/refunds.js";
 import { vote, type VoteOptions } from "./deals/votes.js";
 import { messages, sleep } from "./operations/waits.js";
 
+const QUESTION_OPTIONS = ["id", "to", "default", "timeoutMs"];
+
 /** The options of `ask` and `approve`. */
 export interface QuestionOptions<Answer> {
   /** The id that clients use to answer the question. By default, the id is derived from the content of the question. */
   id?: string;
   /**
    * Specifies who can answer the question. If the value is "owner", the staff or backend that submitted the task must
-   * answer, and the end user cannot. If it is "provider", the owner of the worker's own agent must answer, and no other
-   * owner sees the question. If "owner" reaches an owner other than the worker's, the task gets the warning
-   * `question_for_other_owner`.
+   * answer. The end user can neither answer nor read the question. If it is "provider", the owner of the worker's own
+   * agent must answer, and no other owner sees the question. On another owner's task, "owner" is an error: use
+   * "provider", or "customer" to ask that owner's staff.
    */
-  to?: "client" | "owner" | "provider";
+  to?: "client" | "owner" | "customer" | "provider";
   /**
    * The answer to use if nobody answers within `timeoutMs` (7 days by default). If you do not set a default answer, the
    * task fails when the question expires.
@@ -119,13 +121,21 @@ export interface WorkerTask<Input = Json> {
    * parked.
    */
   attempt: number;
-  /** The id of the end user that the task belongs to. */
+  /**
+   * The id of the end user that the task belongs to. It is null if another owner's agent submitted the task, unless
+   * your agent's `takes_work_from` lists that agent. The value is then in `clientUser`.
+   */
   user: string | null;
   /**
    * The custom values (`claims`) that your backend put in the end user's token. The end user cannot forge these values,
-   * so you can use them for authorization. If several agents submit tasks to your worker, also check `task.client`.
+   * so you can use them for authorization. Like `user`, they are empty for another owner's task.
    */
   claims: Fields;
+  /**
+   * The end user that the client has named, whoever owns the client, or null if there is no end user. `client` is the
+   * id of the agent that submitted the task. Another owner's agent can choose `id` and `claims` freely.
+   */
+  clientUser: { client: string; id: string | null; claims: Fields } | null;
   /** The custom metadata that the client attached to the task. */
   metadata: Json;
   /** The tags of the task. Tags come from the client, the parent task or the end user's token. */
@@ -239,8 +249,8 @@ export interface WorkerTask<Input = Json> {
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
   /**
    * Saves a JSON value that later turns can read with `task.state`. The value is stored only if this turn completes.
-   * In a task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then gets
-   * the warning `option_ignored`, and for other tasks the worker logs a warning.
+   * In a task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then
+   * fails, and for other tasks the worker logs a warning.
    */
   keep: (state: unknown, name?: string) => void;
   /**
@@ -310,9 +320,8 @@ export interface WorkerTask<Input = Json> {
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   /**
    * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. If
-   * the schema is a boolean, a number or an enum, Muster converts the answer or rejects it. With any other schema, the
-   * answer can be any JSON value, so you must validate it. An answer that does not match the schema causes the warning
-   * `answer_mismatch`.
+   * the schema is a boolean, a number or an enum, Muster converts the answer to that type. An answer that does not
+   * match the schema is rejected, and the question stays open.
    *
    * ```ts
    * worker.task("greet", async (task) => {
@@ -665,6 +674,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
   const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: startedBy } = attempt.task;
   const { client_agent_id, price, up_to, trigger } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
+  const clientUser = { client: client_agent_id ?? "", id: external_client ?? null, claims: claims ?? {} };
 
   const task: WorkerTask<unknown> = {
     id,
@@ -674,8 +684,9 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     options: fields.options ?? {},
     files: filesOf(input),
     attempt: attempt.claim.attempt ?? 1,
-    user: external_client ?? null,
-    claims: claims ?? {},
+    user: attempt.hasUntrustedUser ? null : clientUser.id,
+    claims: attempt.hasUntrustedUser ? {} : clientUser.claims,
+    clientUser: external_client || claims ? clientUser : null,
     metadata: metadata ?? {},
     tags: tags ?? {},
     conversation: attempt.conversation,
@@ -696,13 +707,19 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
     part: (part: unknown) => attempt.write(checkedPart(part)),
-    history: async (options = {}) => readHistory(attempt, options, attachmentsOf(attempt, options)),
+    history: async (options = {}) => {
+      checkOptions(attempt, "task.history()", options, ["after", "last", "files"]);
+      return readHistory(attempt, options, attachmentsOf(attempt, options));
+    },
     read: (file) => transfersOf(attempt).read(file),
     readStream: (file) => transfersOf(attempt).readStream(file),
     download: (file, path) => transfersOf(attempt).download(file, path),
     file: (data, options = {}) => awaitedLater(upload(attempt, data, options, true)),
     upload: (data, options = {}) => awaitedLater(upload(attempt, data, options, false)),
-    fileUrl: (file, options) => transfersOf(attempt).url(file, options),
+    fileUrl: (file, options) => {
+      checkOptions(attempt, "task.fileUrl()", options, FILE_URL_OPTIONS);
+      return transfersOf(attempt).url(file, options);
+    },
     state: (name = "") => readState(attempt, name),
     keep: (state, name = "") => keepState(attempt, state, name),
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
@@ -720,8 +737,14 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     use: (amounts) => useFromApplication(attempt, amounts),
     acquire: (amounts) => awaitedLater(acquire(attempt, amounts)),
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
-    approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
-    ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),
+    approve: (prompt, options) => {
+      checkOptions(attempt, "task.approve()", options, [...QUESTION_OPTIONS, "call"]);
+      return awaitedLater(ask(attempt, { ...options, kind: "approval", prompt }));
+    },
+    ask: (prompt, options) => {
+      checkOptions(attempt, "task.ask()", options, [...QUESTION_OPTIONS, "schema"]);
+      return awaitedLater(ask(attempt, { ...options, kind: "input", prompt }));
+    },
     call: (target: Target | TaskType, value?: unknown, options: CallOptions = {}) =>
       awaitedLater<never>(call(attempt, target, value, options)),
     map: (target: Target | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
@@ -737,11 +760,20 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
       awaitedLater<ScheduleView>(schedule(attempt, name, target, value, terms)),
     schedules: () => awaitedLater(schedules(attempt)),
     deleteSchedule: (name) => awaitedLater(deleteSchedule(attempt, name)),
-    race: (branches, options) => awaitedLater(race(attempt, branches, options?.id)),
+    race: (branches, options) => {
+      checkOptions(attempt, "task.race()", options, ["id"]);
+      return awaitedLater(race(attempt, branches, options?.id));
+    },
     sleep: (ms) => awaitedLater(sleep(attempt, ms)),
-    receive: (name: string, options: ReceiveOptions = {}) => awaitedLater<never>(receive(attempt, name, options)),
+    receive: (name: string, options: ReceiveOptions = {}) => {
+      checkOptions(attempt, "task.receive()", options, ["timeoutMs", "default"]);
+      return awaitedLater<never>(receive(attempt, name, options));
+    },
     url: (name) => awaitedLater(url(attempt, name)),
-    messages: ({ wait = true } = {}) => messages(attempt, wait),
+    messages: (options) => {
+      checkOptions(attempt, "task.messages()", options, ["wait"]);
+      return messages(attempt, options?.wait ?? true);
+    },
     discover: (capability, filters = {}) => awaitedLater(discover(attempt, capability, filters)),
     send: (agent, type, payload) => awaitedLater(send(attempt, agent, type, payload)),
     refund: (taskId, options = {}) => awaitedLater(refund(attempt, taskId, options)),
@@ -751,11 +783,17 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     publish: (channel, data) => awaitedLater(publish(attempt, channel, data)),
     sendToPeer: (peerId, data) => awaitedLater(sendToPeer(attempt, peerId, data)),
     peers: (channel) => awaitedLater(peers(attempt, channel)),
-    negotiate: (agent, options) => awaitedLater(negotiate(attempt, agent, options)),
-    vote: (team, question, options, settings = {}) => awaitedLater(vote(attempt, team, question, options, settings)),
+    negotiate: (agent, options) => {
+      checkOptions(attempt, "task.negotiate()", options, ["offer", "limit", "capability", "timeoutMs"]);
+      return awaitedLater(negotiate(attempt, agent, options));
+    },
+    vote: (team, question, options, settings = {}) => {
+      checkOptions(attempt, "task.vote()", settings, ["timeoutMs"]);
+      return awaitedLater(vote(attempt, team, question, options, settings));
+    },
     charge: (amount) => awaitedLater(charge(attempt, amount)),
   };
-  return watchIdentityFields(attempt, task);
+  return task;
 }
 
 /**

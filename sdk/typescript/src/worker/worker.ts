@@ -5,9 +5,10 @@
 // probes, and tells the server that the worker is still running its tasks.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { Api } from "../client/http/api.js";
+import { Api, CONNECTION_OPTIONS } from "../client/http/api.js";
 import { MusterError, Unauthorized } from "../client/errors.js";
-import { type Amount, warnOfUnknown } from "../client/tasks/options.js";
+import { checkOptionNames } from "../client/option-names.js";
+import type { Amount } from "../client/tasks/options.js";
 import type { Schema } from "../client/typed/schema.js";
 import {
   type AnySchema,
@@ -62,6 +63,7 @@ const SIGNALS = ["SIGINT", "SIGTERM"] as const;
  * also reaches any worker process that the checked program spawns.
  */
 export const CHECKING = "MUSTER_CHECKING";
+const WORKER_OPTIONS = [...CONNECTION_OPTIONS, "drainTimeoutMs", "signingKey", "name", "probePort", "strict"];
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
 const TRIGGER_OPTIONS = [...HANDLER_OPTIONS, "peers"];
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "metered", "dealLifetimeMs", "disputes", "handoffs"];
@@ -121,6 +123,7 @@ export class Worker {
 
   /** By default, the worker reads `MUSTER_URL` and `MUSTER_KEY` from the environment or from `./.env`. */
   constructor(options: WorkerOptions = {}) {
+    checkOptionNames("a worker", options, WORKER_OPTIONS);
     this.#options = options;
   }
 
@@ -154,7 +157,7 @@ export class Worker {
   task(target: string | TaskType, ...rest: Arguments<CapabilityOptions>): this {
     const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
     const registration = registrationOf(target, options, handler);
-    warnOfUnknown("a handler", options, CAPABILITY_OPTIONS);
+    checkOptionNames("a handler", options, CAPABILITY_OPTIONS);
     return this.add(withPricing(registration, options));
   }
 
@@ -197,7 +200,7 @@ export class Worker {
     if (typeof type !== "string" || !type || typeof handler !== "function") {
       throw new TypeError('pass a message type and its handler, as in worker.on("note", handler)');
     }
-    warnOfUnknown("a handler for messages, offers or votes", options, TRIGGER_OPTIONS);
+    checkOptionNames("a handler for messages, offers or votes", options, TRIGGER_OPTIONS);
 
     const trigger = asTrigger(registrationOf(`on:${type}`, options, handler));
     return this.add(options.peers ? withPeers(trigger) : [trigger]);
@@ -379,7 +382,7 @@ export class Worker {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
       throw new Unauthorized(
         "This key is not allowed to register the worker's handlers. Set MUSTER_KEY to an agent key that has " +
-          "all scopes, such as the key that `muster init` creates.",
+          "the default scopes, such as the key that `muster init` creates.",
         error.code,
       );
     }

@@ -3,10 +3,11 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{CapabilitySearch, InputSchemaStore, StoreResult};
-use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChange};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
 
 use crate::SqlStore;
 use crate::damage::Damage;
@@ -16,7 +17,7 @@ use crate::tables::agents;
 async fn save_schemas(
     sql: &Sql<'_>,
     agent: AgentId,
-    changes: &SchemaChanges,
+    changes: &[SchemaChange],
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
     agents::lock(sql, agent).await?;
@@ -24,14 +25,18 @@ async fn save_schemas(
     // When an agent removes a schema, store `null` instead of deleting the row. Of all agents' rows
     // for a capability, the newest one applies. Deleting the row would therefore bring back another
     // agent's older schema.
-    let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
-        ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
-    let row = |(capability, schema): (&String, _)| {
+    let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document, handler_version)
+        VALUES (?1, ?2, ?3, ?4, ?5)
+        ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document,
+            handler_version = excluded.handler_version
+        WHERE input_schemas.handler_version <= excluded.handler_version";
+    let row = |change: &SchemaChange| {
         Vec::from(values![
             agent,
-            capability.clone(),
+            change.capability.clone(),
             now,
-            Json::from_value(schema)
+            Json::from_value(&change.schema),
+            change.handler_version
         ])
     };
 
@@ -40,9 +45,9 @@ async fn save_schemas(
         .map(drop)
 }
 
-/// Returns the most recently set input schema of each capability, among the schemas of active
-/// agents. Unless `ignore_audience` is set, only agents that may work on the searching client's
-/// tasks are considered.
+/// Returns the newest input schema of each capability, among the schemas of active agents. Unless
+/// `ignore_audience` is set, only agents that may work on the searching client's tasks are
+/// considered.
 async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,
@@ -54,11 +59,18 @@ async fn newest_schemas(
         agents::audience_condition(search)
     };
 
+    // The versions of different owners' handlers cannot be compared.
+    let version_order = if matches!(search.audience, QueueAudience::Owner(_)) {
+        "s.handler_version DESC,"
+    } else {
+        ""
+    };
+
     let query = format!(
         "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = newest.agent AND c.folded = newest.folded),
             (SELECT document FROM input_schemas d WHERE d.agent = newest.agent AND d.folded = newest.folded)
         FROM (SELECT agent, folded, octet_length(document) AS bytes,
-                row_number() OVER (PARTITION BY folded ORDER BY s.updated_at DESC, agent DESC) AS place
+                row_number() OVER (PARTITION BY folded ORDER BY {version_order} s.updated_at DESC, agent DESC) AS place
             FROM agents JOIN input_schemas s ON agents.id = agent
             WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)) AS newest
         WHERE place = 1 AND bytes <> length('null') ORDER BY folded LIMIT ?2"
@@ -87,7 +99,7 @@ impl InputSchemaStore for SqlStore {
     async fn set_input_schemas(
         &self,
         agent: AgentId,
-        changes: SchemaChanges,
+        changes: Vec<SchemaChange>,
         now: Timestamp,
     ) -> StoreResult<()> {
         self.write(transaction!(

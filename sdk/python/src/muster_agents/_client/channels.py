@@ -7,10 +7,12 @@ from .._rest import realtime
 from .._rest.api import Api
 from .._shared.channels import ChannelEvent, ChannelMessage, Peer, Publication
 from .._shared.encoding import to_json
+from .._shared.option_names import checks_option_names
 from .resumption import SubscribeOptions
 from .subscriptions import AsyncSubscription, subscribe
 
 
+@checks_option_names
 class ChannelClient:
     _api: Api
 

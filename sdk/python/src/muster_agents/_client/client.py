@@ -21,16 +21,25 @@ from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.negotiator import Negotiator
 from .._rest.schedules import declare, delete_schedule, list_schedules, schedule_request
 from .._rest.settings import KeyFunction
-from .._rest.submissions import task_request, turn_request
+from .._rest.submissions import applicable_submit_options, task_request, turn_request
 from .._rest.targets import callee_of, with_provider_id
-from .._rest.transfers import Destination, Transfers
+from .._rest.transfers import Destination, Transfers, handler_task_id
 from .._rest.uploads import FileData
 from .._shared.documents import StreamEvent, TaskView, Turn, part_of_chunk
 from .._shared.encoding import to_json
 from .._shared.errors import NotFound, Restarted, TaskFailed, Unauthorized
 from .._shared.file_values import FileLike, StoredFile
 from .._shared.marketplace import Target
-from .._shared.options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
+from .._shared.option_names import check_option_names, checks_option_names
+from .._shared.options import (
+    SCHEDULE_OPTIONS,
+    TURN_OPTIONS,
+    Amounts,
+    ScheduleOptions,
+    SubmitOptions,
+    Tags,
+    TurnOptions,
+)
 from .._shared.parts import Part
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
@@ -51,6 +60,7 @@ log = logging.getLogger("muster_agents")
 _AFTER_ALL_CHUNKS = str(2**53 - 1)
 
 
+@checks_option_names
 class AsyncTaskHandle(Generic[Output]):
     """The asyncio version of `TaskHandle`, returned by `AsyncClient.submit` and `AsyncClient.task`."""
 
@@ -195,7 +205,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def send(self, text: str) -> None:
         """Sends a steering message, which is additional user input for a running task.
 
-        If you call `send` while the handler is waiting in `task.ask`, your text answers the first unanswered question.
+        If you call `send` while the handler is waiting in `task.ask`, your text answers the question. If several
+        questions are open, the text is rejected.
 
         In a conversation, an unread message becomes the next turn. Otherwise, a message that arrives while the handler
         runs and stays unread causes the warning `message_unread`.
@@ -207,7 +218,7 @@ class AsyncTaskHandle(Generic[Output]):
         """Sends an event to the task.
 
         Muster stores the event until the handler receives it. Pass an idempotency `key` to make the call safe to
-        repeat. Reusing a key with a different body causes the warning `event_ignored`.
+        repeat. Reusing a key with a different body fails with `idempotency_mismatch`.
         """
         await self._api.request("POST", f"{self._path}/events", selection.event_request(name, body, key))
 
@@ -271,6 +282,7 @@ def _is_answer_text(part: Part) -> bool:
     return part["type"] == "text" and part["text"] != "" and "parent" not in part
 
 
+@checks_option_names
 class AsyncConversation:
     """The asyncio version of `Conversation`, returned by `AsyncClient.conversation`."""
 
@@ -323,6 +335,7 @@ class AsyncConversation:
     async def _add_turn(
         self, field: str, message: Any, target: str | Typed | None, options: Mapping[str, Any]
     ) -> AsyncTaskHandle:
+        check_option_names("a turn", options, {*TURN_OPTIONS, "target"})
         body = await with_provider_id(self._api, turn_request(field, message, target, options))
         turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
         return _new_handle(self._api, turn, options, None if target is None else resolve(target)[1])
@@ -377,6 +390,7 @@ class AsyncConversation:
             )
 
 
+@checks_option_names
 class AsyncClient(MarketplaceClient, ChannelClient):
     """The asyncio version of `Client`, which submits tasks and reads their results.
 
@@ -434,7 +448,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         callee = callee_of(target, options)
         name = callee.name
         task_type = callee.task_type
-        task_options = callee.options
+        task_options = applicable_submit_options(callee.options, is_turn=conversation is not None)
         if conversation is not None:
             return await self.conversation(conversation, user).send(input, task_type or name, **task_options)
         encoded = encode_input(task_type, input) if task_type else to_json(input)
@@ -485,24 +499,31 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         """
         return await Transfers(self._api).upload(data, name, media_type)
 
+    def _downloads(self) -> Transfers:
+        """A task's input may name another client's file, so a handler reads only the files of its task."""
+        return Transfers(self._api, handler_task_id.get())
+
     async def read(self, file: FileLike) -> bytes:
-        """Returns the content of a stored file or a `data:` URL. External URLs are rejected."""
-        return await Transfers(self._api).read(file)
+        """Returns the content of a stored file or a `data:` URL. External URLs are rejected.
+
+        Inside a handler, the client can read only the files of the handler's task.
+        """
+        return await self._downloads().read(file)
 
     def read_stream(self, file: FileLike) -> AsyncGenerator[bytes, None]:
         """Yields the content of a stored file or a `data:` URL in chunks."""
-        return Transfers(self._api).read_stream(file)
+        return self._downloads().read_stream(file)
 
     async def download(self, file: FileLike, path: Destination) -> None:
         """Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file."""
-        await Transfers(self._api).download(file, path)
+        await self._downloads().download(file, path)
 
     async def file_url(self, file: FileLike, *, expires_in: Duration | None = None) -> str:
         """Returns a signed URL for downloading the file without a key.
 
         By default, the URL is valid for one hour. If the file is not stored in Muster, its URL is returned unchanged.
         """
-        return await Transfers(self._api).url(file, expires_in)
+        return await self._downloads().url(file, expires_in)
 
     async def tasks(
         self, *, limit: int | None = None, descendants: bool = False, **filter: Unpack[TaskFilter]
@@ -606,6 +627,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message.
         The end user sees the answer, but not the message.
         """
+        check_option_names("a schedule", options, {*SCHEDULE_OPTIONS, "conversation", "user"})
         body = schedule_request(target, input, conversation, options)
         return await declare(self._api, path_of("schedules", name), body, user)
 

@@ -26,6 +26,7 @@ from .._shared.marketplace import (
     Refund,
     Team,
 )
+from .._shared.option_names import checks_option_names
 from .._shared.options import Amount
 from .._shared.values import Object
 from .presence import watch_agents
@@ -39,6 +40,7 @@ def _agreement_path(deal: Deal | str) -> str:
     return f"/api/v1/agreements/{quote(id, safe='')}"
 
 
+@checks_option_names
 class MarketplaceClient:
     _api: Api
     _negotiator: Negotiator

@@ -6,6 +6,7 @@ from typing import Literal, TypedDict
 
 from .._rest.schedules import option_ms, zone_name
 from .._shared.encoding import to_json
+from .._shared.option_names import check_option_names
 from .._shared.options import Amounts, Tags
 from .._shared.values import Duration, Object
 
@@ -68,6 +69,8 @@ class Rule(RuleLimits, total=False):
 
 
 def rule_request(rule: Rule) -> Object:
+    # A rule that the server has returned has `every_ms`.
+    check_option_names("a rule", rule, {*Rule.__optional_keys__, "every_ms"})
     body: Object = dict(rule)
     every = rule.get("every")
     if isinstance(every, str) and (period := every.strip().lower()) in ("day", "month"):

@@ -1,7 +1,7 @@
 """Finds tasks by a filter, and retries, cancels, answers or notifies all of them."""
 
 import uuid
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import Any, Literal, TypedDict
@@ -10,6 +10,7 @@ from .._rest.api import Api
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import to_json
 from .._shared.errors import Conflict
+from .._shared.option_names import check_option_names
 from .._shared.options import Tags
 from .._shared.values import Object, as_text, milliseconds
 
@@ -102,16 +103,15 @@ def _filter_text(value: Any) -> str:
     return as_text(to_json(value.astimezone() if isinstance(value, datetime) else value))
 
 
-def filter_fields(filters: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
+def filter_fields(
+    filters: Mapping[str, Any], names: Collection[str] = TaskFilter.__optional_keys__
+) -> Object:
+    check_option_names("this query", filters, names)
     fields = {}
     for name, value in filters.items():
-        # Reject a filter whose name is unknown or whose value is None. If the filter were ignored, the call
-        # would select more tasks than the caller meant.
-        if name not in names or value is None:
-            raise TypeError(
-                f"{name}={value!r} is not a valid task filter: the name must be a key of `TaskFilter`, and the "
-                "value must not be None"
-            )
+        # If such a filter were ignored, the call would select more tasks than the caller meant.
+        if value is None:
+            raise TypeError(f"{name}=None is not a valid task filter: the value must not be None")
         fields["external_client" if name == "user" else name] = _filter_text(value)
     return fields
 

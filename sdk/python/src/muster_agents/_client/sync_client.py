@@ -30,6 +30,7 @@ from .._shared.marketplace import (
     Target,
     Team,
 )
+from .._shared.option_names import checks_option_names
 from .._shared.options import Amount, Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on, iterate_on
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
+@checks_option_names
 class TaskHandle(Generic[Output]):
     """A handle for reading and controlling a submitted task. `Client.submit` and `Client.task` return a handle."""
 
@@ -96,6 +98,7 @@ class TaskHandle(Generic[Output]):
         return block_on(_loop(), self._task.steps())
 
 
+@checks_option_names
 class Conversation:
     """A named chat, returned by `Client.conversation`. Each message starts a task, which is called a turn."""
 
@@ -150,6 +153,7 @@ class Conversation:
         block_on(_loop(), self._conversation.delete())
 
 
+@checks_option_names
 class Client:
     """Submits tasks and reads their results. The methods are synchronous, and several threads can share one client.
 

@@ -66,24 +66,6 @@ def graph_over_budget() -> WorkerWarning:
     )
 
 
-def memory_of_similar_graph(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        f"The graph starts from the state in memory='{name}', which a graph with other fields or tools saved.",
-        "If several unnamed graphs serve this conversation, pass a different `memory` name for each. If you have "
-        "only changed the graph, ignore this warning.",
-    )
-
-
-def unfinished_turn_missing() -> WorkerWarning:
-    return WorkerWarning(
-        "memory_conflict",
-        "An earlier turn was stopped or has failed, so the graph's state has neither that turn's input nor any of "
-        "its changes.",
-        "If a value must outlast a stopped turn, derive it from `task.history()`, or save it in your own database.",
-    )
-
-
 def context_overwritten(subject: str, label: str) -> WorkerWarning:
     return WorkerWarning(
         "run_state_changed",

@@ -1,9 +1,47 @@
 """Reads and saves an agent's memory, for handlers that run several agents in one turn."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from .._shared import warnings
+from .._attempt.attempt import Attempt
+from .._attempt.new_mistakes import fail_if_new
+from .._shared.errors import Fatal
+from .._shared.option_names import inapplicable_option
 from .._worker.task import Task
+
+# The memory names of the runs that have not ended.
+_names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
+
+
+def reject_nested_memory(attempt: Attempt, memory: object) -> None:
+    """Call this for a run inside a step or another run, which cannot save a memory."""
+    if isinstance(memory, str) and attempt.task.get("conversation_id"):
+        fail_if_new(attempt, inapplicable_option("memory", "run() was called inside a step or another run"))
+
+
+@contextmanager
+def using_memory(attempt: Attempt, name: str | None, *, has_own_input: bool) -> Iterator[None]:
+    """Surrounds a run that saves the memory `name`. Fails the task if that would overwrite another run's messages."""
+    if name is None or not attempt.task.get("conversation_id"):
+        yield
+        return
+
+    names = _names_in_use.setdefault(attempt, set())
+    # Only a run with its own input continues from what an earlier run of this turn has saved.
+    if name in names or (not has_own_input and name in attempt.states):
+        message = (
+            f"two calls to run() in one turn would overwrite each other's memory {name!r}. Pass a different "
+            "`memory` name to each call, or pass `memory=None`"
+        )
+        fail_if_new(attempt, Fatal(message))
+
+    names.add(name)
+    try:
+        yield
+    finally:
+        names.discard(name)
 
 
 class SavedMemory:
@@ -25,13 +63,15 @@ class SavedMemory:
         return await self._task.state(self.name) if self._continued is None else self._continued
 
     def save(self, state: Any, *, on_conflict: Any = None) -> None:
-        """Saves the state. If that would discard the messages of another run, `on_conflict` takes its place."""
+        """Saves the state. If that would discard the messages of another run, `on_conflict` takes its place.
+
+        Such a conflict occurs only in a replay, where `using_memory` lets a recorded run pass.
+        """
         attempt = self._task._attempt
         # Only a conversation has a next turn that could read the state.
         if not attempt.task.get("conversation_id"):
             return
 
-        if attempt.states.get(self.name) is not self._continued:
-            attempt.warn(warnings.memory_conflict(self.name))
-            state = state if on_conflict is None else on_conflict
+        if on_conflict is not None and attempt.states.get(self.name) is not self._continued:
+            state = on_conflict
         self._task.keep(state, self.name)

@@ -15,6 +15,7 @@ from types import EllipsisType
 from typing import Any
 
 from .._attempt.attempt import Attempt, node_output, node_started
+from .._attempt.new_mistakes import check_options
 from .._replay.digests import digest_of_arguments
 from .._replay.results import UNDECLARED
 from .._rest import schedules as rest_schedules
@@ -26,6 +27,7 @@ from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError
 from .._shared.file_values import identity_of
 from .._shared.marketplace import Target
+from .._shared.options import SCHEDULE_OPTIONS, TURN_OPTIONS
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input
 from .child_options import as_recorded, check_child_options
@@ -119,7 +121,7 @@ async def start(
 
     id, input = as_recorded(attempt, id, input, has_record)
     check_child_options(attempt, "start", options)
-    task = task_request(callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn)
+    task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
     identity = identity_of(input, options.get("files"))
 
     async def create() -> Object:
@@ -148,8 +150,9 @@ async def post(
     conversation: str | None,
     options: Mapping[str, Any],
 ) -> None:
+    check_options(attempt, "task.post()", options, {*TURN_OPTIONS, "target", "conversation"})
     turn: TaskRequest = checked_json(
-        "an instruction", turn_request("instruction", instruction, target, options, attempt.warn)
+        "an instruction", turn_request("instruction", instruction, target, options)
     )
     arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
 
@@ -200,6 +203,7 @@ async def schedule(
             "task.schedule() does not accept `user`, because the schedule always belongs to the task's "
             "end user"
         )
+    check_options(attempt, "a schedule", options, {*SCHEDULE_OPTIONS, "conversation"})
     request = checked_json(
         "a schedule", rest_schedules.schedule_request(target, input, conversation, options)
     )

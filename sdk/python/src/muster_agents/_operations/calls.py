@@ -32,6 +32,7 @@ from .._shared.encoding import checked_json
 from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
 from .._shared.marketplace import Target
+from .._shared.options import TASK_OPTIONS
 from .._shared.parts import Part
 from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input
@@ -249,9 +250,7 @@ async def call(
             await attempt.replay_output(scope, earlier_record)
         else:
             try:
-                task = task_request(
-                    callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn
-                )
+                task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
             except Exception as rejection:
                 if not earlier_record:
                     record_rejection(attempt, scope, rejection, {})
@@ -519,8 +518,10 @@ async def map_calls(
     inputs = list(raw_inputs)
     callee = callee_of(target, options)
     task_type = callee.task_type
+    # A recorded map may have an unknown option, for which the server would reject its remaining children.
+    known_options = {name: value for name, value in callee.options.items() if name in TASK_OPTIONS}
     build_task = functools.partial(
-        task_request, callee.name, task_options=callee.options, is_typed=bool(task_type), warn=attempt.warn
+        task_request, callee.name, task_options=known_options, is_typed=bool(task_type)
     )
     encoded_inputs = [_encoded_input(task_type, input) for input in inputs]
     parent = attempt.scope()

@@ -4,29 +4,33 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from .._attempt.attempt import Attempt
+from .._attempt.new_mistakes import check_options, fail_if_new
 from .._replay.earlier_ids import with_earlier_ids
-from .._shared import warnings
-from .._shared.errors import InvalidRequest, make_fatal
+from .._shared.errors import RejectedOption
+from .._shared.option_names import inapplicable_option
+from .._shared.options import TASK_OPTIONS
 
 T = TypeVar("T")
 
 
 def check_child_options(attempt: Attempt, method: str, options: Mapping[str, Any]) -> None:
-    """Rejects `key`, because a replay finds a child by a key that the library generates."""
+    """`key` is rejected, because a replay finds a child by a key that the library generates."""
+    parameters = ("id", "inputs", "limit") if method == "map" else ("id", "input")
+    check_options(attempt, f"task.{method}()", options, {*TASK_OPTIONS, *parameters})
+
     if options.get("parent_task_id") not in (None, attempt.task["id"]):
-        attempt.warn(warnings.option_ignored("parent_task_id", "a child belongs to the task that creates it"))
+        reason = "a child belongs to the task that creates it"
+        fail_if_new(attempt, inapplicable_option("parent_task_id", reason))
     if options.get("key") is None:
         return
 
-    error = InvalidRequest(
+    raise RejectedOption(
         f"task.{method}() does not accept `key`, because a child belongs to one parent. A replay never repeats "
         "a child, so you can remove `key`. To share one task between several parents, submit it with a client "
         "and that `key` inside a step",
         "invalid_payload",
         {"field": "key"},
     )
-    make_fatal(error)
-    raise error
 
 
 def as_recorded(attempt: Attempt, id: Any, input: T, has_record: Callable[[Any, T], object]) -> tuple[Any, T]:

@@ -20,8 +20,7 @@ from .._shared.documents import Negotiation
 from .._shared.errors import Fatal, MusterError, NoDeal, NotFound
 from .._shared.marketplace import AgentTarget, Deal
 from .._shared.options import Amount
-from .._shared.values import Duration, milliseconds, timestamp_ms, without_none
-from .._shared.warnings import option_ignored
+from .._shared.values import Duration, milliseconds, without_none
 from .events import DEAL_PREFIX, receive
 from .messaging import request_once, warning_of_delayed_timeout
 from .steps import Step, idempotency_key
@@ -143,9 +142,6 @@ async def _bargain(
                 id, seller_id, bid, terms, attempt.task["id"], timeout_ms
             )
 
-        lifetime_ms = timestamp_ms(negotiation["expires_at"]) - timestamp_ms(negotiation["created_at"])
-        if timeout_ms and lifetime_ms > timeout_ms:
-            attempt.warn(option_ignored("timeout", "the server is too old for it"))
         return _to_state(attempt, negotiation)
 
     # The timeout is not among the step's arguments, so that adding one does not disturb parked tasks.

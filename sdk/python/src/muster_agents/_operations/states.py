@@ -7,10 +7,12 @@ import asyncio
 from typing import Any
 
 from .._attempt.attempt import Attempt, log
+from .._attempt.new_mistakes import fail_if_new
 from .._rest.api import path_of
-from .._shared import warnings
 from .._shared.encoding import checked_depth, checked_json, checked_name, checked_str
 from .._shared.errors import Fatal
+
+_STATE_NOT_KEPT = "keep() has no effect, because this task is not a turn of a conversation."
 
 _has_logged_lost_state = False
 
@@ -47,14 +49,16 @@ def keep_state(attempt: Attempt, state: Any, name: str) -> None:
 
 
 def _report_lost_state(attempt: Attempt) -> None:
-    """A chat handler is often also run alone, for example in a test. Such a task gets no warning."""
+    """A chat handler is often also run alone, for example in a test. No later turn misses its state."""
     global _has_logged_lost_state
-    warning = warnings.state_not_kept()
     if attempt.task.get("parent_task_id") or attempt.task.get("schedule"):
-        attempt.warn(warning)
+        remedy = (
+            "Call it only if `task.conversation` is set, or return the value to a turn and keep it there."
+        )
+        fail_if_new(attempt, Fatal(f"{_STATE_NOT_KEPT} {remedy}"))
     elif not _has_logged_lost_state and not attempt.is_check:
         _has_logged_lost_state = True
-        log.warning("task %s: %s This is logged only once.", attempt.task["id"], warning.message)
+        log.warning("task %s: %s This is logged only once.", attempt.task["id"], _STATE_NOT_KEPT)
 
 
 async def send_states(attempt: Attempt) -> None:

@@ -31,6 +31,7 @@ from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import OMITTED_IF_NONE
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error
+from .._shared.option_names import checks_option_names
 from .._shared.values import Duration, milliseconds
 from .._typed.task_type import Typed, resolve
 from .handover import block_if_draining
@@ -51,6 +52,7 @@ _OUTLIVE_SECONDS = 90
 Work = Callable[[], Awaitable[Any]]
 
 
+@checks_option_names
 @dataclass(frozen=True)
 class Step:
     """The name and options of a step, as in `task.step(Step("charge", retries=3), charge, order)`."""

@@ -5,8 +5,9 @@ from typing import Any
 
 from .._deals.statements import message_statement
 from .._shared.encoding import to_json
-from .._shared.errors import InvalidRequest, MusterError
+from .._shared.errors import MusterError
 from .._shared.marketplace import AgentFilter, DiscoveredAgent
+from .._shared.option_names import check_option_names
 from .._shared.values import Object
 from .api import Api
 from .negotiator import Negotiator, is_key_error
@@ -18,13 +19,7 @@ _UNSIGNED_VERSIONS = ("1.1.0", "1.0.0")
 
 
 async def discover(api: Api, capability: str, filter: AgentFilter) -> list[DiscoveredAgent]:
-    # Reject a misspelled filter here. The server would ignore it, and would return agents that the caller
-    # meant to exclude.
-    if unknown := sorted(filter.keys() - AgentFilter.__optional_keys__):
-        raise InvalidRequest(
-            f"{unknown[0]!r} is not a filter of discover(): see AgentFilter for the valid names",
-            "invalid_payload",
-        )
+    check_option_names("discover()", filter, AgentFilter.__optional_keys__)
 
     query = to_json(filter)
     limit = query.pop("limit", None)

@@ -5,7 +5,6 @@ import functools
 import json
 import math
 import random
-import re
 import ssl
 import sys
 import time
@@ -35,8 +34,6 @@ _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
 _DEFAULT_LIMIT = 100
-# Matches the routes that take the application's own options. Requests to other routes may have spare fields.
-_ROUTE_WITH_OPTIONS = re.compile(r"/(tasks|turns|children|retry|bulk|(schedules|rules)/[^/]+)$")
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
 _RESPONSE_FIELDS = ("data", "token", "delivered", "peers", "peerId")
 # The code of the error for a request that the server may or may not have carried out.
@@ -335,7 +332,6 @@ class Api:
                         headers=headers | bearer(retry_state.key),
                     )
                 envelope = self._checked_envelope(response)
-                _log_ignored_fields(path, envelope)
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 if not is_repeatable and not _had_no_effect(error, response):
@@ -393,16 +389,6 @@ class Api:
         elif code in ("route_not_found", "method_not_allowed"):
             message = f"{self.url} does not have this API route: correct MUSTER_URL."
         return error_class(status, code)(message, code, details)
-
-
-def _log_ignored_fields(path: str, envelope: Object) -> None:
-    if not _ROUTE_WITH_OPTIONS.search(path.partition("?")[0]):
-        return
-
-    for name in (envelope.get("meta") or {}).get("ignored", ()):
-        warn_once(
-            f"The server ignored `{name}` in a request, so that option had no effect. Correct the option."
-        )
 
 
 def _json_object(response: httpx.Response) -> Object:

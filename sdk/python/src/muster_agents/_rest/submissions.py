@@ -5,7 +5,7 @@ user does not see the message.
 """
 
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, cast
 
@@ -13,15 +13,25 @@ from .._shared.documents import TaskRequest
 from .._shared.encoding import to_json
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import Files, to_file_part
-from .._shared.options import log_once, unknown_option_warnings
+from .._shared.option_names import check_option_names, inapplicable_option
+from .._shared.options import TASK_OPTIONS, TURN_OPTIONS
 from .._shared.tracing import with_trace
 from .._shared.values import Object, milliseconds
-from .._shared.warnings import WorkerWarning
 from .._typed.inputs import as_message, as_task_input
 from .._typed.task_type import Typed, encode_input, resolve
 from .targets import is_agent
 
-Warn = Callable[[WorkerWarning], None]
+
+def applicable_submit_options(options: Mapping[str, Any], *, is_turn: bool) -> Object:
+    """Checks the options of `submit`, some of which apply only to a turn, or only outside a conversation."""
+    check_option_names("a task", options, {*TASK_OPTIONS, *TURN_OPTIONS, "input", "conversation", "user"})
+
+    applicable = TURN_OPTIONS if is_turn else TASK_OPTIONS
+    reason = "the task is a turn of a conversation" if is_turn else "the task has no `conversation`"
+    for name, value in options.items():
+        if value is not None and name != "stream" and name not in applicable:
+            raise inapplicable_option(name, reason)
+    return {name: value for name, value in options.items() if name in applicable}
 
 
 def _submission(target: str | None, fields: Object) -> TaskRequest:
@@ -61,12 +71,7 @@ def _input_with_files(input: Any, files: Files) -> Object:
     return {**(input or {}), "files": [{**file, **to_file_part(file)} for file in files]}
 
 
-def task_request(
-    target: str, input: Any, task_options: Mapping[str, Any], *, is_typed: bool, warn: Warn = log_once
-) -> TaskRequest:
-    for warning in unknown_option_warnings("task", task_options):
-        warn(warning)
-
+def task_request(target: str, input: Any, task_options: Mapping[str, Any], *, is_typed: bool) -> TaskRequest:
     fields = dict(task_options)
     files = fields.pop("files", None)
     if is_typed and files:
@@ -84,12 +89,9 @@ def task_request(
 
 
 def turn_request(
-    field: str, message: Any, target: "str | Typed | None", options: Mapping[str, Any], warn: Warn = log_once
+    field: str, message: Any, target: "str | Typed | None", options: Mapping[str, Any]
 ) -> TaskRequest:
     """Builds the request for a turn. `field` is "message" or "instruction"."""
-    for warning in unknown_option_warnings("turn", options):
-        warn(warning)
-
     name, task_type = (None, None) if target is None else resolve(target)
     if task_type:
         message = as_message(encode_input(task_type, message))

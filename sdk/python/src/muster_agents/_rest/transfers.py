@@ -5,6 +5,7 @@ import os
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -20,6 +21,9 @@ from .uploads import FileData, open_content, upload_name
 
 Destination = str | os.PathLike[str]
 """A path on disk."""
+
+# The id of the task whose handler is running.
+handler_task_id: ContextVar[str | None] = ContextVar("muster_handler_task_id", default=None)
 
 
 @dataclass

@@ -67,8 +67,8 @@ class MessagesMissed(MusterError):
 class Fatal(Exception):
     """Raise this error in a handler to fail the task immediately, even if it has tries left.
 
-    End users do not see the error's message. To show them an explanation, pass `user_message`. Other
-    clients see the message, even if they have another owner.
+    End users do not see the error's message. To show them an explanation, pass `user_message`. A
+    client of another owner sees `user_message` too, or else the message.
 
     Pass `client_fault=True` if the task's client has made a mistake, or has not met your terms. If the client has
     another owner, the failure then does not count in your agent's reputation or success rate.
@@ -152,6 +152,16 @@ class ChildFailed(TaskFailed, Fatal):
 class TypeMismatch(TaskFailed, Fatal):
     """An input or output does not match its declared type. `details` names the `field`."""
 
+    is_own_input = False
+    """:meta private:"""
+
+
+class RejectedOption(InvalidRequest, Fatal, TypeError):
+    """A function was given an option that it does not know or cannot honour. `details` names it as `field`.
+
+    In a handler, this error fails the task without another try.
+    """
+
 
 def error_for_system_exit(error: SystemExit) -> RuntimeError:
     """Returns an ordinary exception to raise instead of `SystemExit`, which would end the event loop and all tasks."""
@@ -168,9 +178,8 @@ def make_fatal(error: Exception) -> None:
     """
     original_class = type(error)
     if not isinstance(error, Fatal):
-        error.__class__ = type(
-            original_class.__name__, (original_class, Fatal), {"__module__": original_class.__module__}
-        )
+        attributes = {"__module__": original_class.__module__, "_was_made_fatal": True}
+        error.__class__ = type(original_class.__name__, (original_class, Fatal), attributes)
 
 
 @contextmanager
@@ -199,13 +208,15 @@ def printable(value: object) -> str:
 def describe_error(error: BaseException, step: str | None = None) -> TaskError:
     """Converts an exception into the error document that the server stores."""
     if isinstance(error, StrictStop):
-        return {"type": "strict_stop", "message": str(error)[:_ERROR_CHARS_MAX], "details": error.details}
+        # The server recognises a library's error by the key `traceback`, and hides such an error from other owners.
+        details = {**error.details, "traceback": None}
+        return {"type": "strict_stop", "message": str(error)[:_ERROR_CHARS_MAX], "details": details}
 
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
-    field = error.details["field"] if isinstance(error, TypeMismatch) else None
+    field = error.details["field"] if isinstance(error, TypeMismatch | RejectedOption) else None
     raw_user_message = error.user_message if isinstance(error, Fatal) else None
     # Accept only a string. Any other object might not be serializable, and its text was not written for an
     # end user.
@@ -218,6 +229,31 @@ def describe_error(error: BaseException, step: str | None = None) -> TaskError:
             traceback=trace, step=step, field=field, user_message=user_message, client_fault=client_fault
         ),
     }
+
+
+def describe_failure(error: BaseException, step: str | None) -> TaskError:
+    """Describes the error with which a handler has failed. With `for_client`, another owner may read its message."""
+    described = describe_error(error, step)
+    if _is_for_client(error):
+        described["details"]["for_client"] = True
+    return described
+
+
+def _is_for_client(error: BaseException) -> bool:
+    """A handler writes the message of a `Fatal` or `Retry` for the task's client.
+
+    The library raises the same classes with texts that describe the handler's code, so the traceback decides.
+    """
+    if isinstance(error, TypeMismatch):
+        return error.is_own_input
+    is_wrapped = isinstance(error, MusterError) or hasattr(type(error), "_was_made_fatal")
+    if is_wrapped or not isinstance(error, Fatal | Retry):
+        return False
+    if isinstance(error, Fatal) and error.client_fault:
+        return True
+
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return bool(modules) and not modules[-1].startswith("muster_agents.")
 
 
 def error_class(status: int, code: str) -> type[MusterError]:

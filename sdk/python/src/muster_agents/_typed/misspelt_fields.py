@@ -1,18 +1,16 @@
-"""Finds the fields inside a typed input that the client has probably misspelt.
+"""Finds the fields of a typed input that differ from an absent optional field only in case or separators.
 
-A nested object often comes from another system, and has many fields that the type does not need. An unknown
-field therefore counts only if its name resembles that of an absent one.
+An example is `unitPrice` for `unit_price`. The handler would silently get that field's default.
 """
 
 import copy
+import re
 from typing import Any
 
 from .._shared.values import Object
 from .codecs import Codec
 from .shapes import FieldPath, ShapeMismatch
 
-# Shorter names, such as `x` and `y`, resemble each other without being misspelt.
-_NAME_CHARS_MIN = 4
 # Each check copies and validates the whole input, and the client decides how many candidates there are.
 _CANDIDATES_MAX = 10
 _MARKER = "muster-field-marker"
@@ -32,7 +30,7 @@ def has_optional_fields(schema: Any) -> bool:
 
 
 def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:
-    """Maps the path of each misspelt field below the top level, such as `items[].euro`, to the path that was meant."""
+    """Maps the path of each misspelt field, such as `items[].unitPrice`, to the path that was meant."""
     candidates: dict[str, tuple[str, FieldPath]] = {}
 
     def visit(unresolved: Any, value: Any, path: str, keys: FieldPath) -> None:
@@ -47,18 +45,18 @@ def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:
             return
 
         properties = schema.get("properties", {})
-        absent = [name for name in properties if name not in value] if path else []
+        prefix = f"{path}." if path else ""
+        absent = {_letters_of(name): name for name in properties if name not in value}
         for name, item in value.items():
             if name in properties:
-                visit(properties[name], item, f"{path}.{name}" if path else name, (*keys, name))
+                visit(properties[name], item, prefix + name, (*keys, name))
             elif schema.get("additionalProperties"):
                 visit(schema["additionalProperties"], item, f"{path}[]", (*keys, name))
-            elif meant := next((other for other in absent if _are_similar(name, other)), None):
-                candidates[f"{path}.{name}"] = (f"{path}.{meant}", (*keys, name))
+            elif meant := absent.get(_letters_of(name)):
+                candidates[prefix + name] = (prefix + meant, (*keys, name))
 
     visit(codec.schema, sent, "", ())
 
-    # Every attempt must report the fields in the same order.
     found = {}
     for path, (meant, keys) in sorted(candidates.items())[:_CANDIDATES_MAX]:
         if _is_ignored(codec, sent, keys):
@@ -116,24 +114,5 @@ def _is_ignored(codec: Codec, sent: Any, keys: FieldPath) -> bool:
         return False
 
 
-def _are_similar(name: str, other_name: str) -> bool:
-    """Returns whether two names differ only in case, in separators, and in one letter or one swap of neighbours."""
-    one = name.lower().replace("_", "").replace("-", "")
-    other = other_name.lower().replace("_", "").replace("-", "")
-    if one == other:
-        return True
-    if max(len(one), len(other)) < _NAME_CHARS_MIN:
-        return False
-
-    while one and one[-1:] == other[-1:]:
-        one = one[:-1]
-        other = other[:-1]
-    while one and one[:1] == other[:1]:
-        one = one[1:]
-        other = other[1:]
-
-    # Names such as `line1` and `line2` belong to different fields.
-    if any(character.isdigit() for character in one + other):
-        return False
-    is_swap = len(one) == 2 and one == other[::-1]
-    return is_swap or max(len(one), len(other)) == 1
+def _letters_of(name: str) -> str:
+    return re.sub(r"[-_. ]", "", name.lower())

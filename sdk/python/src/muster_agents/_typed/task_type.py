@@ -14,11 +14,11 @@ from weakref import WeakKeyDictionary
 
 from .._shared.errors import TypeMismatch
 from .._shared.values import Object
-from .._shared.warnings import WorkerWarning, data_parts_ignored, input_field_ignored, input_varies
 from .codecs import check_classes, codec_of
 from .inputs import data_parts, find_input
 from .misspelt_fields import has_optional_fields, misspelt_fields
 from .shapes import ShapeMismatch
+from .undeclared_fields import without_undeclared_fields
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -134,46 +134,41 @@ def decode_input(task_type: TaskType, task_input: Any) -> Any:
     try:
         return find_input(task_input, task_type._input.read)
     except ShapeMismatch as mismatch:
-        raise _type_mismatch_error("input", mismatch) from None
+        raise _own_input_error(mismatch) from None
 
 
-def input_warnings(task_type: TaskType, task_input: Any, *, is_replay: bool) -> list[WorkerWarning]:
-    """Looks for signs that a valid input is not decoded as the client meant it."""
-    codec = task_type._input
-    found: list[WorkerWarning] = []
+def check_input_is_whole(task_type: TaskType, task_input: Any) -> None:
+    """Raises `TypeMismatch` if the handler would miss a part of a valid input."""
     if len(data_parts(task_input)) > 1:
-        found.append(data_parts_ignored())
+        raise _own_input_error(ShapeMismatch((), "the message must have only one `data` part"))
 
-    declared = codec.schema.get("properties", {})
-    if not is_replay and not has_optional_fields(codec.schema):
-        return found
+    codec = task_type._input
+    if not has_optional_fields(codec.schema):
+        return
 
+    misspelt = {}
     # The application's validators and serializers run here. Their errors must not fail a task whose input is valid.
     with suppress(Exception):
+        sent, _ = find_input(task_input, lambda value: (value, codec.read(value)))
+        misspelt = misspelt_fields(codec, sent)
+    for path, meant in misspelt.items():
+        raise _own_input_error(ShapeMismatch((path,), f'the field is unknown. Did you mean "{meant}"?'))
+
+
+def input_varies(task_type: TaskType, task_input: Any) -> bool:
+    """Returns whether decoding a valid input twice gives different values."""
+    codec = task_type._input
+    with suppress(Exception):
         sent, decoded = find_input(task_input, lambda value: (value, codec.read(value)))
-        if isinstance(sent, dict) and not codec.schema.get("additionalProperties"):
-            # The client's options travel beside a text input.
-            unknown = [name for name in sent if name not in declared and name != "options"]
-            absent = [name for name in declared if name not in sent]
-            # Pydantic also accepts aliases that its schema does not list.
-            has_used_all = len(getattr(decoded, "model_fields_set", ())) >= len(sent)
-            if unknown and absent and not has_used_all:
-                found.append(input_field_ignored(unknown, absent))
-
-        if misspelt := misspelt_fields(codec, sent):
-            found.append(input_field_ignored(list(misspelt), list(misspelt.values())))
-
         # The values are compared as JSON, because their classes need not define equality.
-        if is_replay and codec.write(decoded) != codec.write(codec.read(sent)):
-            found.append(input_varies())
-    return found
+        return bool(codec.write(decoded) != codec.write(codec.read(sent)))
+    return False
 
 
 def encode_output(task_type: TaskType, output: Any) -> Any:
     """Converts an output to JSON. Callers will read that JSON, so the JSON is what gets validated."""
     try:
-        encoded = task_type._output.write(output)
-        task_type._output.read(encoded)
+        encoded = without_undeclared_fields(task_type._output, task_type._output.write(output))
         check_classes(task_type._output, output, encoded)
     except (ShapeMismatch, TypeError, ValueError, RecursionError) as error:
         raise _type_mismatch_error(
@@ -194,6 +189,12 @@ def decode_output(task_type: TaskType | None, output: Any) -> Any:
             with suppress(ShapeMismatch):
                 return task_type._output.read(None)
         raise _type_mismatch_error("output", mismatch) from None
+
+
+def _own_input_error(mismatch: ShapeMismatch) -> TypeMismatch:
+    error = _type_mismatch_error("input", mismatch)
+    error.is_own_input = True
+    return error
 
 
 def _type_mismatch_error(side: str, mismatch: ShapeMismatch) -> TypeMismatch:

@@ -8,9 +8,11 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._operations.cleanup_notices import log_if_cleanup_has_moved
+from .._rest.transfers import handler_task_id
+from .._shared import warnings
 from .._shared.tracing import handler_span
 from .._shared.values import Object
-from .._typed.task_type import TaskType, decode_input, encode_output, input_warnings
+from .._typed.task_type import TaskType, check_input_is_whole, decode_input, encode_output, input_varies
 from .middleware import Call, Middleware, through_middleware
 from .sync_task import SyncTask
 from .task import Task
@@ -70,8 +72,11 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
         input = decode_input(task_type, task.input)
         attempt = task._attempt
-        for warning in input_warnings(task_type, task.input, is_replay=len(attempt.replay.records) > 0):
-            attempt.warn(warning)
+        # A task that has records has already run with this input, so it must be able to go on.
+        if len(attempt.replay.records) == 0:
+            check_input_is_whole(task_type, task.input)
+        elif input_varies(task_type, task.input):
+            attempt.warn(warnings.input_varies())
         return input
 
     async def run(task: Task) -> Any:
@@ -86,6 +91,8 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
 
 async def call_handler(registration: Registration, attempt: Attempt) -> Any:
+    # Each attempt runs in its own asyncio task, so the value needs no reset.
+    handler_task_id.set(attempt.task["id"])
     attempt.middleware = registration.middleware
     if registration.sticky_ms:
         log_if_cleanup_has_moved(attempt)

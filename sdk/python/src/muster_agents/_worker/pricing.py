@@ -105,7 +105,17 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
     }
     handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
     handlers |= {registration.capability: registration.declared_options for registration in registrations}
-    body = {"add_capabilities": list(schemas), "input_schemas": schemas, "handlers": handlers}
+    versions = {
+        registration.capability: registration.version or 0
+        for registration in registrations
+        if not registration.is_trigger
+    }
+    body = {
+        "add_capabilities": list(schemas),
+        "input_schemas": schemas,
+        "handler_versions": versions,
+        "handlers": handlers,
+    }
 
     try:
         if any(map(_needs_signing_key, registrations)):
@@ -115,7 +125,7 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
         if error.code not in ("not_found", "forbidden"):
             raise
         message = (
-            "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates."
+            "Set MUSTER_KEY to an agent key with default scopes, such as the key that `muster init` creates."
         )
         raise Unauthorized(message, error.code) from error
 

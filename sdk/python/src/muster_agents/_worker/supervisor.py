@@ -19,7 +19,6 @@ from .._attempt.attempt import Attempt, log
 from .._attempt.endless_retries import warn_if_retrying_for_days
 from .._attempt.own_timeouts import warn_of_own_timeouts
 from .._attempt.step_restarts import warn_of_restarts
-from .._attempt.strangers import warn_of_unchecked_user
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
@@ -27,7 +26,7 @@ from .._operations.waits import extend_deadline, warn_of_late_messages
 from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
-from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe_error
+from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe_error, describe_failure
 from .logging import capture_logging
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
@@ -306,7 +305,6 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     attempt.report_skipped_records(root)
     warn_of_abandoned_calls(attempt)
     await warn_of_late_messages(attempt)
-    warn_of_unchecked_user(attempt)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
@@ -344,7 +342,7 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     retry = not isinstance(error, Fatal)
     await attempt.send(
         "fail",
-        error=describe_error(error, failed.get("name") or None),
+        error=describe_failure(error, failed.get("name") or None),
         retry=retry,
         retry_in_ms=_as_delay(error.after_ms) if isinstance(error, Retry) else None,
         exhausted=retry and state_of(failed).get("exhausted", False),

@@ -31,6 +31,7 @@ from .._shared.channels import Peer
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
+from .._shared.option_names import checks_option_names
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.threads import block_on, iterate_on, result_of, run_into_future
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
+@checks_option_names
 class SyncTask(TaskFields):
     """The synchronous version of `Task`, which is passed to handlers that are defined with a plain `def`.
 

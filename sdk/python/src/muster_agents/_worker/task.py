@@ -54,6 +54,7 @@ from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
+from .._shared.option_names import checks_option_names
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.values import Duration, Object, as_text, without_none
@@ -68,18 +69,19 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Respondent = Literal["client", "owner", "provider"]
+Respondent = Literal["client", "owner", "customer", "provider"]
 """Specifies who can answer the question.
 
-If the value is "owner", the staff or backend that submitted the task must answer, and the end user cannot. If it is
-"provider", the owner of the worker's own agent must answer, and no other owner sees the question. If "owner" reaches an
-owner other than the worker's, the task gets the warning `question_for_other_owner`.
+If the value is "owner", the staff or backend that submitted the task must answer. The end user can neither answer nor
+read the question. If it is "provider", the owner of the worker's own agent must answer, and no other owner sees the
+question. On another owner's task, "owner" is an error: use "provider", or "customer" to ask that owner's staff.
 """
 
 # The server's default limit on the open children of one task.
 MAP_LIMIT = 1_000
 
 
+@checks_option_names
 class Task(TaskFields):
     """The object that a handler receives.
 
@@ -164,8 +166,8 @@ class Task(TaskFields):
         """Saves a JSON value that later turns can read with `state`.
 
         Muster stores the value that you pass to `keep` only if the current turn completes successfully. In a
-        task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then gets the
-        warning `option_ignored`, and for other tasks the worker logs a warning.
+        task that is not a turn, such as the child of a turn, nothing is stored. A child or scheduled task then
+        fails, and for other tasks the worker logs a warning.
         """
         states.keep_state(self._attempt, state, name)
 
@@ -275,7 +277,7 @@ class Task(TaskFields):
     ) -> Any:
         """Asks a person a question, and returns the answer. The answer can be any JSON value.
 
-        An answer that does not match `schema` is rejected, or causes the warning `answer_mismatch`.
+        An answer that does not match `schema` is rejected, and the question stays open.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.

@@ -15,19 +15,22 @@ from dataclasses import replace
 from types import EllipsisType
 from typing import Any
 
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.errors import GraphInterrupt
 from langgraph.pregel import Pregel
 from langgraph.pregel.main import _coerce_context
 from langgraph.types import Command
 
 from .._attempt.attempt import node_output
+from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
+from .._frameworks.memories import reject_nested_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._old_records.langgraph import asked_client
 from .._operations.meters import exempt_from_budget
 from .._shared import warnings
 from .._shared.errors import Fatal
+from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
 from ._context import NodeContexts
@@ -41,6 +44,8 @@ from ._view import View
 __all__ = ["Graph", "ModelUsage", "run", "steering"]
 
 _RESERVED_OPTIONS = ("stream_mode", "subgraphs", "version")
+# `astream` takes `checkpoint_during` outside its signature, and `_refuse_unsupported` handles `steering`.
+_UNLISTED_OPTIONS = {"checkpoint_during", "steering"}
 _TIME_TRAVEL_KEYS = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
 
 # The approver of the outermost graph, which asks the questions of all its subgraphs.
@@ -85,18 +90,21 @@ async def run(
         raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
 
     chosen_approver = approver or to or current_approver.get()
+    known_options = keywords_of(run) | keywords_of(Pregel.astream) | _UNLISTED_OPTIONS
     # The caller is a node of another graph.
     if node_output.get():
-        if isinstance(memory, str) and task._attempt.task.get("conversation_id"):
-            task._attempt.warn(warnings.nested_memory_ignored())
-        if not stream:
-            task._attempt.warn(warnings.subgraph_option_ignored("stream"))
-        if not approvals:
-            task._attempt.warn(warnings.subgraph_option_ignored("approvals"))
+        # A node that resumes has passed this call before, although no record shows that.
+        if not ensure_config().get("configurable", {}).get("__pregel_resuming"):
+            check_options(task._attempt, "run()", options, known_options)
+            reject_nested_memory(task._attempt, memory)
+            if not stream or not approvals:
+                reason = "run() was called inside a node, where the outer run's option applies"
+                fail_if_new(task._attempt, inapplicable_option("approvals" if stream else "stream", reason))
 
         with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)
 
+    check_options(task._attempt, "run()", options, known_options)
     conversation = task._attempt.task.get("conversation_id")
     chosen_thread = _configurable(graph, config).get("thread_id")
     thread = str(chosen_thread or conversation or task.id)

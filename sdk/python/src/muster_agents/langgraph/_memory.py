@@ -11,22 +11,23 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from langchain_core.messages import AIMessage, ToolMessage
-from langgraph.channels import AnyValue, BinaryOperatorAggregate, EphemeralValue, LastValue
+from langgraph.channels import AnyValue, EphemeralValue, LastValue, UntrackedValue
 from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from .._attempt.attempt import Attempt
-from .._frameworks.adapter_warnings import memory_of_similar_graph, unfinished_turn_missing
-from .._frameworks.refused_messages import was_refused, without_refused
+from .._attempt.new_mistakes import fail_if_new
+from .._frameworks.memories import reject_nested_memory
+from .._frameworks.refused_messages import without_refused
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import fetch_turns, history_of, read_turns
-from .._shared import warnings
+from .._operations.task_files import history_of, read_turns
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
+from .._shared.option_names import inapplicable_option
 from .._shared.values import Object
 from .._worker.task import Task
 from ._messages import messages_in
@@ -43,8 +44,8 @@ _NO_ANSWER = "[No answer]"
 _BLOCKED_ERROR_TYPE = "PIIDetectionError"
 # The name that LangGraph gives to every unnamed graph.
 _DEFAULT_GRAPH_NAME = "LangGraph"
-# A run with its own input looks at no more than this many earlier turns, to find one that is unfinished.
-_CHECKED_TURNS_MAX = 10
+# The next turn does not need these fields of a state, because it reads the messages from the conversation.
+_RECOVERABLE_FIELDS = ("messages", "structured_response")
 # The memory names that the graph runs of an attempt are using.
 _names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
@@ -60,8 +61,6 @@ class Memory:
         self._graph = graph
         self._thread = thread
         self._has_default_name = name is ...
-        # Why the state is not saved, although the caller has not turned memory off.
-        self._unsaved_reason: str | None = None
         self._saved_state: GraphState = {}
         self._is_loaded = False
         self._reads_conversation = input is None
@@ -73,20 +72,19 @@ class Memory:
 
         # Nothing is saved outside a conversation, or if the graph runs inside a step.
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
-            if isinstance(name, str) and attempt.task.get("conversation_id"):
-                attempt.warn(warnings.nested_memory_ignored())
+            reject_nested_memory(attempt, name)
             if thread not in (None, task.id) and not attempt.task.get("conversation_id"):
-                attempt.warn(warnings.thread_ignored())
+                self._reject_thread()
             name = None
         elif name is ...:
             name = f"langgraph:{graph.get_name()}"
             if name in self._names_in_use:
-                self._unsaved_reason = (
+                self._reject_lost_state(
                     "an earlier call to run() in this turn has the same default `memory` name"
                 )
+                name = None
             elif _has_answers(input):
-                self._unsaved_reason = "its input contains assistant messages"
-            if self._unsaved_reason:
+                self._reject_lost_state("its input contains assistant messages")
                 name = None
         elif name in self._names_in_use:
             raise Fatal(
@@ -103,7 +101,7 @@ class Memory:
             return
         if self._name is not None:
             self._saved_state = await self._task.state(self._name)
-            self._warn_of_foreign_state(self._name)
+            self._reject_foreign_state(self._name)
 
         # Read the conversation's turns even in a replay. The records contain only placeholders for files, so
         # the files must be loaded from the turns.
@@ -116,15 +114,32 @@ class Memory:
         saver.load(self._saved_state)
         self._is_loaded = True
 
-    def _warn_of_foreign_state(self, name: str) -> None:
-        attempt = self._task._attempt
+    def _reject_thread(self) -> None:
+        reason = "Muster selects the graph's state by conversation and `memory` name"
+        fail_if_new(self._task._attempt, inapplicable_option("thread_id", reason))
+
+    def _reject_lost_state(self, reason: str) -> None:
+        """Call this if the state cannot be saved, although the caller has not turned memory off."""
+        if _has_own_fields(self._graph):
+            message = (
+                f"the graph's state would not be saved for the next turn, because {reason}. To save the state, pass "
+                "a unique `memory` name to run(). Otherwise, pass `memory=None`"
+            )
+            fail_if_new(self._task._attempt, Fatal(message))
+
+    def _reject_foreign_state(self, name: str) -> None:
         if self._thread and self._saved_state.get("thread", self._thread) != self._thread:
-            attempt.warn(warnings.thread_ignored())
+            self._reject_thread()
+
         saved_nodes = self._saved_state.get("nodes")
-        if self._has_default_name and saved_nodes and set(saved_nodes).isdisjoint(self._node_names):
-            attempt.warn(warnings.memory_of_other_graph(name))
-        elif self._has_default_name and self._may_be_other_unnamed_graph():
-            attempt.warn(memory_of_similar_graph(name))
+        has_other_nodes = bool(saved_nodes and set(saved_nodes).isdisjoint(self._node_names))
+        if self._has_default_name and (has_other_nodes or self._may_be_other_unnamed_graph()):
+            message = (
+                "the graph would start from a state that a graph with other nodes, fields or tools has saved. Pass "
+                f"a different `memory` name to run() for each graph. If you have only changed the graph, pass "
+                f"memory={name!r}"
+            )
+            fail_if_new(self._task._attempt, Fatal(message))
 
     def _may_be_other_unnamed_graph(self) -> bool:
         """All graphs of `create_agent` have the same nodes, so only their fields and tools tell them apart."""
@@ -186,15 +201,8 @@ class Memory:
         return _failed_by_blocking(turn) or turn["id"] in self._saved_state.get("blocked", ())
 
     async def save(self, saver: Saver, state: Any) -> None:
-        # If the state has only messages, the next turn can pass them again.
-        has_other_values = not isinstance(state, Mapping) or any(name != "messages" for name in state)
         if self._name is None:
-            if self._unsaved_reason and has_other_values:
-                self._task._attempt.warn(warnings.graph_state_not_saved(self._unsaved_reason))
             return
-
-        if _accumulates_state(self._graph):
-            await self._warn_of_unfinished_turn(has_other_values)
 
         saved_state: GraphState = {
             "upto": self._task.id,
@@ -206,28 +214,6 @@ class Memory:
         if self._thread:
             saved_state["thread"] = self._thread
         self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
-
-    async def _warn_of_unfinished_turn(self, has_other_values: bool) -> None:
-        attempt = self._task._attempt
-        if self._reads_conversation:
-            if has_other_values and self._follows_unfinished_turn(self._turns):
-                attempt.warn(warnings.graph_state_rolled_back())
-        # Usually the previous turn has saved the state, so the history need not be read.
-        elif attempt.task.get("previous_task_id") not in (None, self.upto):
-            turns = await fetch_turns(attempt, after=self.upto, last=_CHECKED_TURNS_MAX)
-            if self._follows_unfinished_turn(turns):
-                attempt.warn(unfinished_turn_missing())
-
-    def _follows_unfinished_turn(self, turns: list[Turn]) -> bool:
-        """Returns whether a turn since the saved state ended before it could save a state of its own."""
-        for turn in reversed(turns[:-1]):
-            if turn["id"] == self.upto:
-                return False
-            # A blocked or refused turn is meant to leave nothing behind.
-            is_dropped = self._was_blocked(turn) or was_refused(turn)
-            if turn["status"] in ("cancelled", "failed") and not is_dropped:
-                return True
-        return False
 
     async def release_after_error(self, error: Exception) -> None:
         """Frees the memory name after an error, so the handler may run the graph again or finish without it."""
@@ -282,10 +268,13 @@ def _collects_messages(graph: Graph) -> bool:
     return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
 
 
-def _accumulates_state(graph: Graph) -> bool:
-    """Returns whether a turn builds on the saved state. Other graphs may simply overwrite all their fields."""
-    has_reducer = any(isinstance(channel, BinaryOperatorAggregate) for channel in graph.channels.values())
-    return has_reducer or "messages" in graph.channels or _collects_messages(graph)
+def _has_own_fields(graph: Graph) -> bool:
+    """Returns whether the graph's state has values that the next turn could get only from the saved state."""
+    return any(
+        name not in _RECOVERABLE_FIELDS
+        and not isinstance(graph.channels[name], EphemeralValue | UntrackedValue)
+        for name in graph.stream_channels_list
+    )
 
 
 def _field_names(graph: Graph, state: Any) -> list[str]:

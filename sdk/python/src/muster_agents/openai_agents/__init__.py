@@ -26,13 +26,15 @@ from agents import (
 )
 from openai import OpenAIError
 
+from .._attempt.new_mistakes import check_options
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.context.steps import warn_of_overwrites
+from .._frameworks.memories import reject_nested_memory, using_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
-from .._shared import warnings
 from .._shared.errors import make_fatal
+from .._shared.option_names import keywords_of
 from .._worker.task import Respondent, Task
 from ._callbacks import is_inside_guardrail
 from ._memory import Memory
@@ -87,6 +89,7 @@ async def run(
     With `steering=True`, messages that the user sends while the task is running are added to the next model request. A
     message that arrives too late becomes the next turn or, outside a conversation, causes the warning `message_unread`.
     """
+    check_options(task._attempt, "run()", options, keywords_of(run) | keywords_of(Runner.run))
     options = {"context": task, **options}
     run_config = options.pop("run_config", None)
     config = run_config if isinstance(run_config, RunConfig) else RunConfig(**(run_config or {}))
@@ -95,19 +98,23 @@ async def run(
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)
 
-    if is_inside_guardrail(steps):
-        task._attempt.warn(warnings.guardrail_output_shown(agent.name))
-    if isinstance(memory, str) and steps.is_inside_step and task._attempt.task.get("conversation_id"):
-        task._attempt.warn(warnings.nested_memory_ignored())
+    if steps.is_inside_step:
+        reject_nested_memory(task._attempt, memory)
     if memory is ...:
         memory = f"openai_agents:{agent.name}" if input is None else None
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
 
     chosen_approver = approver or current_approver.get()
-    recorder = Recorder(steps, chosen_approver, config, steering=steering)
+    recorder = Recorder(
+        steps, chosen_approver, config, is_hidden=is_inside_guardrail(steps), steering=steering
+    )
     try:
-        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not approver):
+        with (
+            using_memory(task._attempt, memory, has_own_input=input is not None),
+            metering(task._attempt, cost),
+            approving(chosen_approver, was_ignored=not approver),
+        ):
             return await _run_with_memory(
                 recorder, agent, input, Memory(task, memory, agent), use_last_agent, options
             )
@@ -171,7 +178,8 @@ async def _run_with_memory(
             make_fatal(error)
         raise
 
-    await recorder.view.show_end(result)
+    if not recorder.view.is_hidden:
+        await recorder.view.show_end(result)
     if not recorder.steps.is_inside_step:
         memory.withdraw_rejection()
     memory.save(

@@ -66,11 +66,11 @@ class Recorder:
         steps: Steps,
         approver: Respondent,
         config: RunConfig,
-        is_nested: bool = False,
+        is_hidden: bool = False,
         steering: bool = False,
     ) -> None:
         self.steps = steps
-        self.view = View(steps, is_hidden=is_nested)
+        self.view = View(steps, is_hidden=is_hidden)
         self._steering = Steering(steps, self.view) if steering else None
         self._tools = Tools(steps, self.view, self._invoke)
         self._approver = approver
@@ -134,7 +134,7 @@ class Recorder:
 
     def nested(self, agent: Agent[Any], options: Object) -> "Recorder":
         steps = Steps(self.steps.task, options.get("context"), agent.name, self.steps)
-        return Recorder(steps, self._approver, options.get("run_config") or self._config, is_nested=True)
+        return Recorder(steps, self._approver, options.get("run_config") or self._config, is_hidden=True)
 
     def _recorded_options(self, options: Object) -> Object:
         # If the model is given by name, keep the name, because the SDK derives its default settings from it.

@@ -33,7 +33,8 @@ _CALL_TYPES = {
 class View:
     """Writes a run's output to the task's stream.
 
-    An agent that is used as a tool answers its caller, not the user. Its view therefore has `is_hidden` set.
+    An agent that is used as a tool or in a guardrail answers its caller, not the user. Its view therefore has
+    `is_hidden` set.
     """
 
     def __init__(self, steps: Steps, is_hidden: bool) -> None:

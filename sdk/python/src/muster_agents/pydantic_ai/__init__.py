@@ -29,15 +29,16 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
+from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.context.steps import begin_tracking
-from .._frameworks.memories import SavedMemory
+from .._frameworks.memories import SavedMemory, reject_nested_memory, using_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering, warn_if_truncated
 from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
 from .._frameworks.uncounted_runs import watching_uncounted_runs
-from .._shared import warnings
 from .._shared.errors import Fatal, make_fatal
+from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
 from ._compaction import RecordCompaction
@@ -90,7 +91,7 @@ async def run(
     Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
     conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `prompt`,
     Muster saves the memory only if you also pass such a name. With `message_history`, Muster saves no memory, and a
-    memory name causes the warning `option_ignored`.
+    memory name is an error.
 
     `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
     the default is that agent's approver.
@@ -105,6 +106,8 @@ async def run(
             "option. If you want to supply your own history, pass `message_history` instead"
         )
 
+    check_options(task._attempt, "run()", options, keywords_of(run) | keywords_of(Agent.run))
+
     has_own_history = "message_history" in options
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}
@@ -113,15 +116,43 @@ async def run(
     is_nested = _is_in_run.get() or task._attempt.scope() is not task._attempt.replay.root
     is_named = isinstance(memory, str)
     if is_named and has_own_history:
-        task._attempt.warn(warnings.option_ignored("memory", "`message_history` replaces the saved messages"))
-    elif is_named and is_nested and task._attempt.task.get("conversation_id"):
-        task._attempt.warn(warnings.nested_memory_ignored())
+        reason = "`message_history` replaces the saved messages"
+        fail_if_new(task._attempt, inapplicable_option("memory", reason))
+    elif is_nested:
+        reject_nested_memory(task._attempt, memory)
 
     if has_own_history or is_nested or (has_own_input and not is_named):
         memory = None
     elif isinstance(memory, EllipsisType):
         memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
 
+    with using_memory(task._attempt, memory, has_own_input=has_own_input):
+        return await _run_recorded(
+            task,
+            agent,
+            options,
+            approver=approver,
+            memory=memory,
+            prompt=prompt,
+            cost=cost,
+            steering=steering,
+            is_nested=is_nested,
+        )
+
+
+async def _run_recorded(
+    task: Task,
+    agent: Agent[Any, Output],
+    options: Object,
+    *,
+    approver: Respondent | None,
+    memory: str | None,
+    prompt: str | Sequence[UserContent] | None,
+    cost: Cost | None,
+    steering: bool,
+    is_nested: bool,
+) -> Output:
+    has_own_input = "message_history" in options
     # If an agent has no name, pydantic-ai names it after the variable that holds it. Turn off `infer_name`,
     # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}

@@ -32,6 +32,7 @@ from .._shared.encoding import to_json
 from .._shared.errors import MusterError, TaskFailed
 from .._shared.loops import background_loop as _loop
 from .._shared.marketplace import Target, Team
+from .._shared.option_names import check_option_names, checks_option_names
 from .._shared.options import Amount, SubmitOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on
@@ -104,6 +105,7 @@ def _find_binary() -> str:
     )
 
 
+@checks_option_names
 class TestServer:
     """Starts a temporary Muster node for testing a worker's handlers.
 
@@ -243,6 +245,7 @@ class TestServer:
         the test server sends the next body listed under that event's name. If no body is left, the handler's
         `task.receive` call times out. If nothing can end the wait, the test fails.
         """
+        check_option_names("a task", options, {*RunOptions.__optional_keys__, "input", "answers"})
         events = {name: _checked_bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
             self.client.submit(target, input, **cast(SubmitOptions, options)), answers, events

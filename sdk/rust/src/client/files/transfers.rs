@@ -19,6 +19,17 @@ use crate::error::{Error, Result};
 
 pub const URL_LIFETIME: Duration = Duration::from_secs(3_600);
 
+tokio::task_local! {
+    /// The id of the task whose handler is running. It is not set in Tokio tasks that the handler
+    /// spawns.
+    pub static HANDLER_TASK_ID: String;
+}
+
+/// A task's input may name another client's file, so a handler reads only the files of its task.
+fn handler_task_id() -> Option<String> {
+    HANDLER_TASK_ID.try_with(String::clone).ok()
+}
+
 #[derive(Clone, Copy)]
 pub struct Transfers<'a> {
     pub api: &'a Arc<Api>,
@@ -145,33 +156,37 @@ fn stored_id(file: &File) -> Result<&str> {
 }
 
 impl Client {
-    fn transfers(&self) -> Transfers<'_> {
+    fn transfers<'a>(&'a self, task: Option<&'a str>) -> Transfers<'a> {
         Transfers {
             api: &self.api,
-            task: None,
+            task,
         }
     }
 
     /// Uploads a file that you can attach to a task or include in its input. The file expires after
     /// one day if no task uses it.
     pub async fn upload(&self, upload: Upload) -> Result<File> {
-        self.transfers().upload(upload).await
+        self.transfers(None).upload(upload).await
     }
 
-    /// Returns the content of a stored file or a `data:` URL. External URLs are rejected.
+    /// Returns the content of a stored file or a `data:` URL. External URLs are rejected. Inside a
+    /// handler, the client can read only the files of the handler's task.
     pub async fn read(&self, file: &File) -> Result<Vec<u8>> {
         self.read_stream(file).await?.read_to_end().await
     }
 
     /// Like [`Self::read`], but streams the content in chunks.
     pub async fn read_stream(&self, file: &File) -> Result<FileStream> {
-        self.transfers().read_stream(file).await
+        let task = handler_task_id();
+        self.transfers(task.as_deref()).read_stream(file).await
     }
 
     /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a
     /// partial file.
     pub async fn download(&self, file: &File, path: impl AsRef<Path>) -> Result {
-        self.transfers().download(file, path.as_ref()).await
+        let task = handler_task_id();
+        let transfers = self.transfers(task.as_deref());
+        transfers.download(file, path.as_ref()).await
     }
 
     /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour.
@@ -182,6 +197,7 @@ impl Client {
 
     /// Like [`Self::file_url`], but with a custom lifetime.
     pub async fn file_url_for(&self, file: &File, expires_in: Duration) -> Result<String> {
-        self.transfers().url(file, expires_in).await
+        let task = handler_task_id();
+        self.transfers(task.as_deref()).url(file, expires_in).await
     }
 }

@@ -18,7 +18,6 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::ignored_fields::log_ignored_fields;
 use crate::connector::is_connect_failure;
 use crate::error::{Error, Result};
 use crate::http_client::{ApiProblem, ErrorEnvelope, HttpClient};
@@ -392,10 +391,7 @@ impl Api {
                 let request = client.request(method.clone(), path, &[], body.clone())?;
                 match self.exchange_once(request).await {
                     Err(error) => self.recover(error, &mut tries).await?,
-                    Ok((envelope, body)) => {
-                        log_ignored_fields(path, &envelope);
-                        return Ok((envelope, body));
-                    }
+                    Ok(response) => return Ok(response),
                 }
             }
         })
@@ -502,6 +498,7 @@ impl Api {
         Error::coded(code, message)
             .with_details(details)
             .retryable_if(is_transient && code != "agent_unavailable")
+            .fatal_if_invalid()
     }
 }
 

@@ -3,5 +3,4 @@
 
 pub mod api;
 pub mod channel;
-mod ignored_fields;
 pub mod responses;

@@ -11,7 +11,6 @@
 //! the handler itself (`ROOT`) or one of its running operations, such as a step or a sleep.
 
 use std::future::{pending, poll_fn};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -32,6 +31,7 @@ use super::state::AttemptState;
 use super::stop_reason::StopReason;
 use super::warnings::Warning;
 use crate::Log;
+use crate::client::files::transfers::HANDLER_TASK_ID;
 use crate::client::transport::api::{Api, task_path};
 use crate::client::transport::channel::Channel;
 use crate::client::transport::responses::parse_response;
@@ -39,11 +39,10 @@ use crate::error::{Error, Result};
 use crate::old_records::{OldFormat, TASK_FORMAT};
 use crate::shortened_lists::{SHORTENING_LISTENER, ShorteningListener};
 use crate::time::{now_ms, parse_timestamp_ms};
-use crate::typed_values::FieldMismatch;
 use crate::worker::replay::engine::GoingOn;
 use crate::worker::replay::outbox::Part;
 use crate::worker::replay::race_clocks::StepBackoff;
-use crate::worker::replay::records::{ROOT, Record};
+use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
 use crate::worker::replay::scope::Wait;
 
 /// The smallest difference between the worker's and the server's clocks that the worker corrects
@@ -104,13 +103,9 @@ pub struct Attempt {
     /// Whether another worker ran the previous attempt, or the conversation's previous task.
     pub has_moved: bool,
     pub has_earlier_output: bool,
-    /// True if another owner's agent chose the task's end user, and the worker's agent takes work
-    /// from everybody.
+    /// True if the task's end user was chosen by another owner's agent that `takes_work_from` does
+    /// not list.
     pub has_untrusted_user: bool,
-    /// Whether the handler has read the task's end user or claims.
-    pub has_read_user: AtomicBool,
-    /// Whether the handler has read which agent submitted the task.
-    pub has_read_client: AtomicBool,
     /// Whether each step must check the budget with the server before it begins.
     pub has_budget: bool,
     /// Until this time, the budget check can be skipped. See [`BUDGET_CHECK_VALID_FOR`].
@@ -171,8 +166,6 @@ impl Attempt {
             has_moved: options.moved,
             has_earlier_output: options.last_seq != Some(0),
             has_untrusted_user: options.has_untrusted_user,
-            has_read_user: AtomicBool::new(false),
-            has_read_client: AtomicBool::new(false),
             has_budget: options.check_budget,
             within_budget_until: options
                 .is_within_budget
@@ -194,6 +187,12 @@ impl Attempt {
 
     pub fn id(&self) -> &str {
         &self.task.id
+    }
+
+    /// Returns the task's end user, unless the worker must not rely on that name.
+    pub fn trusted_user(&self) -> Option<&str> {
+        let user = self.task.external_client.as_deref();
+        user.filter(|_| !self.has_untrusted_user)
     }
 
     /// Returns the current time, adjusted if this machine's clock is behind the server's clock. The
@@ -369,28 +368,40 @@ impl Attempt {
         Ok(())
     }
 
-    /// Warns if an unknown field of the input may be a misspelt optional field, or if a part of the
-    /// message is left out of the input.
-    pub fn warn_of_ignored_fields(&self, mismatch: &FieldMismatch) -> Result {
-        let FieldMismatch {
-            unknown,
-            absent,
-            misspelt,
-            has_more_data_parts,
-        } = mismatch;
-        if *has_more_data_parts {
-            self.warn(&Warning::data_parts_ignored())?;
-        }
+    pub fn has_records(&self) -> bool {
+        !self.state.lock().replay.records.all().is_empty()
+    }
 
-        if !unknown.is_empty() && !absent.is_empty() {
-            self.warn(&Warning::input_field_ignored(unknown, absent))?;
+    /// Fails the task for a programming mistake, such as an option that cannot apply, unless an
+    /// earlier attempt has already passed this point. A task that was parked before its code or the
+    /// library changed can therefore still replay.
+    ///
+    /// The task fails even if the handler catches the error. Otherwise the handler could go on, and
+    /// its replay would then make the call that this attempt has rejected.
+    pub fn fail_if_new(&self, error: Error) -> Result {
+        if self.is_catching_up(&self.scope()?) {
+            Ok(())
+        } else {
+            Err(self.fail_with(error.into_fatal()))
         }
+    }
 
-        if !misspelt.is_empty() {
-            let (sent, meant): (Vec<_>, Vec<_>) = misspelt.clone().into_iter().unzip();
-            self.warn(&Warning::input_field_ignored(&sent, &meant))?;
-        }
-        Ok(())
+    /// Returns whether the scope `key`, or a scope around it, has a record that the replay has yet
+    /// to reach.
+    fn is_catching_up(&self, key: &str) -> bool {
+        let state = self.state.lock();
+        let replay = &state.replay;
+        let is_ahead = |record: &Record| {
+            !replay.has_reached(&record.key)
+                && !record.left_behind
+                && !record.key.starts_with(STARTED_KEY_PREFIX)
+                && record.kind != RecordKind::Message
+                && record.status != RecordStatus::Pending
+        };
+
+        let has_record_ahead = |key: &str| replay.records.inside(key).any(is_ahead);
+        let mut path = replay.scope(key).path.iter();
+        has_record_ahead(ROOT) || path.any(|outer| has_record_ahead(outer))
     }
 
     /// Stops the handler, and parks the task for `ms` milliseconds. The task is not woken earlier,
@@ -443,6 +454,7 @@ impl Attempt {
         // anchored, which tells a replay that it can safely match them to their saved results by
         // position.
         self.state.lock().anchor();
+        let work = HANDLER_TASK_ID.scope(self.id().to_owned(), work);
         TASK_FORMAT.scope(
             self.oldest_format(),
             SHORTENING_LISTENER.scope(

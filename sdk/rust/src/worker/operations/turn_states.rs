@@ -12,8 +12,10 @@ use crate::client::transport::api::{percent_encoded, task_path};
 use crate::error::{Error, Result};
 use crate::json::take_field;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::warnings::{STATE_NOT_KEPT, Warning};
 use crate::worker::replay::records::{ROOT, checked_depth};
+
+const STATE_NOT_KEPT: &str =
+    "keep() has no effect, because this task is not a turn of a conversation.";
 
 fn is_turn(attempt: &Attempt) -> bool {
     attempt.task.conversation_id.is_some()
@@ -54,13 +56,16 @@ pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
     Ok(())
 }
 
-/// A chat handler is often also run alone, for example in a test. Such a task gets no warning.
+/// A chat handler is often also run alone, for example in a test. No later turn misses its state.
 fn report_lost_state(attempt: &Attempt) -> Result {
     static LOGGED: Once = Once::new();
 
     let task = &attempt.task;
     if task.parent_task_id.is_some() || task.schedule.name.is_some() {
-        return attempt.warn(&Warning::state_not_kept());
+        return attempt.fail_if_new(Error::fatal(format!(
+            "{STATE_NOT_KEPT} Call it only if `task.conversation()` is set, or return the value to a \
+             turn and keep it there."
+        )));
     }
 
     LOGGED.call_once(|| {

@@ -48,6 +48,7 @@ pub struct HandlerEntry {
 struct AgentChanges {
     add_capabilities: Vec<String>,
     input_schemas: BTreeMap<String, Value>,
+    handler_versions: BTreeMap<String, u32>,
     /// The settings of each handler, by name. `None` removes any settings that an earlier version
     /// of the worker declared.
     handlers: BTreeMap<String, Option<HandlerSettings>>,
@@ -232,6 +233,9 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
         changes
             .input_schemas
             .insert(name.clone(), options.input_schema.clone());
+        changes
+            .handler_versions
+            .insert(name.clone(), options.version.unwrap_or(0));
 
         // Add an empty entry, which tells the server to remove any settings that this handler no
         // longer declares. Skip raw handlers, which belong to `muster connect`. That command cannot

@@ -26,7 +26,6 @@ use crate::worker::attempt::stalls::StallWatch;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::step_restarts::restart_warnings;
 use crate::worker::attempt::stop_reason::StopReason;
-use crate::worker::attempt::strangers::warn_of_unchecked_user;
 use crate::worker::attempt::unstopped_steps::warn_before_next_attempt;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
@@ -162,7 +161,6 @@ impl Supervisor<'_> {
                     attempt.state.lock().replay.check_output(ROOT)?;
                     attempt.report_left_behind(ROOT)?;
                     warn_of_abandoned_calls(attempt)?;
-                    warn_of_unchecked_user(attempt)?;
                 }
             }
             HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error)?,
@@ -464,7 +462,7 @@ impl Supervisor<'_> {
         let name = name.as_deref().filter(|name| !name.is_empty());
         let name = name.or(error.known_details().refused_step);
         let failure = json!({
-            "error": error.to_report(name),
+            "error": error.to_failure_report(name),
             "retry": !error.is_fatal(),
             "retry_in_ms": error.retry_after_ms().map(|ms| ms.min(DELAY_MS_MAX)),
             "exhausted": is_exhausted == Some(true) && !error.is_fatal(),

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::handle::Task;
+use crate::client::files::transfers::HANDLER_TASK_ID;
 use crate::error::Result;
 use crate::old_records::TASK_FORMAT;
 use crate::shortened_lists::SHORTENING_LISTENER;
@@ -109,6 +110,8 @@ impl Task {
         };
         let format = self.0.oldest_format();
         let call = move || TASK_FORMAT.sync_scope(format, call);
+        let task_id = self.0.id().to_owned();
+        let call = move || HANDLER_TASK_ID.sync_scope(task_id, call);
         let listener = self.0.clone();
         let call = move || SHORTENING_LISTENER.sync_scope(listener, call);
         let in_step =

@@ -1,7 +1,7 @@
 // Finds agents by capability, price and reputation.
 
 import type { Api } from "../http/api.js";
-import { InvalidRequest } from "../errors.js";
+import { checkOptionNames } from "../option-names.js";
 import type { Amount } from "../tasks/options.js";
 import type { Fields } from "../values.js";
 
@@ -73,19 +73,11 @@ export async function discover(
   capability: string,
   { limit, ...filters }: DiscoverOptions,
 ): Promise<DiscoveredAgent[]> {
+  checkOptionNames("discover()", filters, [...Object.keys(PARAMETERS), "limit"]);
   const query = new URLSearchParams({ capability });
   for (const [name, value] of Object.entries(filters)) {
     const parameter = PARAMETERS[name];
-    // Ignoring a misspelled filter would find agents that the caller meant to exclude.
-    if (!parameter) {
-      const known = Object.keys(PARAMETERS).join(", ");
-      throw new InvalidRequest(
-        `"${name}" is not a filter of discover(). The valid filters are ${known}`,
-        "invalid_payload",
-      );
-    }
-
-    if (value !== undefined && value !== null) query.set(parameter, String(value));
+    if (parameter && value !== undefined && value !== null) query.set(parameter, String(value));
   }
 
   const found = await api.list<AgentSummary>(`/api/v1/agents/discover?${query.toString()}`, limit);

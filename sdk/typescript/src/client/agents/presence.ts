@@ -3,6 +3,7 @@
 import { socketOpener } from "#network";
 import { type Api, backOff } from "../http/api.js";
 import { Unavailable } from "../errors.js";
+import { checkOptionNames } from "../option-names.js";
 import { type AgentChange, type Presences, Roster } from "./roster.js";
 import { socketError } from "../http/socket-errors.js";
 import type { Fields } from "../values.js";
@@ -28,7 +29,8 @@ export interface WatchOptions {
 /** Yields the topic's events until the connection ends. */
 async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncGenerator<[string, Fields], void> {
   const open = await socketOpener();
-  const socket = open(`${api.url.replace("http", "ws")}/socket/websocket?vsn=2.0.0`, api.key.latest);
+  const credential = await api.socketCredential(api.key.latest);
+  const socket = open(`${api.url.replace("http", "ws")}/socket/websocket?vsn=2.0.0`, credential);
   const unread: string[] = [];
   let isOpen = false;
   let hasEnded = false;
@@ -86,6 +88,7 @@ async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncG
 }
 
 export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenerator<AgentChange, void> {
+  checkOptionNames("watchAgents()", options, ["capability", "signal"]);
   const roster = new Roster(options.capability);
   let hasJoined = false;
   for (let failures = 0; ; failures += 1) {

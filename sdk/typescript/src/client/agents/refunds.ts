@@ -1,7 +1,7 @@
 // The requests that refund, accept or dispute a task that has ended.
 
-import { InvalidRequest } from "../errors.js";
 import { type Api, pathOf } from "../http/api.js";
+import { checkOptionNames } from "../option-names.js";
 import type { Amount } from "../tasks/options.js";
 import type { Dispute, TaskView } from "../values.js";
 import { toDecimal, toMicros } from "./amounts.js";
@@ -33,12 +33,7 @@ export async function refund(
   options: RefundOptions,
   makeKey: () => string | Promise<string>,
 ): Promise<Refund> {
-  // Without this check, `refund(id, 2)` and `refund(id, { amout: 2 })` would refund everything.
-  const given: unknown = options;
-  const isKnown = (name: string): boolean => name === "amount" || name === "key";
-  if (typeof given !== "object" || given === null || !Object.keys(given).every(isKnown)) {
-    throw new InvalidRequest("the options of `refund` must be an object with `amount` or `key`", "invalid_payload");
-  }
+  checkOptionNames("refund()", options, ["amount", "key"]);
 
   const amount = options.amount === undefined ? undefined : toDecimal(toMicros(options.amount, "a refund"));
   const key = options.key ?? (amount === undefined ? undefined : await makeKey());

@@ -14,6 +14,7 @@ import {
 import { type Api, backOff, deliveryUnknown } from "../http/api.js";
 import type { Socket, SocketOpener } from "../http/runtime-interfaces.js";
 import { isVersionError } from "../http/version.js";
+import { checkOptionNames } from "../option-names.js";
 import { randomKey } from "../values.js";
 import type { ChannelEvent, SubscribeOptions } from "./events.js";
 import { explainRejectedKey } from "./requests.js";
@@ -88,6 +89,7 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
    * @internal
    */
   static async open(api: Api, channel: string, options: SubscribeOptions): Promise<Subscription> {
+    checkOptionNames("subscribe()", options, ["since", "last", "group", "signal", "presence", "direct", "gaps"]);
     options.signal?.throwIfAborted();
     const subscription = new Subscription(api, channel, options);
     options.signal?.addEventListener("abort", subscription.#abort);
@@ -197,17 +199,18 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
 
   /** Serves one connection, and returns why it has ended. Returns `undefined` if the subscription has ended first. */
   async #connect(open: SocketOpener): Promise<MusterError | undefined> {
+    let credential: string;
     try {
       await this.#api.checkVersion();
+      credential = await this.#api.socketCredential(await this.#nextKey());
     } catch (error) {
       if (error instanceof Unavailable) return error;
       throw error;
     }
 
-    const key = await this.#nextKey();
     if (this.#hasEnded) return undefined;
     const url = `${this.#api.url.replace("http", "ws")}/v1/listen?direct=${Boolean(this.#options.direct)}`;
-    return this.#read(open(url, key));
+    return this.#read(open(url, credential));
   }
 
   async #nextKey(): Promise<string> {

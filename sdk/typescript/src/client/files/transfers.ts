@@ -36,6 +36,15 @@ export interface FileUrlOptions {
   expiresInMs?: number | undefined;
 }
 
+export const UPLOAD_OPTIONS = ["name", "mediaType"];
+export const FILE_URL_OPTIONS = ["expiresInMs"];
+
+/**
+ * Finds the task whose handler is running. The worker's code replaces the function, because a client must also load in
+ * runtimes that have no async context.
+ */
+export const runningHandler = { taskId: (): string | undefined => undefined };
+
 const isInline = (url: string): boolean => /^data:/i.test(url);
 
 function onDisk(): Disk {

@@ -1,6 +1,6 @@
 // The HTTP client for Muster's REST API and event streams. It retries requests while the server is unavailable.
 
-import { asksForVersion, routeTo, uploadRouteTo } from "#network";
+import { asksForVersion, routeTo, sendsCredentialInUrl, uploadRouteTo } from "#network";
 import { Conflict, InvalidRequest, MusterError, NotFound, Unauthorized, Unavailable } from "../errors.js";
 import type { HttpRoute, HttpRequest } from "./runtime-interfaces.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
@@ -21,11 +21,10 @@ const SILENCE_MAX_MS = 40_000;
  * calculated from the file's size and this rate.
  */
 const UPLOAD_BYTES_PER_MS_MIN = 16;
+const AGENT_KEY_PREFIX = "ap_";
 const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
 const DEFAULT_LIMIT = 100;
-/** Matches the routes that take the application's own options. Requests to other routes may have spare fields. */
-const ROUTE_WITH_OPTIONS = /^[^?]*\/(tasks|turns|children|retry|bulk|(schedules|rules)\/[^/?]+)(\?|$)/;
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
 /** The code of the error for a request that the server may or may not have carried out. */
@@ -50,9 +49,11 @@ export interface ConnectionOptions {
   key?: string | KeyFunction | undefined;
 }
 
+export const CONNECTION_OPTIONS = ["url", "key"];
+
 interface Envelope {
   data?: unknown;
-  meta?: { pagination?: { cursor: string | null }; ignored?: string[] };
+  meta?: { pagination?: { cursor: string | null } };
   errors?: { message: string; field?: string | null; details?: Fields }[];
   token?: string;
   error?: string;
@@ -122,6 +123,7 @@ export class Api {
   readonly #queued: (() => void)[] = [];
   #uploadRoute: HttpRoute | undefined;
   #versionCheck: Promise<void> | undefined;
+  #socketSession: { key: string; token: string } | undefined;
   #activeRequests = 0;
   #retryForMs = FIRST_CONTACT_MS;
 
@@ -149,6 +151,29 @@ export class Api {
   async request<T>(method: string, path: string, body?: object): Promise<T> {
     const envelope = await this.#envelope(method, path, body);
     return (envelope.data ?? envelope) as T;
+  }
+
+  /**
+   * Returns the credential with which to open a WebSocket. Proxies may log a URL, so an agent key that would appear in
+   * one is exchanged for a session token, which expires.
+   */
+  async socketCredential(key: string): Promise<string> {
+    if (!sendsCredentialInUrl || !key.startsWith(AGENT_KEY_PREFIX)) return key;
+
+    // Reuse the session, because an agent's new session may replace its oldest one.
+    const session = this.#socketSession;
+    if (session?.key === key && (await this.#accepts(session.token))) return session.token;
+
+    const { token } = await this.request<{ token: string }>("POST", "/api/v1/auth/authenticate");
+    this.#socketSession = { key, token };
+    return token;
+  }
+
+  #accepts(token: string): Promise<boolean> {
+    return this.#sendOnce("/api/v1/agents/me", { method: "GET", headers: headersWith(token) }).then(
+      () => true,
+      () => false,
+    );
   }
 
   /** Returns the whole response, including the fields beside `data`. */
@@ -376,7 +401,6 @@ export class Api {
       const isFromMuster = RESULT_FIELDS.some((field) => field in envelope);
       if (isFromMuster) this.#retryForMs = OUTAGE_MS;
       if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
-      logIgnoredFields(path, envelope);
       return envelope;
     } catch (error) {
       if (!isRepeatable && error instanceof Unavailable && !hadNoEffect(error, status)) {
@@ -452,14 +476,6 @@ export class Api {
       code,
       first?.field ? { ...details, field: first.field } : details,
     );
-  }
-}
-
-function logIgnoredFields(path: string, { meta }: Envelope): void {
-  if (!ROUTE_WITH_OPTIONS.test(path)) return;
-
-  for (const name of meta?.ignored ?? []) {
-    warnOnce(`The server ignored \`${name}\` in a request, so that option had no effect. Correct the option.`);
   }
 }
 

@@ -82,6 +82,8 @@ export function socketOptions(url: string): { agent?: http.Agent } {
   return proxy ? { agent: tunnelAgent(proxy, new URL(url)) } : {};
 }
 
+export const sendsCredentialInUrl: boolean = false;
+
 /** Imports `ws` lazily, because most clients never open a socket. */
 export async function socketOpener(): Promise<SocketOpener> {
   const { default: WebSocket } = await import("ws");

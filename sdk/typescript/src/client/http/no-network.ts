@@ -14,6 +14,8 @@ export const disk: Disk | undefined = undefined;
  */
 export const asksForVersion: boolean = false;
 
-/** Sends the key in the URL, because a browser cannot set the headers of a WebSocket. */
+/** A browser cannot set the headers of a WebSocket. */
+export const sendsCredentialInUrl: boolean = true;
+
 export const socketOpener = (): Promise<SocketOpener> =>
   Promise.resolve((url, key) => new WebSocket(`${url}&api_key=${encodeURIComponent(key)}`));

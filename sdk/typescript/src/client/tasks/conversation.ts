@@ -4,7 +4,8 @@ import { type Api, pathOf } from "../http/api.js";
 import { Attachments, type HistoryFiles } from "../history/attachments.js";
 import { NotFound } from "../errors.js";
 import { type History, historyOf } from "../history/history.js";
-import type { TurnOptions } from "./options.js";
+import { checkOptionNames } from "../option-names.js";
+import { TURN_OPTIONS, type TurnOptions } from "./options.js";
 import type { Accepted, Parsed, Schema } from "../typed/schema.js";
 import { turnRequest } from "./submission.js";
 import { withProviderId } from "./targets.js";
@@ -42,6 +43,7 @@ export class Conversation {
     message: unknown,
     { target, ...options }: TurnOptions & { target?: string | TaskType } = {},
   ): Promise<TaskHandle> {
+    checkOptionNames("a turn", options, [...TURN_OPTIONS, "target"]);
     return this.addTurn(message, target, options);
   }
 
@@ -58,6 +60,7 @@ export class Conversation {
     instruction: unknown,
     { target, ...options }: TurnOptions & { target?: string | TaskType } = {},
   ): Promise<TaskHandle> {
+    checkOptionNames("a turn", options, [...TURN_OPTIONS, "target"]);
     return this.addTurn(instruction, target, options, "instruction");
   }
 
@@ -92,6 +95,7 @@ export class Conversation {
    * The answers to hidden messages are included.
    */
   async history(options: HistoryFiles = {}): Promise<History> {
+    checkOptionNames("history()", options, ["files"]);
     const attachments = new Attachments(new Transfers(this.#api), options);
     const query = new URLSearchParams(attachments.query).toString();
     const turns = await this.#turns(`${this.#path("/turns")}${this.#query ? "&" : "?"}${query}`);
@@ -108,7 +112,9 @@ export class Conversation {
    * Cancels all unfinished turns. Pass `descendants: true` to also cancel all background tasks in the conversation. A
    * background task is then cancelled even if the turn that started it has ended.
    */
-  async stop({ descendants }: { descendants?: boolean } = {}): Promise<void> {
+  async stop(options: { descendants?: boolean } = {}): Promise<void> {
+    checkOptionNames("stop()", options, ["descendants"]);
+    const { descendants } = options;
     await this.#api.request("POST", this.#path("/stop"), { descendants });
   }
 

@@ -30,8 +30,8 @@ interface CommonOptions {
   agents?: Maybe<readonly string[]>;
   /**
    * Specifies which agents can claim the task. Use `owner` (the default) for your own agents,
-   * `anybody` for all agents, or a team id. If the task moves to another owner's worker, that worker can read its step
-   * records, and the task gets the warning `records_shared`.
+   * `anybody` for all agents, or a team id. Once a worker has saved progress, only the workers of the same owner
+   * can continue the task.
    */
   audience?: Maybe<string>;
   /** If you send the task to a specific agent, this option selects which of the agent's capabilities to run. */
@@ -53,8 +53,9 @@ interface CommonOptions {
   external_client?: Maybe<string>;
   /**
    * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
-   * task. If the target or input differs, that task gets the warning `submission_ignored`. `task.call`, `task.map` and
-   * `task.start` reject this option, because a child belongs to one parent.
+   * task. If the target or input differs, the call fails with `idempotency_mismatch`, and the error's `details.task_id`
+   * names that task. `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one
+   * parent.
    *
    * Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
    */
@@ -203,67 +204,4 @@ const TURN_OPTION_NAMES: Record<keyof TurnOptions, true> = {
 
 export const TASK_OPTIONS = [...Object.keys(TASK_OPTION_NAMES), "stream"];
 export const TURN_OPTIONS = Object.keys(TURN_OPTION_NAMES);
-/**
- * The options that the library handles itself, without sending them to the server. They are listed here so that a
- * warning about a misspelt option can suggest them too.
- */
-export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];
-
-const warned = new Set<string>();
-
-/** Returns the Levenshtein distance. */
-function distance(from: string, to: string): number {
-  let row = Array.from({ length: to.length + 1 }, (_, column) => column);
-  for (const [rowIndex, letter] of [...from].entries()) {
-    const above = row;
-    row = [rowIndex + 1];
-    for (const [column, other] of [...to].entries()) {
-      const replacing = Number(above[column]) + (letter === other ? 0 : 1);
-      row.push(Math.min(replacing, Number(above[column + 1]) + 1, Number(row[column]) + 1));
-    }
-  }
-
-  return Number(row.at(-1));
-}
-
-/** @internal */
-export interface UnknownOption {
-  name: string;
-  /** What the option was passed to, such as "a task". */
-  subject: string;
-  /** The known option with the most similar name. */
-  suggestion: string | undefined;
-}
-
-/** @internal */
-export type ReportUnknown = (option: UnknownOption) => void;
-
-function logOnce({ name, subject, suggestion }: UnknownOption): void {
-  const warning = `"${name}" is not an option of ${subject}.`;
-  if (warned.has(warning)) return;
-  warned.add(warning);
-  console.warn(suggestion ? `${warning} Did you mean "${suggestion}"?` : warning);
-}
-
-/**
- * Reports each unknown option, by default in the log. An unknown option is not an error, because a newer server may
- * support it.
- * @internal
- */
-export function warnOfUnknown(
-  subject: string,
-  options: object,
-  known: string[],
-  related: string[] = [],
-  report: ReportUnknown = logOnce,
-): void {
-  for (const [name, value] of Object.entries(options)) {
-    if (value === undefined || known.includes(name)) continue;
-
-    const [nearest] = [...known, ...related]
-      .map((other) => ({ other, edits: distance(name.toLowerCase(), other.toLowerCase()) }))
-      .filter(({ other, edits }) => other !== name && edits <= name.length / 2)
-      .sort((a, b) => a.edits - b.edits);
-    report({ name, subject, suggestion: nearest?.other });
-  }
-}
+export const SUBMIT_OPTIONS = [...TASK_OPTIONS, ...TURN_OPTIONS, "conversation", "user"];

@@ -63,6 +63,22 @@ export interface Rule extends RuleLimits {
   exceptions?: Record<string, RuleLimits>;
 }
 
+const RULE_OPTION_NAMES: Record<keyof Rule, true> = {
+  running: true,
+  open: true,
+  use: true,
+  match: true,
+  per: true,
+  every_ms: true,
+  every: true,
+  time_zone: true,
+  then: true,
+  fair: true,
+  exceptions: true,
+};
+
+export const RULE_OPTIONS = Object.keys(RULE_OPTION_NAMES);
+
 /** A stored rule and its current usage. */
 export interface RuleView extends Rule {
   name: string;

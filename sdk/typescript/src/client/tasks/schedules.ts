@@ -5,13 +5,15 @@
 
 import type { Api } from "../http/api.js";
 import { NotFound } from "../errors.js";
+import { checkOptionNames } from "../option-names.js";
 import { asScheduledInput } from "../typed/inputs.js";
-import { type TaskOptions, TASK_OPTIONS, warnOfUnknown } from "./options.js";
+import { type TaskOptions, TASK_OPTIONS } from "./options.js";
 import { taskRequest } from "./submission.js";
 import { splitTarget, type TaskType } from "../typed/task-type.js";
 import type { Fields } from "../values.js";
 
-const OWN_OPTIONS = [
+export const SCHEDULE_OPTIONS = [
+  ...TASK_OPTIONS,
   "cron",
   "every_ms",
   "at",
@@ -107,8 +109,11 @@ export interface ScheduleView extends Fields {
   runs: ScheduleRun[];
 }
 
-export const queryOf = ({ user }: ScheduleOwner): string =>
-  user === undefined || user === null ? "" : `?external_client=${encodeURIComponent(user)}`;
+export function queryOf(owner: ScheduleOwner): string {
+  checkOptionNames("a schedule's method", owner, ["user"]);
+  const { user } = owner;
+  return user === undefined || user === null ? "" : `?external_client=${encodeURIComponent(user)}`;
+}
 
 function wholeMilliseconds(name: string, ms: number | undefined): number | undefined {
   if (ms === undefined) return undefined;
@@ -135,17 +140,6 @@ export function scheduleRequest(
     ...rest
   }: ScheduleTerms,
 ): Fields {
-  // Reject misspelt schedule options, such as `timezone` for `time_zone`. Otherwise `timezone` would be passed on as a
-  // task option, and the schedule would stay in UTC.
-  const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
-  const intendedOptions = Object.keys(rest).flatMap((name) =>
-    OWN_OPTIONS.filter((known) => lettersOf(known) === lettersOf(name)),
-  );
-  if (intendedOptions.length > 0) {
-    throw new TypeError(`a schedule option is misspelt: use "${intendedOptions.join('" and "')}"`);
-  }
-  warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
-
   const taskOptions: TaskOptions = rest;
   const [name, type] = splitTarget(target);
   const isStandalone = conversation === null;

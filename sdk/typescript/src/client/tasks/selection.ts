@@ -2,6 +2,7 @@
 
 import type { Api } from "../http/api.js";
 import { Conflict } from "../errors.js";
+import { checkOptionNames } from "../option-names.js";
 import type { Tags } from "./options.js";
 import { explicitEntries } from "./unset-values.js";
 import { type Fields, type OpenQuestion, randomKey, type TaskView } from "../values.js";
@@ -78,12 +79,9 @@ const FIELDS: Record<keyof TaskFilter, string> = {
 /** Converts a filter to request fields. `names` maps each filter to its name in the API. */
 export function filterFields(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
-    // Silently ignoring an unknown or empty filter would select more tasks than intended.
-    if (!Object.hasOwn(names, name) || value === undefined || value === null) {
-      throw new TypeError(
-        `${name}: ${JSON.stringify(value)} is not a valid task filter. Check the filter's name. The value must ` +
-          "not be null or undefined",
-      );
+    // Silently ignoring an empty filter would select more tasks than intended.
+    if (value === undefined || value === null) {
+      throw new TypeError(`${name}: ${value} is not a valid task filter. The value must not be null or undefined`);
     }
 
     const field = names[name];
@@ -95,6 +93,7 @@ export function filterFields(filter: object, names: Record<string, string> = FIE
 }
 
 export async function listTasks(api: Api, options: TaskListOptions): Promise<TaskView[]> {
+  checkOptionNames("tasks()", options, [...Object.keys(FIELDS), "limit", "descendants"]);
   const { limit, descendants, ...filter } = options;
   const query = new URLSearchParams(filterFields(filter));
   if (descendants) query.set("descendants", "true");
@@ -102,11 +101,13 @@ export async function listTasks(api: Api, options: TaskListOptions): Promise<Tas
 }
 
 export async function listQuestions(api: Api, filter: QuestionFilter): Promise<OpenQuestion[]> {
+  checkOptionNames("questions()", filter, Object.keys(QUESTION_FIELDS));
   const query = new URLSearchParams(filterFields(filter, QUESTION_FIELDS));
   return api.list(`/api/v1/questions?${query.toString()}`);
 }
 
 export async function bulk(api: Api, action: string, options: BulkOptions): Promise<BulkResult> {
+  checkOptionNames("bulk()", options, [...Object.keys(FIELDS), "question", "value", "dryRun", "onProgress"]);
   const { question, value, dryRun, onProgress, ...filter } = options;
   const request = { action, question, value, dry_run: dryRun, ...filterFields(filter) };
   let result: BulkResult | undefined;
@@ -130,7 +131,7 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
 export interface NotifyOptions {
   /**
    * An idempotency key. A task ignores an event if it already received an event with the same name and key. If the body
-   * differs, the task gets the warning `event_ignored`.
+   * differs, the event is rejected with `idempotency_mismatch`.
    */
   key?: string | undefined;
 }
@@ -139,11 +140,10 @@ export interface NotifyOptions {
  * Builds an event's request. If the caller gives no idempotency key, a random one is used, so that the library can
  * safely retry the request.
  */
-export const eventRequest = (name: string, body: unknown, { key }: NotifyOptions): Fields => ({
-  name,
-  body,
-  key: key || randomKey(),
-});
+export function eventRequest(name: string, body: unknown, options: NotifyOptions): Fields {
+  checkOptionNames("notify()", options, ["key"]);
+  return { name, body, key: options.key || randomKey() };
+}
 
 export async function notify(api: Api, tags: Tags, event: Fields): Promise<number> {
   const refused: BulkResult["refused"] = [];

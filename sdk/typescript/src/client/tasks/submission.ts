@@ -5,15 +5,8 @@
 
 import { inputWith, messageWith } from "../files/file-values.js";
 import { asMessage, asTaskInput } from "../typed/inputs.js";
-import {
-  OWN_OPTIONS,
-  type ReportUnknown,
-  TASK_OPTIONS,
-  type TaskOptions,
-  TURN_OPTIONS,
-  type TurnOptions,
-  warnOfUnknown,
-} from "./options.js";
+import { checkOptionNames, inapplicableOption } from "../option-names.js";
+import { SUBMIT_OPTIONS, TASK_OPTIONS, type TaskOptions, TURN_OPTIONS, type TurnOptions } from "./options.js";
 import { isDid, isId } from "./targets.js";
 import { splitTarget, type TaskType } from "../typed/task-type.js";
 import { withTrace } from "./tracing.js";
@@ -21,6 +14,21 @@ import { explicitOptions } from "./unset-values.js";
 import { type Fields, isFields, randomKey } from "../values.js";
 
 export const ONLY_CALLS_STREAM = "only task.call() accepts the `stream` option";
+
+/**
+ * Checks the options of `Client.submit`. Some of them apply only to a turn, and others only to a task outside a
+ * conversation.
+ * @internal
+ */
+export function checkSubmitOptions(options: object, isTurn: boolean): void {
+  checkOptionNames("a task", options, SUBMIT_OPTIONS);
+
+  const applicable = isTurn ? TURN_OPTIONS : TASK_OPTIONS;
+  const reason = isTurn ? "the task is a turn of a conversation" : "the task has no `conversation`";
+  for (const [name, value] of Object.entries(options)) {
+    if (value !== undefined && name !== "stream" && !applicable.includes(name)) throw inapplicableOption(name, reason);
+  }
+}
 
 function submission(target: string | undefined, fields: Fields): Fields {
   if (fields.stream) throw new TypeError(ONLY_CALLS_STREAM);
@@ -39,9 +47,7 @@ export function turnRequest(
   content: unknown,
   target: string | TaskType | undefined,
   { files, ...options }: TurnOptions,
-  reportUnknown?: ReportUnknown,
 ): Fields {
-  warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS, reportUnknown);
   const [name, type] = splitTarget(target);
 
   let message = content;
@@ -57,10 +63,7 @@ export function taskRequest(
   content: unknown,
   { options, files, ...fields }: TaskOptions,
   isTyped: boolean,
-  reportUnknown?: ReportUnknown,
 ): Fields {
-  warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS, reportUnknown);
-
   let input = content;
   if (isTyped && files?.length) input = { message: messageWith(asMessage(content), files) };
   else if (isTyped) input = asTaskInput(content, options !== undefined);

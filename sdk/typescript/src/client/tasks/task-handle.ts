@@ -5,7 +5,8 @@
 
 import { type Api, pathOf } from "../http/api.js";
 import { NotFound, Restarted, TaskFailed } from "../errors.js";
-import { type Amounts, type TaskOptions, warnOfUnknown } from "./options.js";
+import { checkOptionNames } from "../option-names.js";
+import type { Amounts, TaskOptions } from "./options.js";
 import { QueueWatch } from "./queue-watch.js";
 import { eventRequest, type NotifyOptions } from "./selection.js";
 import { decodeOutput, type TaskType } from "../typed/task-type.js";
@@ -81,7 +82,8 @@ export class TaskHandle<Output = Json> {
    * If the `restored` field of a `restart` part is true, the server was restored from a backup. In that case, discard
    * all earlier parts.
    */
-  async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
+  async *parts(options: ReadOptions = {}): AsyncGenerator<Part, void> {
+    checkOptionNames("a task's stream", options, ["signal"]);
     let storedSeq = 0;
     let yieldedSeq = 0;
     let firstTextSeq = Infinity;
@@ -89,7 +91,7 @@ export class TaskHandle<Output = Json> {
     // The stream starts with the parts that were stored before this read. Buffer those parts until all have arrived,
     // because the stored output may contain a restart, which makes some of the parts before it invalid.
     let buffered: (Part & { seq: number })[] = [];
-    for await (const data of this.#events(0, signal)) {
+    for await (const data of this.#events(0, options.signal)) {
       switch (data.event) {
         case "stream.joined":
           if (data.truncated) {
@@ -153,9 +155,10 @@ export class TaskHandle<Output = Json> {
   /**
    * Waits for the task to end, and returns the handler's result. Throws `TaskFailed` if the task fails or is cancelled.
    */
-  async result({ signal }: ReadOptions = {}): Promise<Output> {
+  async result(options: ReadOptions = {}): Promise<Output> {
+    checkOptionNames("result()", options, ["signal"]);
     let output: unknown;
-    for await (const data of this.#events(Number.MAX_SAFE_INTEGER, signal)) {
+    for await (const data of this.#events(Number.MAX_SAFE_INTEGER, options.signal)) {
       if (data.event === "stream.error") throw new TaskFailed(data.error);
       if (data.event !== "stream.done") continue;
       output = data.result;
@@ -191,7 +194,7 @@ export class TaskHandle<Output = Json> {
   /**
    * Sends a steering message, which is additional user input for a running task. There is one exception: if a question
    * from `task.ask` is still open, the text becomes the answer to that question. If several questions are open, the
-   * text answers the first question.
+   * text is rejected.
    *
    * In a conversation, an unread message becomes the next turn. Otherwise, a message that arrives while the handler
    * runs and stays unread causes the warning `message_unread`.
@@ -213,7 +216,9 @@ export class TaskHandle<Output = Json> {
    * tasks with `task.start`. By default, those background tasks keep running. Pass `descendants: true` to cancel them
    * too. If one keeps running, the cancelled task gets the warning `descendant_not_cancelled`.
    */
-  async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
+  async cancel(options: { descendants?: boolean } = {}): Promise<void> {
+    checkOptionNames("cancel()", options, ["descendants"]);
+    const { descendants } = options;
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });
   }
 
@@ -223,8 +228,9 @@ export class TaskHandle<Output = Json> {
    * To make a retry repeat completed steps, use the `from` option. For example, `retry({ from: "draft" })` repeats the
    * step named "draft" and all later steps. `{ from: "start" }` repeats every step.
    */
-  async retry({ from, ...others }: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
-    warnOfUnknown("a retry", others, ["from"]);
+  async retry(options: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
+    checkOptionNames("a retry", options, ["from"]);
+    const { from } = options;
     const { id } = await this.#api.request<{ id: string }>("POST", `${this.#path}/retry`, {
       from,
       idempotency_key: randomKey(),

@@ -1,6 +1,7 @@
 // Queries the usage totals of tasks. The amounts are decimal strings.
 
 import type { Api } from "../http/api.js";
+import { checkOptionNames } from "../option-names.js";
 import type { Tags } from "./options.js";
 import { filterFields } from "./selection.js";
 
@@ -45,6 +46,7 @@ export interface TaskUsage {
 const FIELDS = { per: "per", every: "every", tags: "tags", since: "since", before: "before" };
 
 export async function usageSums(api: Api, query: UsageQuery): Promise<UsageSum[]> {
+  checkOptionNames("usage()", query, Object.keys(FIELDS));
   const path = `/api/v1/usage?${new URLSearchParams(filterFields(query, FIELDS)).toString()}`;
   const { data, incomplete } = await api.getEnvelope<{ data: UsageSum[]; incomplete?: true }>(path);
   if (incomplete) {

@@ -4,7 +4,7 @@
 
 import { TaskFailed } from "../errors.js";
 import { findInput } from "./inputs.js";
-import { warnOfUnknown } from "../tasks/options.js";
+import { checkOptionNames } from "../option-names.js";
 import { validateSchema, type ValidationResult, jsonSchemaOf, type Schema } from "./schema.js";
 import type { Json } from "../values.js";
 
@@ -48,7 +48,7 @@ export function taskType<In extends Schema = AnySchema, Out extends Schema = Any
     throw new TypeError('the first argument must be the capability name, as in taskType("refund", { input: Order })');
   }
 
-  warnOfUnknown("a task type", schemas, SCHEMA_OPTIONS);
+  checkOptionNames("a task type", schemas, SCHEMA_OPTIONS);
   const { input, output, inputSchema } = schemas;
   for (const [side, schema] of Object.entries({ input, output })) {
     if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function") {
@@ -90,11 +90,14 @@ async function validateJson(schema: Schema, value: unknown): Promise<ValidationR
   return asUndefined.issue ? checked : asUndefined;
 }
 
+export function typeMismatch(side: "input" | "output", field: string, reason: string): TypeMismatch {
+  const message = `the ${side} is invalid${field && ` at ${field}`}: ${reason}`;
+  return new TypeMismatch({ type: `invalid_${side}`, message, details: { field } });
+}
+
 function valueOf(side: "input" | "output", checked: ValidationResult): unknown {
   if (!checked.issue) return checked.value;
-  const { field, reason } = checked.issue;
-  const message = `the ${side} is invalid${field && ` at ${field}`}: ${reason}`;
-  throw new TypeMismatch({ type: `invalid_${side}`, message, details: { field } });
+  throw typeMismatch(side, checked.issue.field, checked.issue.reason);
 }
 
 /** `onValue` receives each JSON value that is tried, so its last argument is the one that was decoded. */

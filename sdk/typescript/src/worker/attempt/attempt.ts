@@ -14,7 +14,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
-import type { ReportUnknown } from "../../client/tasks/options.js";
+import { runningHandler } from "../../client/files/transfers.js";
 import type { Fields, Part, TaskView } from "../../client/values.js";
 import { Children } from "./children.js";
 import { now, serverClock } from "./clock.js";
@@ -40,7 +40,6 @@ import {
   outputNotReplayed,
   outputNotTakenBack,
   stepNotReplayed,
-  unknownOption,
   type Warning,
 } from "./warnings.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
@@ -83,6 +82,8 @@ interface HandlerContext {
  */
 export const currentContext = new AsyncLocalStorage<HandlerContext>();
 
+runningHandler.taskId = () => currentContext.getStore()?.attempt.task.id;
+
 /** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
 export function logToTask(level: string, message: () => string): void {
   const { attempt, scope } = currentContext.getStore() ?? {};
@@ -118,12 +119,8 @@ export class Attempt {
   readonly messageIds = new Set<string | undefined>();
   /** Whether the handler has run an AI agent that reads steering messages. */
   hasSteeredAgent = false;
-  /** True if another owner's agent chose the task's end user, and the worker's agent takes work from everybody. */
+  /** True if the task's end user was chosen by another owner's agent that `takes_work_from` does not list. */
   readonly hasUntrustedUser: boolean;
-  /** Whether the handler has read the task's end user or claims. */
-  hasReadUser = false;
-  /** Whether the handler has read which agent submitted the task. */
-  hasReadClient = false;
   /** The application's own handler function, which tells the AI SDK adapter what variables belong to this attempt. */
   handler: unknown;
   /** The values that `task.keep` has saved for later turns of the conversation, by name. */
@@ -553,9 +550,6 @@ export class Attempt {
     await this.#sendingWarnings;
     this.throwIfEnded(scope);
   }
-
-  /** @internal */
-  readonly reportUnknown: ReportUnknown = (option) => this.warn(unknownOption(option));
 
   /**
    * Warns if this attempt never ran some operations that an earlier attempt recorded in this scope. That happens, for

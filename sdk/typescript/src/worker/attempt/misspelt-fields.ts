@@ -1,24 +1,20 @@
-// Finds the fields inside a typed input that the client has probably misspelt.
-//
-// A nested object often comes from another system, and has many fields that the type does not need. An unknown field
-// therefore counts only if its name resembles that of an absent one.
+// Finds the fields of a typed input that differ from an absent optional field only in case or separators, such as
+// `unit_price` for `unitPrice`. The handler would silently get that field's default.
 
 import { isDeepStrictEqual } from "node:util";
 import { type Fields, isFields } from "../../client/values.js";
 
-/** Shorter names, such as `x` and `y`, resemble each other without being misspelt. */
-const NAME_CHARS_MIN = 4;
-
 /** Returns the names of an object's fields. The list is empty if they are unknown, or if any name is allowed. */
-export function declaredFields({ properties, additionalProperties }: Fields): string[] {
+function declaredFields({ properties, additionalProperties }: Fields): string[] {
   return isFields(properties) && !additionalProperties ? Object.keys(properties) : [];
 }
 
 /** A valid input can lack a required field only if the schema supplies it, for example by renaming another one. */
-export const isRequired = ({ required }: Fields, name: string): boolean =>
-  Array.isArray(required) && required.includes(name);
+const isRequired = ({ required }: Fields, name: string): boolean => Array.isArray(required) && required.includes(name);
 
-/** Maps the path of each misspelt field below the top level, such as `items[].euro`, to the path that was meant. */
+const lettersOf = (name: string): string => name.toLowerCase().replace(/[_\-. ]/g, "");
+
+/** Maps the path of each misspelt field, such as `items[].unit_price`, to the path that was meant. */
 export function misspeltFields(root: Fields, input: unknown, decodedInput: unknown): Map<string, string> {
   const found = new Map<string, string>();
 
@@ -35,17 +31,17 @@ export function misspeltFields(root: Fields, input: unknown, decodedInput: unkno
     }
 
     const properties = isFields(schema.properties) ? schema.properties : {};
-    const declared = path === "" ? [] : declaredFields(schema);
-    const absent = declared.filter((name) => !Object.hasOwn(value, name) && !isRequired(schema, name));
+    const prefix = path === "" ? "" : `${path}.`;
+    const absent = declaredFields(schema).filter((name) => !Object.hasOwn(value, name) && !isRequired(schema, name));
     for (const [name, item] of Object.entries(value)) {
       if (Object.hasOwn(properties, name)) {
-        visit(properties[name], item, memberOf(decoded, name), path === "" ? name : `${path}.${name}`);
+        visit(properties[name], item, memberOf(decoded, name), prefix + name);
       } else if (isFields(schema.additionalProperties)) {
         visit(schema.additionalProperties, item, memberOf(decoded, name), `${path}[]`);
       } else {
-        const meant = absent.find((candidate) => areSimilar(name, candidate));
+        const meant = absent.find((candidate) => lettersOf(name) === lettersOf(candidate));
         if (meant === undefined || wasRenamed(properties[meant], item, memberOf(decoded, meant))) continue;
-        found.set(`${path}.${name}`, `${path}.${meant}`);
+        found.set(prefix + name, prefix + meant);
       }
     }
   }
@@ -57,8 +53,7 @@ export function misspeltFields(root: Fields, input: unknown, decodedInput: unkno
   }
 
   visit(root, input, decodedInput, "");
-  // Every attempt must report the fields in the same order.
-  return new Map([...found].sort(([one], [other]) => (one < other ? -1 : 1)));
+  return found;
 }
 
 function memberOf(owner: unknown, key: string | number): unknown {
@@ -102,27 +97,4 @@ function dereferenced(root: Fields, member: Fields): Fields {
   let target: unknown = root;
   for (const key of member.$ref.split("/").slice(1)) target = isFields(target) ? target[key] : undefined;
   return isFields(target) ? target : {};
-}
-
-/** Whether two names differ only in case, in separators, and in one letter or one swap of neighbouring letters. */
-function areSimilar(name: string, otherName: string): boolean {
-  const one = [...name.toLowerCase().replace(/[_-]/g, "")];
-  const other = [...otherName.toLowerCase().replace(/[_-]/g, "")];
-  const isShort = Math.max(one.length, other.length) < NAME_CHARS_MIN;
-
-  while (one.length > 0 && one.at(-1) === other.at(-1)) {
-    one.pop();
-    other.pop();
-  }
-  while (one.length > 0 && one[0] === other[0]) {
-    one.shift();
-    other.shift();
-  }
-
-  const rest = [...one, ...other].join("");
-  if (rest === "") return true;
-  // Names such as `line1` and `line2` belong to different fields.
-  if (isShort || /[0-9]/.test(rest)) return false;
-  const isSwap = one.length === 2 && other.length === 2 && one[0] === other[1] && one[1] === other[0];
-  return isSwap || Math.max(one.length, other.length) === 1;
 }

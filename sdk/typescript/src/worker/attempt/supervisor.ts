@@ -17,8 +17,8 @@ import type { Wait } from "../replay/scope.js";
 import { sendStates } from "../operations/turn-states.js";
 import type { StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, goOn } from "./path-checks.js";
+import { failureToJson } from "./shared-errors.js";
 import { warnOfRestarts } from "./step-restarts.js";
-import { warnOfUncheckedUser } from "./strangers.js";
 import { stepAfterFailure } from "./warnings.js";
 import { extendDeadline, warnOfLateMessages } from "../operations/waits.js";
 
@@ -87,7 +87,6 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       attempt.reportUnreachedRecords(attempt.replay.root);
       warnOfAbandonedCalls(attempt);
       await warnOfLateMessages(attempt);
-      warnOfUncheckedUser(attempt);
     }
 
     await flush(attempt);
@@ -337,7 +336,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
 
   await attempt.transport.reportFailure(attempt, error);
   await attempt.send("fail", {
-    error: errorToJson(error, step),
+    error: failureToJson(error, step),
     retry: !isFatal(error),
     retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
     exhausted: failed[0]?.state?.exhausted && !isFatal(error) ? true : undefined,

@@ -1,12 +1,12 @@
-// Parses the input of a typed handler, and warns if the result may not be what the client meant.
+// Parses the input of a typed handler, and rejects an input of which the handler would miss a part.
 
 import { dataParts } from "../../client/typed/inputs.js";
 import { jsonSchemaOf } from "../../client/typed/schema.js";
-import { decodeInput, type TaskType } from "../../client/typed/task-type.js";
+import { decodeInput, type TaskType, typeMismatch } from "../../client/typed/task-type.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { declaredFields, isRequired, misspeltFields } from "./misspelt-fields.js";
-import { DATA_PARTS_IGNORED, INPUT_VARIES, inputFieldIgnored } from "./warnings.js";
+import { misspeltFields } from "./misspelt-fields.js";
+import { INPUT_VARIES } from "./warnings.js";
 
 const YEAR_MS = 365 * 86_400_000;
 
@@ -23,25 +23,21 @@ export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
 export async function typedInput(attempt: Attempt, type: TaskType, schema: Fields, json: unknown): Promise<unknown> {
   let sentValue: unknown;
   const input = await decodeInput(type, json, (value) => (sentValue = value));
-  if (dataParts(json).length > 1) attempt.warn(DATA_PARTS_IGNORED);
 
-  const declared = declaredFields(schema);
-  const sent = isFields(sentValue) ? Object.keys(sentValue) : declared;
-  const absent = declared.filter((name) => !sent.includes(name));
-  // The client's options travel beside a text input.
-  const unknown = sent.filter((name) => !declared.includes(name) && name !== "options");
-  const absentOptional = absent.filter((name) => !isRequired(schema, name));
-  if (unknown.length > 0 && absentOptional.length > 0) attempt.warn(inputFieldIgnored(unknown, absentOptional));
-
-  const misspelt = misspeltFields(schema, sentValue, input);
-  if (misspelt.size > 0) attempt.warn(inputFieldIgnored([...misspelt.keys()], [...misspelt.values()]));
-
-  if (attempt.replay.records.size > 0) {
-    // `Date.now()` changes only once a millisecond. A timer would make the handler's start look unpredictable.
-    const hasTimeAsDefault = absent.some((name) => isAboutNow((input as Fields | undefined)?.[name]));
-    if (hasTimeAsDefault) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
-    if (await decodesDifferently(type, json, input)) attempt.warn(INPUT_VARIES);
+  // A task that has records has already run with this input, so it must be able to go on.
+  if (attempt.replay.records.size === 0) {
+    if (dataParts(json).length > 1) throw typeMismatch("input", "", "the message must have only one `data` part");
+    const [misspelt] = misspeltFields(schema, sentValue, input);
+    if (misspelt) throw typeMismatch("input", misspelt[0], `the field is unknown. Did you mean "${misspelt[1]}"?`);
+    return input;
   }
+
+  // `Date.now()` changes only once a millisecond. A timer would make the handler's start look unpredictable.
+  const sent = isFields(sentValue) ? sentValue : {};
+  const fields = isFields(input) ? Object.entries(input) : [];
+  const hasTimeAsDefault = fields.some(([name, value]) => !Object.hasOwn(sent, name) && isAboutNow(value));
+  if (hasTimeAsDefault) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
+  if (await decodesDifferently(type, json, input)) attempt.warn(INPUT_VARIES);
   return input;
 }
 

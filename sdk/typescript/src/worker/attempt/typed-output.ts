@@ -1,41 +1,67 @@
-// Checks the output of a typed handler, and warns if the client receives fields that the schema would remove.
+// Checks the output of a typed handler, and removes the fields that the schema does not declare.
 //
 // The library cannot send the parsed value instead, because each caller applies the schema's transforms itself.
 
 import { isDeepStrictEqual } from "node:util";
-import { checkOutput, decodeOutput, type TaskType } from "../../client/typed/task-type.js";
-import { isFields } from "../../client/values.js";
-import type { Attempt } from "./attempt.js";
-import { outputFieldUndeclared } from "./warnings.js";
+import { checkOutput, type TaskType } from "../../client/typed/task-type.js";
+import { type Fields, isFields } from "../../client/values.js";
 
-export async function checkTypedOutput(attempt: Attempt, type: TaskType, json: unknown): Promise<void> {
+/** Returns the output to send. */
+export async function typedOutput(type: TaskType, json: unknown): Promise<unknown> {
   const parsed = await checkOutput(type, json);
 
   const droppedPaths = new Set<string>();
-  const reduced = withoutDroppedFields(json, parsed, "", droppedPaths);
-  if (droppedPaths.size === 0) return;
+  const reduced = withoutDroppedFields(json, parsed, "", (path) => Boolean(droppedPaths.add(path)));
+  if (droppedPaths.size === 0) return json;
 
-  // A transform may have renamed a field. The schema ignores the fields only if it has the same result without them.
-  const isIgnored = await decodeOutput(type, reduced).then(
-    (value) => isDeepStrictEqual(value, parsed),
-    () => false,
-  );
-  if (isIgnored) attempt.warn(outputFieldUndeclared([...droppedPaths]));
+  // A transform may have renamed a field. The schema ignores a field only if it has the same result without it.
+  async function hasSameResult(candidate: unknown): Promise<boolean> {
+    try {
+      return agrees(parsed, await checkOutput(type, candidate), await checkOutput(type, json));
+    } catch {
+      return false;
+    }
+  }
+  if (await hasSameResult(reduced)) return reduced;
+
+  let output = json;
+  for (const droppedPath of droppedPaths) {
+    const candidate = withoutDroppedFields(output, parsed, "", (path) => path === droppedPath);
+    if (await hasSameResult(candidate)) output = candidate;
+  }
+  return output;
 }
 
-/** Returns a copy of `json` without the fields that `parsed` lacks, and adds their paths to `droppedPaths`. */
-function withoutDroppedFields(json: unknown, parsed: unknown, path: string, droppedPaths: Set<string>): unknown {
+/**
+ * Whether `value` equals `before`, wherever `after` does too. `before` and `after` are parsed from the same JSON, so
+ * they differ only in values such as a default from the clock.
+ */
+function agrees(before: unknown, value: unknown, after: unknown): boolean {
+  if (isDeepStrictEqual(before, after)) return isDeepStrictEqual(before, value);
+  if (typeof before !== "object" || before === null) return true;
+
+  const memberOf = (owner: unknown, name: string): unknown => (owner as Fields | null | undefined)?.[name];
+  return Object.entries(before).every(([name, item]) => agrees(item, memberOf(value, name), memberOf(after, name)));
+}
+
+/** Returns a copy of `json` without the fields that `parsed` lacks, and whose paths `mayDrop` accepts. */
+function withoutDroppedFields(
+  json: unknown,
+  parsed: unknown,
+  path: string,
+  mayDrop: (path: string) => boolean,
+): unknown {
   if (json === parsed) return json;
   if (Array.isArray(json) && Array.isArray(parsed) && json.length === parsed.length) {
-    return json.map((item, index) => withoutDroppedFields(item, parsed[index], `${path}[]`, droppedPaths));
+    return json.map((item, index) => withoutDroppedFields(item, parsed[index], `${path}[]`, mayDrop));
   }
   if (!isFields(json) || !isFields(parsed)) return json;
 
   const kept: [string, unknown][] = [];
   for (const [name, value] of Object.entries(json)) {
-    const fieldPath = path ? `${path}.${name}` : name;
-    if (name in parsed) kept.push([name, withoutDroppedFields(value, parsed[name], fieldPath, droppedPaths)]);
-    else droppedPaths.add(fieldPath);
+    const fieldPath = `${path}.${name}`;
+    if (Object.hasOwn(parsed, name)) kept.push([name, withoutDroppedFields(value, parsed[name], fieldPath, mayDrop)]);
+    else if (!mayDrop(fieldPath)) kept.push([name, value]);
   }
   return Object.fromEntries(kept);
 }

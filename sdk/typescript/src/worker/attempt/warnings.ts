@@ -3,13 +3,11 @@
 // The server drops a warning that the task already has. A message must therefore be the same in every replay, so it
 // contains names, but no ids, times, inputs or error texts.
 
-import type { UnknownOption } from "../../client/tasks/options.js";
-
 export interface Warning {
   code: string;
   message: string;
   remedy: string;
-  /** True if an effect may be repeated, skipped or left unpaid. A strict attempt then fails before that effect. */
+  /** True if an effect may be repeated or skipped. A strict attempt then fails before that effect. */
   stops?: boolean;
   /** The name of the step that the warning is about. */
   step?: string | undefined;
@@ -49,12 +47,6 @@ export const stepInputChanged = (name: string): Warning => ({
   remedy:
     "Compute values that change, such as the time or the rows of a query, in a step. If the difference does not " +
     "matter, give the step an `id`.",
-});
-
-export const outputFieldUndeclared = (paths: string[]): Warning => ({
-  code: "output_field_undeclared",
-  message: `The output schema ignores the fields ${listed(paths)}, but the client receives them.`,
-  remedy: "Return the result of the schema's `parse` method, or add the fields to the schema.",
 });
 
 export const stepAfterFailure = (name: string): Warning => ({
@@ -124,30 +116,10 @@ export const childLeftRunning = (name: string): Warning => ({
   remedy: "Use `task.race`, which cancels the losing children. Use `task.start` for a child that should keep running.",
 });
 
-export const STATE_NOT_KEPT: Warning = {
-  code: "option_ignored",
-  message: "keep() has no effect, because this task is not a turn of a conversation.",
-  remedy: "Return the value to a turn and keep it there, or save it in your own database.",
-};
-
 export const credentialInResult = (name: string): Warning => ({
   code: "credential_stored",
   message: `The step '${name}' returned what looks like a credential, which is stored with the task's steps.`,
   remedy: "Fetch the credential inside the step that uses it, and do not return it.",
-});
-
-export const USER_OF_OTHER_OWNER: Warning = {
-  code: "user_of_other_owner",
-  message:
-    "The handler read `user` or `claims`, but not `client`. Another owner's agent submitted the task, and can choose " +
-    "those values freely.",
-  remedy: "Check `task.client` before you trust them, or limit your agent's `takes_work_from`.",
-};
-
-export const teamOfOtherOwner = (name: string): Warning => ({
-  code: "question_for_other_owner",
-  message: `The vote goes to the team '${name}', which another owner's agent seems to have created.`,
-  remedy: "If you mean that team, pass its id. Otherwise, create a team of your own, and pass that id.",
 });
 
 export const raceUncertain = (branch: string): Warning => ({
@@ -169,18 +141,6 @@ export const listenerUnbound = (name: string): Warning => ({
   message: `A callback from outside the handler wrote output, which was assigned to the running step '${name}'.`,
   remedy: "Inside the step that the output belongs to, wrap the callback with Node's AsyncResource.bind().",
 });
-
-export const inputFieldIgnored = (unknown: string[], absent: string[]): Warning => ({
-  code: "input_field_ignored",
-  message: `The input has the unknown fields ${listed(unknown)}, and lacks the optional fields ${listed(absent)}.`,
-  remedy: "Check the spelling of the fields that the client sends.",
-});
-
-export const DATA_PARTS_IGNORED: Warning = {
-  code: "input_field_ignored",
-  message: "The message has several `data` parts, and the typed input contains only the first.",
-  remedy: "Send one `data` part in each message.",
-};
 
 export const INPUT_VARIES: Warning = {
   code: "input_varies",
@@ -280,19 +240,6 @@ export const MESSAGE_NEVER_READ: Warning = {
   remedy: "Use a conversation, where such a message becomes the next turn, or read `task.messages` before returning.",
 };
 
-export const optionIgnored = (name: string, reason: string): Warning => ({
-  code: "option_ignored",
-  message: `The option \`${name}\` has no effect, because ${reason}.`,
-  remedy: "Remove it.",
-});
-
-/** @internal */
-export const unknownOption = ({ name, subject, suggestion }: UnknownOption): Warning => ({
-  code: "option_ignored",
-  message: `'${name}' is not an option of ${subject}.`,
-  remedy: suggestion ? `Did you mean "${suggestion}"?` : "Remove the option.",
-});
-
 export const BACKGROUND_ERROR: Warning = {
   code: "background_error",
   message: "The handler started background work without awaiting it, and that work threw an error.",
@@ -320,12 +267,6 @@ export const credentialStored = (step: string, label: string): Warning => ({
   code: "credential_stored",
   message: `The step '${step}' put what looks like a credential into \`${label}\`, which is stored with the task's steps.`,
   remedy: "Keep the credential in a WeakMap or in a client outside the handler, and fetch it again when it is missing.",
-});
-
-export const memoryConflict = (name: string): Warning => ({
-  code: "memory_conflict",
-  message: `run() was called twice in one turn with the memory '${name}', so it lacks the messages of one call.`,
-  remedy: "Pass a different `memory` name to each call to run().",
 });
 
 export const NO_PROGRESS: Warning = {

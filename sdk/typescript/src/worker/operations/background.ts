@@ -8,13 +8,14 @@ import { pathOf } from "../../client/http/api.js";
 import { declare } from "../../client/tasks/declarations.js";
 import { MusterError } from "../../client/errors.js";
 import { inputIdentity } from "../../client/files/file-values.js";
-import type { TurnOptions } from "../../client/tasks/options.js";
+import { TURN_OPTIONS, type TurnOptions } from "../../client/tasks/options.js";
 import * as scheduleApi from "../../client/tasks/schedules.js";
 import { ONLY_CALLS_STREAM, taskRequest, turnRequest } from "../../client/tasks/submission.js";
 import { resolveTarget, type Target, withProviderId } from "../../client/tasks/targets.js";
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { checkOptions } from "../attempt/new-mistakes.js";
 import { type CallOptions, variantOf } from "./calls.js";
 import { checkChildOptions } from "./child-options.js";
 import { asRecorded } from "../replay/earlier-ids.js";
@@ -68,7 +69,7 @@ export async function start(
   const hasRecord = (child: typeof given): boolean => recordsNamed(attempt, operationFor(child).name).length > 0;
   const recorded = asRecorded(attempt.task, given, hasRecord);
   checkChildOptions(attempt, "start", rest);
-  const task = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
+  const task = taskRequest(target, recorded.input, options, Boolean(type));
 
   async function create(): Promise<StartedChild> {
     checkedJson("a child's options", task);
@@ -89,13 +90,8 @@ export async function post(
   instruction: unknown,
   { target, conversation, ...options }: PostOptions & { target?: string | TaskType | undefined },
 ): Promise<void> {
-  const turn = turnRequest(
-    "instruction",
-    checkedJson("an instruction", instruction),
-    target,
-    options,
-    attempt.reportUnknown,
-  );
+  checkOptions(attempt, "task.post()", options, [...TURN_OPTIONS, "target", "conversation"]);
+  const turn = turnRequest("instruction", checkedJson("an instruction", instruction), target, options);
   const query = conversation === undefined ? "" : `?conversation=${encodeURIComponent(conversation)}`;
 
   async function send(): Promise<void> {
@@ -147,6 +143,7 @@ export async function schedule(
     );
   }
 
+  checkOptions(attempt, "a schedule", timing, scheduleApi.SCHEDULE_OPTIONS);
   const request: Fields = scheduleApi.scheduleRequest(target, checkedJson("a schedule's input", input), timing);
   const path = schedulePath(attempt, name);
 

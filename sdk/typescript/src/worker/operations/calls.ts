@@ -10,7 +10,7 @@
 import { pathOf } from "../../client/http/api.js";
 import type { TaskFailed } from "../../client/errors.js";
 import { inputIdentity } from "../../client/files/file-values.js";
-import type { TaskOptions } from "../../client/tasks/options.js";
+import { TASK_OPTIONS, type TaskOptions } from "../../client/tasks/options.js";
 import { ONLY_CALLS_STREAM, taskRequest } from "../../client/tasks/submission.js";
 import { resolveTarget, isId, type Target } from "../../client/tasks/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../../client/typed/task-type.js";
@@ -251,7 +251,7 @@ export function call(
 
   const operation = operationFor(recorded);
   checkChildOptions(attempt, "call", rest);
-  const request = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
+  const request = taskRequest(target, recorded.input, options, Boolean(type));
   const task = { ...request, ...(stream && { stream: true }) };
 
   const output = attempt.operation(operation, async (scope, earlierRecord) => {
@@ -577,9 +577,11 @@ export async function* map(
     return records.some(Boolean) && records.every((record, index) => !record || record.digest === digests[index]);
   });
 
-  const taskOf = (input: unknown): Fields => taskRequest(target, input, options, Boolean(type), attempt.reportUnknown);
-  const mapRun = new MapRun(attempt, recordedAs, recorded.inputs, limit, recorded.id, taskOf, options);
   checkChildOptions(attempt, "map", rest);
+  // A recorded map may have an unknown option, for which the server would reject its remaining children.
+  const knownOptions = Object.fromEntries(Object.entries(options).filter(([name]) => TASK_OPTIONS.includes(name)));
+  const taskOf = (input: unknown): Fields => taskRequest(target, input, knownOptions, Boolean(type));
+  const mapRun = new MapRun(attempt, recordedAs, recorded.inputs, limit, recorded.id, taskOf, options);
 
   try {
     let remaining = inputs.length;

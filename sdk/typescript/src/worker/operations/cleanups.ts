@@ -4,11 +4,11 @@
 // cleanup both run as steps, so that a replay does not repeat them.
 
 import { pathOf } from "../../client/http/api.js";
-import { warnOfUnknown } from "../../client/tasks/options.js";
 import { taskRequest } from "../../client/tasks/submission.js";
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import type { Fields, Json, TaskView } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { checkOptions } from "../attempt/new-mistakes.js";
 import { cleanupWithdrawn } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { asRecorded } from "../replay/earlier-ids.js";
@@ -95,7 +95,7 @@ export async function defer(
     throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
   }
 
-  warnOfUnknown("a cleanup", options, ["when"], [], attempt.reportUnknown);
+  checkOptions(attempt, "a cleanup", options, ["when"]);
 
   const [capability, type] = splitTarget(target);
   const request = taskRequest(capability, checkedJson("a cleanup's input", rawInput), {}, Boolean(type));

@@ -7,10 +7,10 @@
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
-import { warnOfUnknown } from "../../client/tasks/options.js";
 import type { TaskType } from "../../client/typed/task-type.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { warnIfRetryingForDays } from "../attempt/endless-retries.js";
+import { checkOptions } from "../attempt/new-mistakes.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
@@ -127,6 +127,7 @@ export function handlerStep(
     watchForOtherWork(watchCurrentStep(options.timeoutMs !== undefined));
     return work(...args);
   }
+  checkOptions(attempt, "a step", options, STEP_OPTIONS);
   logIfStepIsTooLate(attempt, options.name);
   return step(attempt, options, watchedWork, args, true);
 }
@@ -139,7 +140,6 @@ export async function step(
   hasHandlerArguments = false,
 ): Promise<unknown> {
   const { name, schema, undo } = options;
-  warnOfUnknown("a step", options, STEP_OPTIONS, [], attempt.reportUnknown);
   const capabilityOfUndo = undo === undefined || undo === null ? undefined : undoCapability(name, undo);
   if (capabilityOfUndo) attempt.isStrict = true;
 

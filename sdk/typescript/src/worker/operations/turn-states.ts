@@ -3,9 +3,11 @@
 
 import { pathOf } from "../../client/http/api.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
-import { STATE_NOT_KEPT } from "../attempt/warnings.js";
+import { failIfNew } from "../attempt/new-mistakes.js";
 import { checkedDepth, checkedJson, checkedName, checkedString } from "../replay/encoding.js";
 import { Fatal, Interrupted } from "../errors.js";
+
+const STATE_NOT_KEPT = "keep() has no effect, because this task is not a turn of a conversation.";
 
 let hasLoggedLostState = false;
 
@@ -35,14 +37,15 @@ export function keepState(attempt: Attempt, state: unknown, name: string): void 
   if (!attempt.task.conversation_id) reportLostState(attempt);
 }
 
-/** A chat handler is often also run alone, for example in a test. Such a task gets no warning. */
+/** A chat handler is often also run alone, for example in a test. No later turn misses the state of such a task. */
 function reportLostState(attempt: Attempt): void {
   const { id, parent_task_id, schedule } = attempt.task;
   if (parent_task_id || schedule) {
-    attempt.warn(STATE_NOT_KEPT);
+    const remedy = "Call it only if `task.conversation` is set, or return the value to a turn and keep it there.";
+    failIfNew(attempt, new Fatal(`${STATE_NOT_KEPT} ${remedy}`));
   } else if (!hasLoggedLostState && !attempt.isCheck) {
     hasLoggedLostState = true;
-    warn(`task ${id}: ${STATE_NOT_KEPT.message} This is logged only once.`);
+    warn(`task ${id}: ${STATE_NOT_KEPT} This is logged only once.`);
   }
 }
 

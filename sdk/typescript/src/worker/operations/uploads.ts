@@ -1,9 +1,10 @@
 // Implements `task.file` and `task.upload`, which store a handler's file in a recorded step.
 
 import { partOf, type StoredFile } from "../../client/files/file-values.js";
-import { type FileData, nameOf, Transfers, type UploadOptions } from "../../client/files/transfers.js";
+import { type FileData, nameOf, Transfers, UPLOAD_OPTIONS, type UploadOptions } from "../../client/files/transfers.js";
 import type { Part } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { checkOptions } from "../attempt/new-mistakes.js";
 import { libraryStep } from "./steps.js";
 
 export const transfersOf = (attempt: Attempt): Transfers => new Transfers(attempt.api, attempt.task.id);
@@ -18,6 +19,7 @@ export async function upload(
   options: UploadOptions,
   addsToStream: boolean,
 ): Promise<StoredFile> {
+  checkOptions(attempt, "an upload", options, UPLOAD_OPTIONS);
   const name = nameOf(data, options.name);
 
   async function store(): Promise<StoredFile> {

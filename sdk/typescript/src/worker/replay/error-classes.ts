@@ -14,7 +14,7 @@
 
 import * as clientErrors from "../../client/errors.js";
 import { TypeMismatch } from "../../client/typed/task-type.js";
-import { ChildFailed, Fatal, NoDeal, RejectedOption, Retry, RetryLater, TimedOut } from "../errors.js";
+import { ChildFailed, Fatal, NoDeal, Retry, RetryLater, TimedOut } from "../errors.js";
 
 type AnyClass = { prototype: object };
 /** Returns the index of a class among a copy's class names, or -1. */
@@ -26,7 +26,6 @@ const LIBRARY_CLASSES = {
   ChildFailed,
   Fatal,
   NoDeal,
-  RejectedOption,
   Retry,
   RetryLater,
   TimedOut,

@@ -23,7 +23,7 @@ import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
 import { logIfCleanupHasMoved } from "../operations/cleanup-notices.js";
 import { inputSchemaOf, typedInput } from "../attempt/typed-input.js";
-import { checkTypedOutput } from "../attempt/typed-output.js";
+import { typedOutput } from "../attempt/typed-output.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
 import type { InterruptedHandlers } from "./interrupted-handlers.js";
@@ -157,9 +157,7 @@ export function withType(handler: (task: WorkerTask, input: unknown) => unknown,
   return async (task) => {
     // An undo has no input. It reads `task.undoing` instead.
     const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, schema, task.input);
-    const output = await collectOutput(await handler(task, input), task);
-    await checkTypedOutput(attemptOf(task), type, output);
-    return output;
+    return typedOutput(type, await collectOutput(await handler(task, input), task));
   };
 }
 
@@ -179,7 +177,6 @@ export class Consumer implements Transport, ChannelListener {
   readonly #attemptsByTaskId = new Map<string | undefined, Attempt>();
   readonly #changed = new Notifier();
   #slots: number;
-  #hasLoggedUnpaidPrice = false;
   /** The server's name for the latest connection. */
   #connection: string | undefined;
   /** The watchdog's `releaseCount` when the server last confirmed this consumer's claims. */
@@ -363,18 +360,8 @@ export class Consumer implements Transport, ChannelListener {
 
     if (event === "task.assigned") {
       const claim = payload as Claim;
-      this.#logUnpaidPrice(claim.task);
       void this.#runAttempt(new Attempt(this, claim));
     }
-  }
-
-  /** Logs the first task whose price is not in escrow. A seller may be paid outside Muster for every task. */
-  #logUnpaidPrice(task: TaskView): void {
-    const warning = task.warnings?.find(({ code }) => code === "price_unpaid");
-    if (!warning || this.#hasLoggedUnpaidPrice) return;
-
-    this.#hasLoggedUnpaidPrice = true;
-    console.warn(`task ${task.id}: ${warning.message} ${warning.remedy} [${warning.code}]`);
   }
 
   /**

@@ -33,7 +33,7 @@ export interface CapabilityOptions extends HandlerOptions {
   metered?: boolean | undefined;
   /**
    * How long a buyer has to use a negotiated deal. By default, a deal at a fixed price lasts an
-   * hour, and any other never expires.
+   * hour, and any other a day.
    */
   dealLifetimeMs?: number | undefined;
   /**
@@ -155,6 +155,7 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   const agent = await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {
     add_capabilities: served.map(({ capability }) => capability),
     input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
+    handler_versions: Object.fromEntries(served.map(({ capability, version = 0 }) => [capability, version])),
     handlers: Object.fromEntries(handlers),
   });
   return agent.id;

@@ -176,7 +176,7 @@ fn child_or_error(response: CreationResponse, request: &ChildRequest) -> Result<
     let error = if request.task["agreement_id"].is_string() && refusal.ends_deal() {
         Error::coded("NoDeal", message).into_fatal()
     } else {
-        Error::coded(reason, message)
+        Error::coded(reason, message).fatal_if_invalid()
     };
     Err(error.with_details(response.refusal))
 }

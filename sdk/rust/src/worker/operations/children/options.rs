@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use crate::error::{Error, Result};
 use crate::json::replace_text;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::warnings::Warning;
 
 /// Rejects the `key` option, because a replay finds a child by a key that the library generates.
 /// `field` returns a field of the child's request, or null.
@@ -17,8 +16,9 @@ pub fn check_child_options<'a>(
 ) -> Result {
     let parent_id = field("parent_task_id");
     if !parent_id.is_null() && parent_id.as_str() != Some(attempt.id()) {
-        let reason = "a child belongs to the task that creates it";
-        attempt.warn(&Warning::option_ignored("parent_task_id", reason))?;
+        let message = "The option `parent_task_id` has no effect, because a child belongs to the \
+             task that creates it. Remove it.";
+        attempt.fail_if_new(Error::coded("invalid_payload", message))?;
     }
     if field("key").is_null() {
         return Ok(());

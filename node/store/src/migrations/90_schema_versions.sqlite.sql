@@ -1,0 +1,2 @@
+-- The version of the handler that has declared the schema.
+ALTER TABLE input_schemas ADD COLUMN handler_version INTEGER NOT NULL DEFAULT 0;
