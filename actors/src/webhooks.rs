@@ -388,6 +388,11 @@ impl Webhooks {
         self.context.store.webhooks(scope, page).await
     }
 
+    /// Makes a disabled webhook receive the events that happen from now on.
+    pub async fn enable(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+        self.context.store.enable_webhook(scope, id).await
+    }
+
     /// Deletes a webhook, and returns the number of events that it had not received yet.
     pub async fn delete(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64> {
         self.context.store.delete_webhook(scope, id).await

@@ -1,11 +1,12 @@
 //! The audit log: one line for each administrative change, with who made it.
 //!
-//! All lines use this module's path as their log target. The `log.level` setting can therefore keep
-//! the audit lines while it drops other lines.
+//! All lines use this module's path as their log target, which the `log.level` setting cannot turn off.
 
 use std::net::IpAddr;
 
 use muster_protocol::agents::account::{OPERATOR_CREDENTIAL, Principal};
+use muster_protocol::tasks::record::questions::AnswersRequest;
+use serde_json::{Value, json};
 
 /// Who has made a change.
 pub struct AuditActor {
@@ -36,15 +37,26 @@ pub struct AuditChange {
     pub is_uncertain: bool,
 }
 
-/// Whether the log's filter lets the audit lines through.
+/// Lists the answered questions. A value is included only if it is `true` or `false`, as for an
+/// approval, because any other value may be personal data.
 #[must_use]
-pub fn is_logged() -> bool {
-    tracing::enabled!(tracing::Level::INFO)
+pub fn summarize_answers(request: &AnswersRequest) -> Vec<Value> {
+    let mut summaries = Vec::new();
+    for answer in &request.answers {
+        let mut summary = json!({ "question": answer.question });
+        if let Some(value) = &answer.value
+            && let Ok(decision) = value.parse::<bool>()
+        {
+            summary["value"] = decision.into();
+        }
+        summaries.push(summary);
+    }
+    summaries
 }
 
 /// Finds the id of the new record in the data of a response.
 #[must_use]
-pub fn created_id(data: &serde_json::Value) -> Option<String> {
+pub fn created_id(data: &Value) -> Option<String> {
     ["/id", "/agent/id", "/credential/id"]
         .into_iter()
         .find_map(|path| data.pointer(path)?.as_str())

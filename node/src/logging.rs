@@ -49,15 +49,26 @@ impl Write for LogLineWriter {
     }
 }
 
-/// Starts logging.
+/// Starts logging. The audit log is written whatever the configured level is.
 ///
 /// # Errors
 /// Fails if the filter is malformed, or if logging has already started.
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
+    start_with_audit_level(config, "info")
+}
+
+/// Like [`start`], for the demonstration, whose node holds nobody's data and ends with the command.
+pub fn start_without_audit_log(config: &LogConfig) -> Result<(), ConfigError> {
+    start_with_audit_level(config, "off")
+}
+
+fn start_with_audit_level(config: &LogConfig, audit_level: &str) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
     let directives = log_filter::parse_filter(&config.level).map_err(invalid)?;
-    let filter = EnvFilter::try_new(format!("{DEPENDENCY_FILTER},{directives}"))
-        .map_err(|error| invalid(error.to_string()))?;
+
+    // Of two directives for one module, the last applies.
+    let directives = format!("{DEPENDENCY_FILTER},{directives},muster_node::audit={audit_level}");
+    let filter = EnvFilter::try_new(directives).map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
     let started = match (config.format, std::io::stderr().is_terminal()) {
         (LogFormat::Json, _) | (LogFormat::Auto, false) => registry

@@ -402,7 +402,7 @@ async fn log_staff_with_tokens(store: &dyn Store, now: Timestamp) -> StoreResult
     }
 
     if !names.is_empty() {
-        // An operator who keeps only the audit log needs this line too.
+        // An operator needs this line at every log level, like the audit log.
         tracing::info!(
             target: "muster_node::audit",
             ?names,

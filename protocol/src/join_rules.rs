@@ -143,6 +143,8 @@ pub struct ReaderIdentity {
     /// Whether the reader keeps its access even if the task's client or provider changes. This is
     /// true for the task's end user, and for the readers of one of the task's ancestors.
     is_granted: bool,
+    /// Whether the reader gets only what `outsiders` shows of the task's questions and error.
+    pub is_outsider: bool,
 }
 
 impl From<&Principal> for ReaderIdentity {
@@ -151,6 +153,7 @@ impl From<&Principal> for ReaderIdentity {
             agent: principal.agent,
             user: principal.user,
             is_granted: false,
+            is_outsider: false,
         }
     }
 }
@@ -160,6 +163,11 @@ impl ReaderIdentity {
         agent: None,
         user: None,
         is_granted: true,
+        is_outsider: false,
+    };
+    pub const OUTSIDER: Self = Self {
+        is_outsider: true,
+        ..Self::GRANTED
     };
 
     /// Returns whether this reader may read the task's stream. The task's provider, its client and
@@ -222,6 +230,7 @@ mod tests {
             scopes: Scopes::ALL,
             expires_at: None,
             revocations_seen: 0,
+            revocation_id: None,
             staff: None,
             tenant: crate::limits::Tenant::OPERATOR,
             address: None,

@@ -241,23 +241,22 @@ test("add_agents accepts only free agents of the app's owner, and can be repeate
   await assertAppHasAgents("open", [free]);
 });
 
-test("an update of an app names the settings and the agents that it has removed", async () => {
+test("an update of an app merges its settings, and names the agents that it has removed", async () => {
   const owner = await server.user();
   const [kept, dropped] = [await server.agent({ owner }), await server.agent({ owner })];
   const required = { agent_id: kept.id, targets: ["chat"] };
   const end_users = { ...required, turns_per_minute: 5, task: { deadline_ms: 60_000, budget: { tokens: 9 } } };
   const body = { name: "shrinking", agents: [kept.id, dropped.id], end_users };
   const { id } = await server.ok("POST", "/api/v1/apps", { token: owner.token, body });
-  async function removedBy(body) {
-    const updated = await server.ok("PATCH", `/api/v1/apps/${id}`, { token: owner.token, body });
-    return [updated.removed_settings?.toSorted(), updated.unbound_agents];
-  }
+  const change = (end_users) =>
+    server.request("PATCH", `/api/v1/apps/${id}`, { token: owner.token, body: { end_users } });
 
-  assert.deepEqual(await removedBy({ end_users: { ...end_users, targets: ["*"] } }), [undefined, undefined]);
-  assert.deepEqual(await removedBy({ end_users: { ...required, task: { deadline_ms: 90_000 } } }), [
-    ["end_users.task.budget", "end_users.turns_per_minute"],
-    undefined,
-  ]);
+  const merged = (await change({ targets: ["*"], task: { deadline_ms: 90_000 } })).data.end_users;
+  assert.deepEqual(merged, { ...end_users, targets: ["*"], task: { deadline_ms: 90_000, budget: { tokens: 9 } } });
+  const reduced = (await change({ turns_per_minute: null, task: { budget: null } })).data.end_users;
+  assert.deepEqual(reduced, { ...required, targets: ["*"], task: { deadline_ms: 90_000 } });
+  for (const wrong of [{ agent_id: null }, { turns_per_minut: null }, { task: { budgett: { tokens: 1 } } }])
+    assert.equal((await change(wrong)).status, 422, JSON.stringify(wrong));
 
   const bind = () => muster(["app", "bind", id, kept.id, "--url", server.url, "--token", owner.token]);
   const { stdout, stderr } = await bind();

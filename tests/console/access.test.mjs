@@ -157,6 +157,27 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
     }
   });
 
+  test("signing out ends every copy of the cookie with its live pages and streams, and no other session", async () => {
+    const headers = { origin: server.url, cookie: await cookieOf(server, server.adminToken) };
+    const [own, other] = [await live("apps", headers), await live("apps", { ...headers, cookie: cookies.operator })];
+    const closed = once(own.socket, "close");
+    const task = await server.task(fleet.client, fleet.absent);
+    const stream = await fetch(`${server.url}/console/tasks/${task.id}/stream`, {
+      headers: { ...headers, accept: "text/event-stream" },
+    });
+    assert.equal(stream.status, 200);
+
+    assert.equal((await submit(server, "sign-out", {}, headers)).status, 303);
+    await Promise.all([closed, Promise.allSettled([stream.text()])]);
+    assert.equal((await get("users", headers.cookie)).status, 401);
+    assert.equal((await submit(server, `tasks/${task.id}/cancel`, {}, headers)).status, 401);
+    assert.match((await live("apps", headers)).refused, /40[13]/);
+
+    assert.equal((await get("users", cookies.operator)).status, 200);
+    assert.equal(other.socket.readyState, WebSocket.OPEN);
+    other.socket.close();
+  });
+
   test("a token has a bounded number of open pages, which end when it is revoked", async () => {
     const { token, credential } = await newToken({});
     const headers = { origin: server.url, cookie: await cookieOf(server, token) };

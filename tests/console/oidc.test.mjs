@@ -271,6 +271,14 @@ test("a session is not renewed as another person, after signing out, or beyond 1
   await assertRejected(visitor, await visitor.finish(request), /session has ended/);
 
   visitor = await signedIn();
+  const copy = new Visitor();
+  copy.cookies = new Map(visitor.cookies);
+  await visitor.renew();
+  await visitor.post("sign-out", {});
+  assert.equal(await copy.hasAccess(), false);
+  await assertRejected(copy, await copy.renew(), /session has ended/);
+
+  visitor = await signedIn();
   await server.advanceClock(11 * HOUR_MS);
   await visitor.renew();
   assert.equal(await visitor.hasAccess(), true);

@@ -97,7 +97,7 @@ test("slow heads and bodies keep nobody else waiting", async () => {
 
 test("too many headers, and heads that are too large, are refused", async () => {
   const many = Array.from({ length: 65 }, (_, n) => `X-${n}: 1`);
-  const large = [`X-A: ${"a".repeat(70_000)}`];
+  const large = [`X-A: ${"a".repeat(33_000)}`];
   for (const [what, bytes] of [
     ["too many", post(many)],
     ["too large", post(large)],

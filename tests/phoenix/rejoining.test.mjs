@@ -96,7 +96,12 @@ describe("coming back with many topics", () => {
       body: { provider_agent_id: other.id },
     });
     const socket = await open(provider);
-    assert.deepEqual(await reasons(socket, Array(30).fill(`task:${lost.id}`)), Array(30).fill("unauthorized"));
+    assert.deepEqual(await reasons(socket, Array(9).fill(`task:${lost.id}`)), Array(9).fill("unauthorized"));
+    assert.deepEqual(
+      await reasons(socket, Array(11).fill(`task:${UNKNOWN_ID}`)),
+      [...Array(10).fill("unauthorized"), "rate_limited"],
+      "one topic still has the limit",
+    );
     assert.deepEqual(await reasons(socket, ["agents:discovery", `task:${kept.id}`]), ["ok", "ok"]);
     await server.ok("POST", `/api/v1/tasks/${lost.id}/reassign`, {
       key: client.key,

@@ -9,6 +9,7 @@ import { inBatches } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { assertRefused } from "../harness/rest.mjs";
+import { until } from "../harness/server.mjs";
 
 const ACME = { org: "acme" };
 
@@ -129,6 +130,19 @@ describe("tags", () => {
     );
     assert.equal((await bulk(fleet, { ...answer, value: true })).done, 1);
     await fleet.reaches(refund, "completed");
+    const denial = { answers: [{ question: "refund", value: "no" }] };
+    await world.server.ok("POST", `/api/v1/admin/tasks/${foreign.id}/answers`, {
+      token: world.server.adminToken,
+      body: denial,
+    });
+    for (const [{ id }, value] of [
+      [refund, true],
+      [foreign, false],
+    ]) {
+      const isAudit = (line) => line.includes("administrative change") && line.includes(id);
+      const line = await until("the audit line", () => world.server.logs.split("\n").slice(0, -1).find(isAudit));
+      assert.deepEqual(JSON.parse(JSON.parse(line).details), { answers: [{ question: "refund", value }] });
+    }
     for (const unsafe of [{}, { tag: ACME }, { tags: "" }])
       assert.equal(
         await fleet.refusal(fleet.client, "POST /bulk", { action: "cancel", ...unsafe }),

@@ -49,7 +49,7 @@ describe("the key of a request", () => {
     assert.equal(new Set(answers.map(({ data }) => data.id)).size, 1);
   });
 
-  test("any Idempotency-Key is taken or ignored, and X-Idempotency-Key takes precedence", async () => {
+  test("an Idempotency-Key of any characters is taken up to its limit, and X-Idempotency-Key takes precedence", async () => {
     const made = async (headers) => {
       const { status, headers: answered, data, text } = await create(headers);
       assert.equal(status, 201, text);
@@ -60,10 +60,11 @@ describe("the key of a request", () => {
       assert.deepEqual([one.replayed, other.replayed], [null, null]);
       assert.notEqual(one.id, other.id, "no key");
     }
-    const long = "k".repeat(500);
+    const long = "é".padEnd(128, "k");
     const first = await made({ "idempotency-key": long });
     assert.deepEqual(await made({ "idempotency-key": long }), { id: first.id, replayed: "true" });
-    assert.notEqual((await made({ "idempotency-key": `${long}k` })).id, first.id);
+    const tooLong = await create({ "idempotency-key": "k".repeat(129) });
+    assert.deepEqual([tooLong.status, tooLong.error.field], [422, "idempotency-key"]);
     const both = await made({ "idempotency-key": "a", "x-idempotency-key": "b" });
     assert.deepEqual(await made({ "idempotency-key": "c", "x-idempotency-key": "b" }), {
       id: both.id,

@@ -4,11 +4,13 @@ import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
 import net from "node:net";
 import { afterEach, test } from "node:test";
-import { deliveriesSent, list } from "../harness/admin.mjs";
+import { cookieOf, deliveriesSent, list, submit } from "../harness/admin.mjs";
+import { Bare } from "../harness/bare.mjs";
 import { act, approval, Chat, delegate } from "../harness/conversations.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
+import { MAIN } from "../harness/mounts.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { collect, join, push } from "../harness/phoenix.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -306,6 +308,31 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     );
     await server.ok("POST", "/api/v1/auth/rotate-key", { key: agent.key, body: {} });
     assert.equal((await world.ask("GET", "/webhooks", agent)).status, 401, "by a key that was replaced");
+  });
+
+  test("a key that is rotated with an overlap works until the overlap ends, and its webhooks stay", async () => {
+    const { server } = world;
+    const agent = await server.agent();
+    const { id } = await world.ok("POST", "/webhooks", agent, { url: (await world.receiver()).url });
+    const session = { token: await server.session(agent) };
+    const sockets = [
+      await Bare.open(server, MAIN, { api_key: agent.key }),
+      await Bare.open(server, MAIN, { session_token: session.token }),
+    ];
+    const rotate = (overlap_ms) => world.ask("POST", "/auth/rotate-key", agent, { overlap_ms });
+    assert.equal((await rotate(31 * 86_400_000)).error.field, "overlap_ms");
+
+    const successor = { key: (await rotate(20_000)).data.api_key };
+    const statuses = () =>
+      Promise.all([agent, session, successor].map(async (who) => (await world.ask("GET", "/webhooks", who)).status));
+    assert.deepEqual(await statuses(), [200, 200, 200]);
+    for (const socket of sockets) assert.equal((await socket.ask("phoenix", "heartbeat")).status, "ok");
+    assert.match((await rotate(0)).text, /already been rotated/);
+
+    await server.advanceClock(20_000);
+    for (const socket of sockets) assert.equal((await socket.ended()).code, 1001);
+    assert.deepEqual(await statuses(), [401, 401, 200]);
+    assert.equal((await world.ok("GET", `/webhooks/${id}`, successor)).status, "active");
   });
 
   test("task events reach the webhooks of their parties, signed, and no others", async () => {
@@ -665,7 +692,7 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     assert.equal(receiver.requests.at(-1).body.data.task.id, task.id);
   });
 
-  test("a removed webhook gets nothing, and one that fails for three days is disabled", async () => {
+  test("a removed webhook gets nothing, and one that fails for three days is disabled until it is enabled", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const [gone, broken] = [await world.receiver(), await world.receiver()];
@@ -693,6 +720,16 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
       tried.text,
     );
     assert.equal((await world.ask("POST", `/webhooks/${failing.id}/test`, provider)).status, 404);
+
+    broken.answer = () => 200;
+    assert.equal((await world.ask("POST", `/webhooks/${failing.id}/enable`, provider)).status, 404);
+    const headers = { origin: server.url, cookie: await cookieOf(server, server.adminToken) };
+    assert.match((await server.request("GET", "/console/webhooks", { headers })).text, /aria-label="Enable webhook/);
+    assert.equal((await submit(server, `webhooks/${failing.id}/enable`, {}, headers)).status, 303);
+    await server.task(client, provider);
+    await until("it receives events again", () => broken.requests.length > count);
+    const enabled = await world.ok("POST", `/webhooks/${failing.id}/enable`, client);
+    assert.deepEqual([enabled.status, enabled.disabled_at, enabled.failing_since], ["active", null, null]);
   });
 });
 

@@ -1,7 +1,10 @@
-// Erasure and quotas with several nodes.
+// Erasure, signing out and quotas with several nodes.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { describe, test } from "node:test";
+import WebSocket from "ws";
+import { cookieOf, submit } from "../harness/admin.mjs";
 import { WEBHOOKS_HERE, plantUser } from "../harness/canaries.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
@@ -20,6 +23,19 @@ describe("a cluster", () => {
     await world.two.ok("DELETE", `/api/v1/admin/users/${fleet.owner.id}`, { token: world.two.adminToken });
     await becomes(stored, []);
     for (const node of world.nodes) assert.deepEqual(canaries.foundIn(await requests.repeat(node)), [], node.name);
+  });
+
+  test("signing out of the console on one node ends the session and its live page on another", async () => {
+    const { one, two } = world;
+    const cookie = await cookieOf(one, one.adminToken);
+    const headers = { origin: two.url, cookie };
+    const socket = new WebSocket(`${two.ws}/console/live?page=/console/users`, { headers });
+    await once(socket, "message");
+    const closed = once(socket, "close");
+
+    await submit(one, "sign-out", {}, { origin: one.url, cookie });
+    assert.equal((await two.request("GET", "/console/users", { headers })).status, 401);
+    await closed;
   });
 
   test("a quota counts what all nodes have stored and deleted", async () => {

@@ -1,7 +1,9 @@
 // Deleting tasks, end users, agents and users: their content is found nowhere, and everybody else's stays.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { describe, test } from "node:test";
+import WebSocket from "ws";
 import { LISTS, cookieOf, endpointOf, submit } from "../harness/admin.mjs";
 import { storedInstance } from "../harness/bare-host.mjs";
 import { Canaries, Requests, WEBHOOKS_HERE, plantTask, plantTurn, plantUser } from "../harness/canaries.mjs";
@@ -144,7 +146,33 @@ describe("erasure", () => {
 
     await ok("DELETE", `/external-clients/${encodeURIComponent(name)}`, fleet.client);
     assert.deepEqual([await stored(gone), await stored(kept)], [[], kept.kinds]);
-    await new Chat(fleet, "again", app.user(name)).send("Hello");
+    const { token } = (await app.call("POST", "/tokens", { peerId: name, targets: ["*"] })).body;
+    await new Chat(fleet, "again", { token }).send("Hello");
+  });
+
+  test("an erasure ends the end user's earlier tokens and their connections", async () => {
+    const fleet = await world.fleet();
+    const app = await appFor(fleet);
+    const issue = async (peerId, bearer) => {
+      const { body } = await app.call("POST", "/tokens", { peerId, targets: ["*"] }, { bearer });
+      return { token: body.token };
+    };
+    const earlier = [await issue("ada"), await issue("ada", fleet.client.key), app.user("ada")];
+    const other = await issue("bob");
+    const statusOf = async (who) => (await ask("GET", "/conversations", who)).status;
+    const connect = ({ token }) => new WebSocket(`${world.server.ws}/v1?token=${token}`);
+
+    const socket = connect(earlier[0]);
+    await once(socket, "message");
+    const closed = once(socket, "close");
+    await ok("DELETE", "/external-clients/ada", await fleet.agent());
+    assert.deepEqual(await Promise.all(earlier.map(statusOf)), [200, 200, 200], "another agent's end user");
+
+    await ok("DELETE", "/external-clients/ada", fleet.client);
+    await closed;
+    assert.deepEqual(await Promise.all(earlier.map(statusOf)), [401, 401, 401]);
+    assert.match(String((await once(connect(earlier[0]), "close"))[1]), /invalid, revoked or expired/);
+    assert.deepEqual(await Promise.all([other, await issue("ada")].map(statusOf)), [200, 200]);
   });
 
   test("every name of an end user gets a token, and an erasure says whether it found them", async () => {
@@ -159,11 +187,11 @@ describe("erasure", () => {
         const { token } = (await tokenFor(name, bearer)).body;
         assert.equal((await ok("GET", "/conversations/c/turns", { token })).length, 1);
       }
-      assert.deepEqual(await erase(name), { removed: true, tasks_deleted: 1, found: true, tokens_stay_valid: true });
+      assert.deepEqual(await erase(name), { removed: true, tasks_deleted: 1, found: true });
     }
     assert.equal((await tokenFor("李".repeat(129), fleet.client.key)).body.error, "invalid_peer_id");
 
-    assert.deepEqual(await erase("josé"), { removed: true, tasks_deleted: 0, found: false, tokens_stay_valid: true });
+    assert.deepEqual(await erase("josé"), { removed: true, tasks_deleted: 0, found: false });
     const ended = await muster(["end-user", "delete", " pad ", "--url", world.server.url, "--token", fleet.client.key]);
     assert.equal(ended.code, 1);
     assert.match(ended.stderr, /no data was found for the end user " pad "\. Either the data was already deleted/);

@@ -166,6 +166,34 @@ impl AccountService {
         Ok(new)
     }
 
+    /// Like [`Self::rotate`], but the old credential and its connections work until `overlap_ends_at`.
+    pub async fn rotate_with_overlap(
+        &self,
+        old: CredentialId,
+        new: StoredCredential,
+        hash: SecretHash,
+        overlap_ends_at: Timestamp,
+    ) -> StoreResult<StoredCredential> {
+        let live_max = self.context.limits.credentials_per_owner_max;
+        self.context
+            .store
+            .rotate_with_overlap(old, new, hash, overlap_ends_at, live_max)
+            .await
+    }
+
+    /// Ends a console session, and closes its connections on every node.
+    pub async fn sign_out(&self, session: CredentialId) -> StoreResult<()> {
+        let now = self.context.environment.now();
+        self.context.store.record_revocation(session, now).await?;
+        self.notifications
+            .credentials_revoked(&[session], "signed out");
+        Ok(())
+    }
+
+    pub async fn is_signed_out(&self, session: CredentialId) -> StoreResult<bool> {
+        Ok(self.context.store.revocation_time(session).await?.is_some())
+    }
+
     pub async fn user(&self, id: UserId) -> StoreResult<User> {
         self.context.store.user(id).await
     }

@@ -175,21 +175,28 @@ impl AgentNotifications {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
         let is_first = self.online.runs_singleton_jobs();
+        let mut future_ends = HashMap::new();
         let mut cursor = Some((from, None));
         while let Some((at, after)) = cursor {
-            let page = self
+            let mut page = self
                 .context
                 .store
                 .credentials_ended_since(at, after, REVOCATIONS_PER_PAGE)
                 .await?;
+            cursor = next_page_cursor(&page);
+
+            // A key that was rotated with an overlap ends in the future.
+            let ended_count = page.partition_point(|(at, _)| *at <= now);
+            future_ends.extend(page.drain(ended_count..).map(|(at, id)| (id, at)));
+
             let newly_revoked = self.seen_revocations.lock().credentials.record(&page, now);
             if is_first {
                 self.credentials_revoked(&newly_revoked, "credential revoked");
             } else {
                 self.close_local_connections(&newly_revoked, "credential revoked");
             }
-            cursor = next_page_cursor(&page);
         }
+        self.connections.limit_expiry(&future_ends);
 
         let mut cursor = Some((from, None));
         while let Some((at, after)) = cursor {

@@ -157,7 +157,9 @@ impl ConnectionTable {
         let mut missed = self.recent_revocations.iter().rev().take(missed_count);
         missed_count > self.recent_revocations.len()
             || missed.any(|revocation| match revocation {
-                Revocation::Credential(credential) => *credential == principal.credential,
+                Revocation::Credential(id) => {
+                    *id == principal.credential || Some(*id) == principal.revocation_id
+                }
                 Revocation::Agent(agent) => Some(*agent) == principal.agent,
             })
     }
@@ -167,6 +169,7 @@ struct RegisteredConnection {
     /// A serial number. Unlike the slab's key, it is never reused.
     number: u64,
     credential: CredentialId,
+    revocation_id: Option<CredentialId>,
     is_operator: bool,
     agent: Option<AgentId>,
     user: Option<UserId>,
@@ -260,6 +263,7 @@ impl ConnectionRegistry {
         let entry = RegisteredConnection {
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
             credential: principal.credential,
+            revocation_id: principal.revocation_id,
             is_operator: principal.is_operator(),
             agent: principal.agent,
             user: principal.user,
@@ -301,14 +305,29 @@ impl ConnectionRegistry {
         }
     }
 
-    /// Closes all connections of a credential. Returns their number.
+    /// Closes all connections of a credential or of a [`Principal::revocation_id`]. Returns their
+    /// number.
     pub fn end_credential(&self, credential: CredentialId, reason: &str) -> usize {
         self.table
             .lock()
             .record_revocation(Revocation::Credential(credential));
         self.end_where(CloseCode::Disconnected, reason, |entry| {
-            entry.credential == credential
+            entry.credential == credential || entry.revocation_id == Some(credential)
         })
+    }
+
+    /// Makes the connections of each credential expire at its time, unless they expire earlier.
+    pub fn limit_expiry(&self, end_times: &HashMap<CredentialId, Timestamp>) {
+        if end_times.is_empty() {
+            return;
+        }
+
+        let mut table = self.table.lock();
+        for (_, entry) in &mut table.entries {
+            if let Some(&ends_at) = end_times.get(&entry.credential) {
+                entry.expires_at = Some(entry.expires_at.map_or(ends_at, |at| at.min(ends_at)));
+            }
+        }
     }
 
     /// Closes all connections of an agent. Returns their number.

@@ -34,6 +34,7 @@ mod messages;
 mod negotiations;
 mod payments;
 pub mod restores;
+pub mod revocations;
 mod rules;
 pub mod schedules;
 pub mod staff_tokens;
@@ -590,6 +591,7 @@ pub trait Store:
     + deals::DealStore
     + departures::DepartureStore
     + invitations::InvitationStore
+    + revocations::RevocationStore
     + staff_tokens::StaffTokenStore
     + StallStore
     + TaskNotificationStore

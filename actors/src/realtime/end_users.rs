@@ -1,6 +1,6 @@
 //! Checks that an end user's token is still valid. A token stays valid only while its app accepts
 //! end users, the agent that serves those users may connect, and the key that issued the token is
-//! not revoked.
+//! not revoked. Erasing an end user also ends the tokens that were issued before the erasure.
 //!
 //! An *end user* is a person who uses a developer's product, and is trusted less than the
 //! developer's backend. An *app* is one developer's product, with its own keys, channels and
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use muster_protocol::agents::account::{CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::{EndUserIdentity, EndUserSettings, TokenIssuer};
 use muster_protocol::realtime::app::KeyKind;
 
@@ -49,6 +50,7 @@ pub struct EndUserVerifier {
     keys: Arc<AppKeyCache>,
     apps: Cache<AppId, (CacheStamp, Option<EndUserApp>)>,
     agent_keys: Cache<CredentialId, (CacheStamp, Option<StoredCredential>)>,
+    erasure_times: Cache<CredentialId, (CacheStamp, Option<Timestamp>)>,
 }
 
 impl EndUserVerifier {
@@ -63,6 +65,7 @@ impl EndUserVerifier {
             keys,
             apps: Cache::new(CACHE_ENTRIES_MAX),
             agent_keys: Cache::new(CACHE_ENTRIES_MAX),
+            erasure_times: Cache::new(CACHE_ENTRIES_MAX),
         }
     }
 
@@ -146,6 +149,25 @@ impl EndUserVerifier {
                 .is_some_and(|provider| provider.issuer == *issuer),
         };
         Ok(is_issuer_valid.then_some(app))
+    }
+
+    /// Returns whether the end user with this revocation id has been erased since `issued_at`.
+    ///
+    /// This is not part of [`Self::check`], which runs every second for each open stream. Instead, an
+    /// erasure closes the connections whose principal has this revocation id.
+    pub async fn is_erased_since(
+        &self,
+        revocation_id: CredentialId,
+        issued_at: Timestamp,
+    ) -> StoreResult<bool> {
+        let load = async {
+            let erased_at = self.context.store.revocation_time(revocation_id).await?;
+            erased_at.ok_or(StoreError::NotFound)
+        };
+        let erased_at = self
+            .get_or_load(&self.erasure_times, revocation_id, load)
+            .await?;
+        Ok(erased_at.is_some_and(|erased_at| issued_at <= erased_at))
     }
 
     pub(super) fn evict_app(&self, id: AppId) {

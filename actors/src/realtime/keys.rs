@@ -48,6 +48,7 @@ pub(super) fn key_principal(key: &AppKey, owner: UserId, as_of: u64) -> Principa
         scopes: Scopes::ALL,
         expires_at: None,
         revocations_seen: as_of,
+        revocation_id: None,
         staff: None,
         address: None,
         tenant: Tenant::User(owner),

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::agents::account::Principal;
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
@@ -30,7 +30,7 @@ use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::Realtime;
-use super::bridge::{Bridge, bridged_topic};
+use super::bridge::{Bridge, NO_ACKNOWLEDGEMENTS, bridged_topic};
 use super::direct_messages::DirectRequest;
 use super::expiry::ExpiringConnection;
 use super::group_workers::DeliveryClaims;
@@ -94,6 +94,8 @@ pub struct PeerAdmission {
     pub principal: Option<Principal>,
     /// The token's private metadata, which is sent only to this peer.
     pub metadata: Option<Json>,
+    /// The id whose revocation closes the connection, if the peer is an end user.
+    pub revocation_id: Option<CredentialId>,
 }
 
 impl PeerConnection {
@@ -114,7 +116,15 @@ impl PeerConnection {
             connection_permit: permit,
             principal,
             metadata,
+            revocation_id,
         } = admission;
+
+        // The connection is registered under its key, so that revoking the key closes it.
+        let registered_as = Principal {
+            address: Some(address),
+            revocation_id,
+            ..key_principal(&grant.key, owner, as_of)
+        };
 
         let socket = PeerSocket::new(realtime.context.clone(), grant, mode, sink, rate);
         let meter = realtime.meters.for_app(socket.app());
@@ -142,7 +152,7 @@ impl PeerConnection {
         // connection is registered. So hold them back until the welcome frame is written.
         let socket = &peer.socket;
         let pause = socket.pause_direct_messages();
-        peer.register(as_of, owner, address).await;
+        peer.register(&registered_as).await;
         let now = socket.context.environment.now();
         let welcome = frame::welcome(
             &socket.grant.peer,
@@ -155,7 +165,7 @@ impl PeerConnection {
 
         peer.questions().send_open_questions(&peer.meter);
         if let Some(bridge) = &peer.bridge {
-            if mode == PeerMode::Full {
+            if mode.has_mailbox() {
                 bridge.join_agent_topics();
             } else if bridge.watch_agent().is_err() {
                 let reason = "the key has reached its connection limit";
@@ -165,19 +175,14 @@ impl PeerConnection {
         peer
     }
 
-    async fn register(self: &Arc<Self>, as_of: u64, owner: UserId, address: IpAddr) {
+    async fn register(self: &Arc<Self>, principal: &Principal) {
         let realtime = &self.realtime;
         realtime.context.metrics.sockets.inc();
         realtime.directory.add(self.clone());
         realtime.expiries.add(&self.socket, self);
 
-        // The connection is registered under its key, so that revoking the key closes it.
-        let principal = Principal {
-            address: Some(address),
-            ..key_principal(&self.socket.grant.key, owner, as_of)
-        };
         let connection: Weak<Self> = Arc::downgrade(self);
-        let registration = realtime.core.connections.register(&principal, connection);
+        let registration = realtime.core.connections.register(principal, connection);
         // This is the only code that sets the cell, so setting it cannot fail.
         let _ = self.registration.set(registration);
 
@@ -253,7 +258,7 @@ impl PeerConnection {
         }
     }
 
-    /// Returns whether a request is exempt from the rate limit. Acknowledgements of group messages
+    /// Returns whether a request is exempt from the rate limit. Acknowledgements of messages
     /// and answers to questions are exempt. The client cannot control their rate, because it must
     /// respond to whatever the server sends.
     fn take_rate_exemption(&self, request: &ClientRequest<'_>) -> bool {
@@ -262,7 +267,9 @@ impl PeerConnection {
                 self.delivery_claims().renew(*delivery).is_some()
                     || self.subscriptions.lock().count_late_ack()
             }
-            ClientRequest::AnswerQuestion { .. } => self.socket.take_free_reply(),
+            ClientRequest::AnswerQuestion { .. } | ClientRequest::Acknowledge(_) => {
+                self.socket.take_free_reply()
+            }
             _ => false,
         }
     }
@@ -274,6 +281,10 @@ impl PeerConnection {
     ) -> Result<(), Problem> {
         match request {
             ClientRequest::Ping => self.socket.write(frame::PONG),
+            ClientRequest::Acknowledge(message) => {
+                let bridge = self.bridge.as_ref().ok_or(NO_ACKNOWLEDGEMENTS)?;
+                bridge.acknowledge_processed(self.socket.mode, message, request_id)?;
+            }
             ClientRequest::Subscribe {
                 channel,
                 with_metadata,
@@ -425,7 +436,7 @@ impl PeerConnection {
 
         // An agent that has joined its own mailbox's topic writes through that topic, where it also
         // learns what has become of the message. That path would not recognize a repeated key.
-        let has_mailbox = request.agent.is_some() && self.socket.mode == PeerMode::Full;
+        let has_mailbox = request.agent.is_some() && self.socket.mode.has_mailbox();
         if let Some(bridge) = &self.bridge
             && has_mailbox
             && !is_connected
@@ -511,7 +522,7 @@ fn metric_label(request: &ClientRequest<'_>) -> &'static str {
         ClientRequest::Send { .. } => "send",
         ClientRequest::AskQuestion(_) | ClientRequest::GetQuestion(_) => "intervention",
         ClientRequest::AnswerQuestion { .. } => "intervention_reply",
-        ClientRequest::UpdateDelivery(..) => "delivery",
+        ClientRequest::UpdateDelivery(..) | ClientRequest::Acknowledge(_) => "delivery",
     }
 }
 

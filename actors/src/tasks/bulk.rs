@@ -5,7 +5,9 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::bulk::{BulkOperation, BulkRefusal, BulkRequest, BulkResult};
+use muster_protocol::tasks::bulk::{
+    BulkChange, BulkOperation, BulkRefusal, BulkRequest, BulkResult,
+};
 use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
@@ -59,6 +61,7 @@ impl BulkActions {
             matching: page.total,
             done: 0,
             refused: Vec::new(),
+            changes: Vec::new(),
             cursor: None,
         };
 
@@ -79,11 +82,12 @@ impl BulkActions {
             .await;
         for outcome in outcomes {
             match outcome {
-                Ok(()) => result.done += 1,
+                Ok(change) => result.changes.push(change),
                 Err(refusal) => result.refused.push(refusal),
             }
         }
 
+        result.done = result.changes.len();
         Ok((result, page.next))
     }
 
@@ -92,8 +96,12 @@ impl BulkActions {
         principal: &Principal,
         action: &BulkOperation,
         task: Task,
-    ) -> Result<(), BulkRefusal> {
+    ) -> Result<BulkChange, BulkRefusal> {
         let task_id = task.id;
+        let mut change = BulkChange {
+            task_id,
+            answers: None,
+        };
         let outcome = match action {
             BulkOperation::Retry => Box::pin(self.retry_once(task)).await,
             BulkOperation::Cancel => {
@@ -114,17 +122,19 @@ impl BulkActions {
                     ..principal.clone()
                 };
                 match BulkOperation::answer_for_task(answer, &task) {
-                    Ok(answers) => self
-                        .replies
-                        .answer(TaskRequester::Account(&client), task_id, answers)
-                        .await
-                        .map(drop),
+                    Ok(answers) => {
+                        change.answers = Some(answers.clone());
+                        self.replies
+                            .answer(TaskRequester::Account(&client), task_id, answers)
+                            .await
+                            .map(drop)
+                    }
                     Err(refusal) => Err(refusal),
                 }
             }
         };
 
-        outcome.map_err(|refusal| BulkRefusal {
+        outcome.map(|()| change).map_err(|refusal| BulkRefusal {
             task_id,
             code: refusal.code.reason(),
             message: refusal.message_or_default().to_owned(),

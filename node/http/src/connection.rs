@@ -109,6 +109,7 @@ impl HttpConnection {
         builder
             .header_read_timeout(None)
             .max_headers(limits.http_headers_max)
+            .max_header_size(limits.http_head_bytes_max)
             .max_buf_size(limits.http_head_bytes_max);
         let connection_abort = abort.clone();
         let service = service_fn(move |request: Request<Incoming>| {

@@ -20,12 +20,15 @@ use muster_protocol::agents::account::{CredentialKind, Principal, Scopes, check_
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AppId, AppKeyId, CredentialId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::end_user::{EndUser, EndUserIdentity, TokenIssuer};
+use muster_protocol::conversations::end_user::{
+    EndUser, EndUserIdentity, TokenIssuer, revocation_id,
+};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{KeyKind, parse_token_key_id};
 use muster_protocol::realtime::grant::{ConnectionDenial, RealtimeTokenClaims};
 use muster_protocol::tasks::record::tags::Tags;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::jwks::{Jwks, SignatureError};
 use super::token;
@@ -100,6 +103,13 @@ fn invalid_token() -> Refusal {
 
 fn expired_token() -> Refusal {
     unauthenticated("the token has expired; get a new one")
+}
+
+fn erased_token() -> Refusal {
+    unauthenticated(
+        "the end user was erased, which ends their earlier tokens. Get a new token. If you sign it \
+         yourself, give it an `iat` claim that is later than the erasure",
+    )
 }
 
 fn signature_error(error: SignatureError) -> Refusal {
@@ -181,6 +191,7 @@ impl EndUserAuthenticator {
             }
         })?;
 
+        let issued_at = claims.earliest_issue_time();
         let targets = claims.targets.ok_or_else(|| {
             unauthenticated(
                 "the token has no `targets` claim. Create a new token, and set `targets` to the \
@@ -192,6 +203,7 @@ impl EndUserAuthenticator {
             app,
             sub,
             issuer,
+            issued_at,
             expires_at: Timestamp::from_unix_ms(expires_s * 1_000),
         };
         let mut caller = self.caller_for_identity(identity, client_ip).await?;
@@ -217,6 +229,8 @@ impl EndUserAuthenticator {
             sub: String,
             exp: f64,
             nbf: Option<f64>,
+            #[serde(default)]
+            iat: Value,
         }
 
         let now = self.core.environment.now();
@@ -236,7 +250,7 @@ impl EndUserAuthenticator {
             .map_err(signature_error)?;
 
         claims::check(provider, &claims).map_err(|problem| unauthenticated(&problem))?;
-        let Payload { sub, exp, nbf } = claims
+        let Payload { sub, exp, nbf, iat } = claims
             .parse()
             .map_err(|_| unauthenticated("the token must have the claims `sub` and `exp`"))?;
 
@@ -249,10 +263,13 @@ impl EndUserAuthenticator {
             ));
         }
 
+        // A token without a plausible `iat` claim can have any age.
+        let issued_s = iat.as_f64().filter(|iat| *iat < exp).unwrap_or_default();
         let identity = EndUserIdentity {
             app,
             sub,
             issuer: TokenIssuer::Provider(provider.issuer.clone()),
+            issued_at: to_timestamp(issued_s),
             expires_at: to_timestamp(exp),
         };
         let mut caller = self.caller_for_identity(identity, client_ip).await?;
@@ -284,6 +301,18 @@ impl EndUserAuthenticator {
             .await?
             .ok_or_else(invalid_token)?;
 
+        // The count is read first, so that an erasure during the lookup closes new connections.
+        let revocations_seen = self.core.connections.revocation_count();
+        let revocation_id = revocation_id(app.agent.id, &identity.sub);
+        let is_erased = self
+            .realtime
+            .end_users
+            .is_erased_since(revocation_id, identity.issued_at)
+            .await?;
+        if is_erased {
+            return Err(erased_token());
+        }
+
         let principal = Principal {
             credential: identity.credential(),
             kind: CredentialKind::Session,
@@ -291,7 +320,8 @@ impl EndUserAuthenticator {
             user: None,
             scopes: Scopes::ALL,
             expires_at: Some(identity.expires_at),
-            revocations_seen: self.core.connections.revocation_count(),
+            revocations_seen,
+            revocation_id: Some(revocation_id),
             staff: None,
             address: Some(client_ip),
             tenant: Tenant::EndUser(app.owner, identity.credential()),
@@ -308,8 +338,8 @@ impl EndUserAuthenticator {
         Ok(EndUserCaller { user, principal })
     }
 
-    /// Returns a future that resolves once the end user's token is no longer valid, for any reason.
-    /// If there is no end user, the future never resolves.
+    /// Returns a future that resolves once the end user's token has expired, or its issuer or app no
+    /// longer accepts it. If there is no end user, the future never resolves.
     pub fn wait_until_invalid(
         &self,
         user: Option<&EndUser>,

@@ -23,7 +23,7 @@ use crate::config::{ClientSecret, OidcConfig};
 /// Why a person is not signed in. Each text is shown to that person, and contains no secret.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SignInError {
-    /// The provider is down or misconfigured. A later attempt may succeed.
+    /// The provider is misconfigured, or it or the store is down. A later attempt may succeed.
     ProviderFailed(String),
     /// The provider did not confirm who the person is.
     Unconfirmed(String),
@@ -151,7 +151,7 @@ impl OidcClient {
         let subject = id_token::check(&claims, &expected, now).map_err(SignInError::Unconfirmed)?;
 
         // Some providers put groups and addresses only in the response of their UserInfo endpoint.
-        let mut person = PersonClaims::parse(subject, &claims, &self.settings.groups_claim);
+        let mut person = PersonClaims::parse(subject, &claims, &self.settings);
         if person.is_incomplete(&self.settings)
             && let Some(endpoint) = &metadata.userinfo_endpoint
         {
@@ -159,7 +159,7 @@ impl OidcClient {
                 .provider
                 .user_info(endpoint, &tokens.access_token)
                 .await?;
-            person.complete(&user_info, &self.settings.groups_claim)?;
+            person.complete(&user_info, &self.settings)?;
         }
 
         person.admit(&self.settings)

@@ -80,6 +80,7 @@ impl OperatorIdentity {
             scopes,
             expires_at: self.expires_at,
             revocations_seen: self.revocations_seen,
+            revocation_id: None,
             address: Some(client_ip),
             tenant: Tenant::OPERATOR,
             staff: self.member.clone(),

@@ -63,6 +63,7 @@ impl Authenticator {
             scopes: credential.scopes,
             expires_at: credential.expires_at,
             revocations_seen: checked.revocation_count,
+            revocation_id: None,
             staff: None,
             address: Some(client_ip),
             tenant: self.tenant_of(checked, client_ip),

@@ -24,7 +24,8 @@ pub struct OidcConfig {
     /// changing it ends them. Set it in the environment or a file instead of a flag.
     pub client_secret: Option<ClientSecret>,
     /// Who may see and change everything. Each entry is `group:NAME` or `email:ADDRESS`. An address
-    /// counts only if the provider has verified it.
+    /// counts only if the provider has verified it. At Google, it must belong to a Gmail or Workspace
+    /// account.
     pub operators: Vec<StaffSelector>,
     /// Who may use the console without changing anything. The entries have the same form as in
     /// `oidc.operators`.

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::session::{self, ConsoleSession};
 use super::{pages, templates};
-use crate::addresses::client_address;
 use crate::app::App;
 use crate::http::connection_info::ConnectionInfo;
 use crate::http::upgrade::{complete_upgrade, upgrade_header_problem};
@@ -61,7 +60,7 @@ pub async fn connect<B>(
     peer: ConnectionInfo,
 ) -> Result<Response<Body>, Refusal> {
     session::check_origin(request.headers(), request.uri())?;
-    let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let client_ip = app.client_address(peer.address, request.headers());
     let session =
         ConsoleSession::from_cookie(&app, request.headers()).ok_or(ErrorCode::Unauthenticated)?;
     let administrator = session.authenticate(&app, client_ip, Scope::Read).await?;
@@ -77,7 +76,7 @@ pub async fn connect<B>(
         return Err(ErrorCode::Draining.into());
     }
 
-    let principal = session.limit_expiry(administrator.caller().principal.clone());
+    let principal = session.bind(administrator.caller().principal.clone());
     // The node limits the open sockets of each credential id. A live page should not use up the
     // token's limit for ordinary sockets. Live pages are therefore counted under a made-up id,
     // which is the token's id with all bits inverted.

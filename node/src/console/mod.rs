@@ -236,7 +236,7 @@ async fn stream(
 
     let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
-    let mut principal = session.limit_expiry(caller.principal);
+    let mut principal = session.bind(caller.principal);
 
     // The stream endpoint requires the `connect` scope, which the signed-in user may not have.
     // Granting that scope here exposes nothing new, because the user's `read` scope already allows

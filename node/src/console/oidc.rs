@@ -234,7 +234,7 @@ async fn finish_attempt(
 
     // The confirmation counts from the attempt's start. Otherwise a person could get a code before
     // being removed from a group, and extend their access by redeeming it late.
-    let mut session = ProviderSession::new(person, attempt.started_at);
+    let mut session = ProviderSession::new(app, person, attempt.started_at);
     if !attempt.is_renewal {
         return Ok(session);
     }
@@ -243,6 +243,15 @@ async fn finish_attempt(
     let Some(previous) = ProviderSession::from_cookie(app, &head.headers) else {
         return unconfirmed("Your session has ended.");
     };
+    match app.core.accounts.is_signed_out(previous.id).await {
+        Ok(false) => {}
+        Ok(true) => return unconfirmed("Your session has ended."),
+        Err(_) => {
+            return Err(SignInError::ProviderFailed(
+                "Your session cannot be renewed now, because the store is unavailable.".into(),
+            ));
+        }
+    }
     if previous.person.subject != session.person.subject {
         return unconfirmed("Another person is now signed in at the identity provider.");
     }
@@ -251,6 +260,7 @@ async fn finish_attempt(
         return unconfirmed("The identity provider took too long to confirm your access.");
     }
 
+    session.id = previous.id;
     session.ends_at = previous.ends_at;
     Ok(session)
 }

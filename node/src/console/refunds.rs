@@ -79,6 +79,14 @@ pub async fn change(
         _ => return Err(ErrorCode::RouteNotFound.into()),
     };
 
-    administrator.audit(action, &id);
+    match verb {
+        "refund" => {
+            administrator.audit_decision(action, &id, &json!({ "amount": field("amount") }))
+        }
+        "resolve" => {
+            administrator.audit_decision(action, &id, &json!({ "refund": field("refund") }))
+        }
+        _ => administrator.audit(action, &id),
+    }
     Ok(())
 }

@@ -3,6 +3,9 @@
 //! The cookie holds a token, or a person whom the identity provider has confirmed. It is encrypted
 //! with a key that all nodes share, so the session works behind any load balancer. The cookie cannot
 //! be used to call the API.
+//!
+//! Each session has a random id. Signing out stores that id as revoked, which ends every copy of the
+//! cookie, and the link that the session came from.
 
 use std::net::IpAddr;
 
@@ -29,7 +32,7 @@ const LIFETIME_S: i64 = 12 * 3_600;
 /// How far the clock of the node that confirmed a person may be ahead of this node's.
 const CLOCK_SKEW_MS: i64 = 60_000;
 /// Changing this value would end every session that was opened with a token.
-const TOKEN_PURPOSE: &str = "";
+const TOKEN_PURPOSE: &str = "token session";
 
 pub enum ConsoleSession {
     Token(TokenSession),
@@ -39,6 +42,7 @@ pub enum ConsoleSession {
 impl ConsoleSession {
     pub fn new(app: &App, token: Secret) -> Self {
         Self::Token(TokenSession {
+            id: new_session_id(app),
             token,
             expires_at: app.core.environment.now().plus_ms(LIFETIME_S * 1_000),
         })
@@ -93,6 +97,13 @@ impl ConsoleSession {
         ))
     }
 
+    pub const fn id(&self) -> CredentialId {
+        match self {
+            Self::Token(session) => session.id,
+            Self::Provider(session) => session.id,
+        }
+    }
+
     /// Whether the session grants nothing until the identity provider confirms the person again.
     pub fn needs_renewal(&self, app: &App) -> bool {
         matches!(self, Self::Provider(session) if session.needs_renewal(app))
@@ -104,25 +115,31 @@ impl ConsoleSession {
         client_ip: IpAddr,
         scope: Scope,
     ) -> Result<Administrator, Refusal> {
-        match self {
+        let administrator = match self {
             Self::Token(session) => {
-                Administrator::authenticate(app, Some(&session.token), client_ip, scope).await
+                Administrator::authenticate(app, Some(&session.token), client_ip, scope).await?
             }
             Self::Provider(session) if session.needs_renewal(app) => {
-                Err(ErrorCode::Unauthenticated.into())
+                return Err(ErrorCode::Unauthenticated.into());
             }
             Self::Provider(session) => {
                 let administrator = session.administrator(app, client_ip);
                 administrator.caller().principal.require(scope)?;
-                Ok(administrator)
+                administrator
             }
+        };
+
+        // This comes after the administrator has noted the node's count of revocations, so that
+        // signing out during the lookup closes new connections.
+        if app.core.accounts.is_signed_out(self.id()).await? {
+            return Err(ErrorCode::Unauthenticated.into());
         }
+        Ok(administrator)
     }
 
-    /// Returns the principal (the signed-in identity) with an expiry time that is no later than the
-    /// end of this session. The node closes a connection when its principal expires, so connections
-    /// opened with the result close when the session ends.
-    pub fn limit_expiry(&self, principal: Principal) -> Principal {
+    /// Returns a principal (the signed-in identity) whose connections close when this session expires,
+    /// or when the person signs out.
+    pub fn bind(&self, principal: Principal) -> Principal {
         let ends_at = match self {
             Self::Token(session) => session.expires_at,
             Self::Provider(session) => session.ends_at,
@@ -130,13 +147,19 @@ impl ConsoleSession {
         let expires_at = principal.expires_at.into_iter().chain([ends_at]).min();
         Principal {
             expires_at,
+            revocation_id: Some(self.id()),
             ..principal
         }
     }
 }
 
+fn new_session_id(app: &App) -> CredentialId {
+    CredentialId::from_bytes(app.core.environment.random())
+}
+
 /// The session of somebody who signed in with a token. Revoking the token ends the session.
 pub struct TokenSession {
+    id: CredentialId,
     token: Secret,
     expires_at: Timestamp,
 }
@@ -144,6 +167,7 @@ pub struct TokenSession {
 impl TokenSession {
     fn seal(&self, app: &App) -> Option<String> {
         let content = [
+            self.id.as_bytes().as_slice(),
             &self.expires_at.unix_ms().to_be_bytes(),
             self.token.reveal().as_bytes(),
         ]
@@ -153,10 +177,14 @@ impl TokenSession {
 
     fn unseal(app: &App, text: &[u8]) -> Option<Self> {
         let content = CookieKey::for_tokens(app)?.unseal(TOKEN_PURPOSE, text)?;
-        let (expiry, token) = content.split_first_chunk()?;
-        let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
-        let token = Secret::parse(std::str::from_utf8(token).ok()?)?;
-        (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
+        let (id, rest) = content.split_first_chunk()?;
+        let (expiry, token) = rest.split_first_chunk()?;
+        let session = Self {
+            id: CredentialId::from_bytes(*id),
+            token: Secret::parse(std::str::from_utf8(token).ok()?)?,
+            expires_at: Timestamp::from_unix_ms(i64::from_be_bytes(*expiry)),
+        };
+        (app.core.environment.now() < session.expires_at).then_some(session)
     }
 }
 
@@ -164,6 +192,8 @@ impl TokenSession {
 /// tokens, so a stolen copy cannot be renewed.
 #[derive(Serialize, Deserialize)]
 pub struct ProviderSession {
+    /// A renewal keeps the id, so that signing out also ends the copies from before the renewal.
+    pub id: CredentialId,
     pub person: ConfirmedPerson,
     confirmed_at: Timestamp,
     /// From this time on, the session is not renewed.
@@ -171,8 +201,9 @@ pub struct ProviderSession {
 }
 
 impl ProviderSession {
-    pub fn new(person: ConfirmedPerson, confirmed_at: Timestamp) -> Self {
+    pub fn new(app: &App, person: ConfirmedPerson, confirmed_at: Timestamp) -> Self {
         Self {
+            id: new_session_id(app),
             person,
             confirmed_at,
             ends_at: confirmed_at.plus_ms(LIFETIME_S * 1_000),

@@ -1,6 +1,6 @@
-//! Endpoints for webhooks: creating, listing, removing and testing them. A new webhook belongs to
-//! the agent that the caller acts as, or else to the calling user. Users also see their agents'
-//! webhooks, and the operator sees all webhooks.
+//! Endpoints for webhooks: creating, listing, enabling, removing and testing them. A new webhook
+//! belongs to the agent that the caller acts as, or else to the calling user. Users also see their
+//! agents' webhooks, and the operator sees all webhooks.
 
 use std::sync::Arc;
 
@@ -237,6 +237,21 @@ pub async fn show(
     Id(id): Id<WebhookId>,
 ) -> ApiResult {
     ApiResponse::ok(&WebhookView::from(&app.core.webhooks.get(scope, id).await?))
+}
+
+/// Enables a webhook that was disabled after days of failed deliveries.
+///
+/// The webhook keeps its id and secret, and receives the events that happen from now on. An active webhook is unchanged.
+#[utoipa::path(post, path = "/api/v1/webhooks/{id}/enable", params(("id" = WebhookId, Path, description = "The webhook.")),
+    security(("api_key" = []), ("bearer" = []), ("operator" = [])),
+    responses((status = 200, body = Envelope<WebhookView>), ErrorResponses))]
+pub async fn enable(
+    app: State,
+    WebhookAccess(scope): WebhookAccess,
+    Id(id): Id<WebhookId>,
+) -> ApiResult {
+    let webhook = app.core.webhooks.enable(scope, id).await?;
+    ApiResponse::ok(&WebhookView::from(&webhook))
 }
 
 /// Confirms the removal of a webhook.

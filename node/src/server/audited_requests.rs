@@ -11,11 +11,12 @@ use http::{Method, Request, Response, StatusCode};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::tasks::record::questions::AnswersRequest;
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::app::App;
-use crate::audit::{AuditActor, AuditChange, created_id};
+use crate::audit::{AuditActor, AuditChange, created_id, summarize_answers};
 use crate::auth::end_users::EndUserCaller;
 use crate::http::api_response::ApiResponse;
 use crate::http::connection_info::RequestOrigin;
@@ -83,6 +84,7 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
     ("POST", "blocks", "block agent"),
     ("DELETE", "blocks/{id}", "unblock agent"),
     ("POST", "webhooks", "create webhook"),
+    ("POST", "webhooks/{id}/enable", "enable webhook"),
     ("DELETE", "webhooks/{id}", "delete webhook"),
     ("PUT", "rules/{name}", "set rule"),
     ("DELETE", "rules/{name}", "delete rule"),
@@ -108,7 +110,7 @@ const ROUTES_WITH_PRIVATE_NAMES: [&str; 4] = [
 /// The action of a staff member's change that is ordinary work for anybody else.
 const OTHER_STAFF_ACTION: &str = "other change";
 /// The only fields of a request's body that are logged.
-const LOGGED_BODY_FIELDS: [&str; 9] = [
+const LOGGED_BODY_FIELDS: [&str; 14] = [
     "status",
     "role",
     "paused",
@@ -118,13 +120,22 @@ const LOGGED_BODY_FIELDS: [&str; 9] = [
     "user_id",
     "from_agent_id",
     "to_agent_id",
+    "provider_agent_id",
+    "refund",
+    "balance_a",
+    "balance_b",
+    "overlap_ms",
 ];
 const VALUE_CHARS_MAX: usize = 200;
 /// A larger body is not parsed for its details.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 
 /// The name of the administrative change that a request to this route makes, if any.
-pub(super) fn audit_action(request: &Request<Bytes>, route: &str) -> Option<&'static str> {
+pub(super) fn audit_action(
+    app: &App,
+    request: &Request<Bytes>,
+    route: &str,
+) -> Option<&'static str> {
     if request.method().is_safe() {
         return None;
     }
@@ -134,10 +145,11 @@ pub(super) fn audit_action(request: &Request<Bytes>, route: &str) -> Option<&'st
         return Some(action);
     }
 
-    // Every change by a staff member is logged, even on a route that is not listed.
+    // Every change by a staff member or the operator is logged, even on a route that is not listed.
     let has_own_entry = route.starts_with("admin/") || route == "tasks/bulk";
-    let is_staff =
-        presented_secret(request.headers()).is_some_and(|secret| secret.has_staff_format());
+    let is_staff = presented_secret(request.headers()).is_some_and(|secret| {
+        secret.has_staff_format() || app.auth.matches_operator_token(&secret)
+    });
     (is_staff && !has_own_entry).then_some(OTHER_STAFF_ACTION)
 }
 
@@ -178,11 +190,16 @@ impl PendingAuditEntry {
                 .ok()
         };
 
-        let details = if action == OTHER_STAFF_ACTION {
-            Some(json!({ "request": format!("{} {route}", request.method()) }).to_string())
-        } else {
-            logged_details(request.body())
-        };
+        // The body of a callback is another system's event, so none of its fields is Muster's.
+        let mut details = Map::new();
+        if !route.contains("/callbacks/") {
+            details = logged_fields(request.body());
+        }
+        if action == OTHER_STAFF_ACTION {
+            let description = format!("{} {route}", request.method());
+            details.insert("request".into(), description.into());
+        }
+        let details = (!details.is_empty()).then(|| Value::Object(details).to_string());
 
         let change = AuditChange {
             action,
@@ -278,15 +295,19 @@ fn last_path_parameter(route: &str, path: &str) -> Option<String> {
     )
 }
 
-fn logged_details(body: &[u8]) -> Option<String> {
+fn logged_fields(body: &[u8]) -> Map<String, Value> {
     if body.len() > BODY_BYTES_MAX {
-        return None;
+        return Map::new();
     }
-    let mut fields: Map<String, Value> = serde_json::from_slice(body).ok()?;
+
+    let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
     fields.retain(|name, value| {
         LOGGED_BODY_FIELDS.contains(&name.as_str()) && value.to_string().len() <= VALUE_CHARS_MAX
     });
-    (!fields.is_empty()).then(|| Value::Object(fields).to_string())
+    if let Ok(request) = serde_json::from_slice::<AnswersRequest>(body) {
+        fields.insert("answers".into(), summarize_answers(&request).into());
+    }
+    fields
 }
 
 #[cfg(test)]

@@ -108,6 +108,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("agents", &[ByOwnCode], ByOwnQuery),
     table("credentials", &[ByOwnCode], NotCounted),
     table("staff_tokens", &[Never], NotCounted),
+    table("revocations", &[Never], NotCounted),
     table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)], NotCounted),
     table("input_schemas", &[WithAccount("agent, folded", OF_AGENT)],
         PerAgent("agent", &["document"])),

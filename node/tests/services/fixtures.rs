@@ -61,7 +61,7 @@ pub fn parts(
 
 pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
     let json = format!(
-        r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"1"}}"#
+        r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"0"}}"#
     );
     let registration: AgentRegistration = serde_json::from_str(&json).unwrap();
     let agent: Agent = registration
@@ -102,6 +102,7 @@ pub fn principal(agent: &Agent) -> Principal {
         scopes: Scopes::ALL,
         expires_at: None,
         revocations_seen: 0,
+        revocation_id: None,
         staff: None,
         tenant: muster_protocol::limits::Tenant::Agent(agent.id),
         address: None,

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -44,6 +45,13 @@ pub struct RealtimeTokenClaims {
     /// Expiry, in Unix seconds.
     #[serde(default)]
     pub exp: Option<f64>,
+    /// When the token was issued, in Unix seconds.
+    #[serde(
+        default,
+        deserialize_with = "ignore_other_types",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub iat: Option<f64>,
     /// Start of validity, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbf: Option<f64>,
@@ -67,7 +75,7 @@ pub struct RealtimeTokenClaims {
     /// agents that the end user may use. In such a token, `channels` defaults to an empty list.
     #[serde(
         default,
-        deserialize_with = "deserialize_targets",
+        deserialize_with = "ignore_other_types",
         skip_serializing_if = "Option::is_none"
     )]
     pub targets: Option<Vec<String>>,
@@ -77,11 +85,11 @@ pub struct RealtimeTokenClaims {
     pub tags: Option<Json>,
 }
 
-/// Parses the `targets` claim. Any value other than a list of strings is ignored, because an app
-/// may use this name for a claim of its own.
-fn deserialize_targets<'de, D: serde::Deserializer<'de>>(
+/// Parses a claim. A value of another type is ignored, because an app may use the claim's name for
+/// a claim of its own.
+fn ignore_other_types<'de, T: DeserializeOwned, D: serde::Deserializer<'de>>(
     deserializer: D,
-) -> Result<Option<Vec<String>>, D::Error> {
+) -> Result<Option<T>, D::Error> {
     Ok(Json::deserialize(deserializer)?.parse().ok())
 }
 
@@ -175,6 +183,20 @@ impl RealtimeTokenClaims {
         check_metadata(self.peer_metadata.as_ref(), PEER_METADATA_BYTES_MAX)?;
         #[allow(clippy::cast_possible_truncation, reason = "it is within a day of now")]
         Ok((peer, exp.floor() as i64))
+    }
+
+    /// Returns when the token was issued. Without a plausible `iat` claim, this is the earliest time
+    /// that the token's expiry allows.
+    #[must_use]
+    pub fn earliest_issue_time(&self) -> Timestamp {
+        let expires_s = self.exp.unwrap_or_default();
+        #[allow(clippy::cast_precision_loss, reason = "a day has few seconds")]
+        let earliest_s = expires_s - LIFETIME_MAX_S as f64 - LIFETIME_SKEW_S;
+        let issued_s = self.iat.filter(|iat| *iat < expires_s);
+
+        #[allow(clippy::cast_possible_truncation, reason = "the cast saturates")]
+        let issued_ms = (issued_s.unwrap_or(earliest_s) * 1_000.0) as i64;
+        Timestamp::from_unix_ms(issued_ms)
     }
 
     /// The permissions of a token whose signature was verified with `key`.

@@ -221,6 +221,14 @@ pub struct BulkRefusal {
     pub message: String,
 }
 
+/// What a bulk request has done with one task.
+#[derive(Debug)]
+pub struct BulkChange {
+    pub task_id: TaskId,
+    /// The answer, after its conversion to the type that this task's question needs.
+    pub answers: Option<AnswersRequest>,
+}
+
 /// The result of a bulk request.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct BulkResult {
@@ -229,6 +237,10 @@ pub struct BulkResult {
     /// The tasks that this request has acted on; 100 at most.
     pub done: usize,
     pub refused: Vec<BulkRefusal>,
+    /// The changes that `done` counts, for the audit log.
+    #[serde(skip)]
+    #[schema(ignore)]
+    pub changes: Vec<BulkChange>,
     /// Repeat the request with this cursor until it is null.
     pub cursor: Option<String>,
 }

@@ -703,6 +703,7 @@ export const REQUESTS = {
   "DELETE /webhooks/{id}": made("webhook"),
   "GET /webhooks/{id}": made("webhook"),
   "GET /webhooks/{id}/deliveries": made("webhook"),
+  "POST /webhooks/{id}/enable": made("webhook"),
   "POST /webhooks/{id}/test": made("webhook"),
   "GET /healthz": nothing,
   "GET /live": nothing,

@@ -18,6 +18,7 @@ use std::collections::HashMap;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::join_rules::is_party;
+use muster_protocol::limit;
 use muster_protocol::wire::topic::{Mount, Topic, task_topic};
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
@@ -44,9 +45,6 @@ pub(super) enum JoinCost {
 /// have lost access to the topic. If each retry were charged, the retries would use up the agent's
 /// rate limit.
 const FREE_RETRY_WINDOW_MS: u64 = 60_000;
-/// How many retries of a rejected join are free. This allows one retry a second, but not a tight
-/// loop.
-const FREE_RETRIES_MAX: u32 = 60;
 
 /// The topics requested on one connection. Only a topic's first join can be free.
 #[derive(Default)]
@@ -61,7 +59,8 @@ pub(super) struct JoinHistory {
 
 struct RejectedJoin {
     charged_at_ms: u64,
-    retries: u32,
+    /// How often the topic was requested, including the join that was charged.
+    joins: u32,
 }
 
 impl JoinHistory {
@@ -88,19 +87,34 @@ impl JoinHistory {
         if rejected.len() < FREE_TOPICS_MAX {
             rejected.entry(topic_hash).or_insert(RejectedJoin {
                 charged_at_ms: now_ms,
-                retries: 0,
+                joins: 1,
             });
         }
     }
 
-    /// Counts a retry of a recently rejected topic, and returns whether it is still free.
-    fn take_free_retry(&mut self, topic_hash: u64, now_ms: u64) -> bool {
+    /// Returns whether this join is a retry of a recently rejected join, and counts it if it is.
+    ///
+    /// # Errors
+    /// Returns the time to wait if the topic has already been requested `joins_max` times.
+    fn take_free_retry(
+        &mut self,
+        topic_hash: u64,
+        joins_max: u32,
+        now_ms: u64,
+    ) -> Result<bool, u64> {
         let Some(join) = self.rejected.get_mut(&topic_hash) else {
-            return false;
+            return Ok(false);
         };
-        join.retries = join.retries.saturating_add(1);
-        now_ms.saturating_sub(join.charged_at_ms) < FREE_RETRY_WINDOW_MS
-            && join.retries <= FREE_RETRIES_MAX
+        let age_ms = now_ms.saturating_sub(join.charged_at_ms);
+        if age_ms >= FREE_RETRY_WINDOW_MS {
+            return Ok(false);
+        }
+        if join.joins >= joins_max {
+            return Err(FREE_RETRY_WINDOW_MS - age_ms);
+        }
+
+        join.joins += 1;
+        Ok(true)
     }
 
     /// Removes a topic from the history, so that the next join of the topic counts as the socket's
@@ -134,23 +148,20 @@ impl PhoenixSocket {
         };
 
         let topic_hash = hash(topic.name().as_deref().unwrap_or(name));
-        if self
+        let limit = limit!(self.core.limits, joins_per_agent);
+        let now_ms = self.core.environment.monotonic_ms();
+        let is_free_retry = self
             .join_history()
-            .take_free_retry(topic_hash, self.core.environment.monotonic_ms())
-        {
+            .take_free_retry(topic_hash, limit.value.burst, now_ms)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))?;
+        if is_free_retry {
             return Ok(JoinCost::RetryOfRejected);
         }
 
         let is_first = self.join_history().record_join(topic_hash);
         let is_first_of_task = matches!(topic, Topic::Task(Some(_)))
             && self.join_history().record_task_join(topic_hash);
-        if is_first
-            && self.core.rejoin_cache.contains(
-                agent,
-                topic_hash,
-                self.core.environment.monotonic_ms(),
-            )
-        {
+        if is_first && self.core.rejoin_cache.contains(agent, topic_hash, now_ms) {
             return Ok(JoinCost::Rejoin);
         }
 

@@ -71,6 +71,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<ResultPage<Webhook>>;
     async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
+    /// Makes a disabled webhook receive events again, and returns it. Any other webhook is unchanged.
+    async fn enable_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
     /// Deletes a webhook and its pending deliveries. Returns the number of those deliveries.
     async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64>;
     /// Deletes what is left of removed and disabled webhooks. Gives up on the events of suspended

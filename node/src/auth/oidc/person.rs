@@ -9,6 +9,29 @@ use crate::config::{OidcConfig, StaffSelector};
 /// The longest address or user name that is used. Both end up in the session's cookie.
 const NAME_BYTES_MAX: usize = 254;
 
+const GOOGLE_ISSUER: &str = "https://accounts.google.com";
+const GMAIL_DOMAINS: [&str; 2] = ["gmail.com", "googlemail.com"];
+
+fn is_google(settings: &OidcConfig) -> bool {
+    settings.issuer.as_deref() == Some(GOOGLE_ISSUER)
+}
+
+/// Returns whether the provider knows who has the address in these claims today.
+///
+/// Anybody can open a Google account with an address at work. Google calls that address verified
+/// for ever, even after the person has left. Google manages only Gmail addresses, and those of
+/// Workspace accounts, which have the claim `hd`.
+fn is_authoritative_for_address(claims: &Value, settings: &OidcConfig) -> bool {
+    if !is_google(settings) {
+        return true;
+    }
+
+    let address = claims["email"].as_str().unwrap_or_default();
+    let (_, domain) = address.rsplit_once('@').unwrap_or_default();
+    let is_gmail = GMAIL_DOMAINS.contains(&domain.to_ascii_lowercase().as_str());
+    is_gmail || claims["hd"].as_str().is_some_and(|hd| !hd.is_empty())
+}
+
 pub(super) struct PersonClaims {
     subject: String,
     username: Option<String>,
@@ -25,7 +48,8 @@ pub(super) struct PersonClaims {
 }
 
 impl PersonClaims {
-    pub fn parse(subject: &str, claims: &Value, groups_claim: &str) -> Self {
+    pub fn parse(subject: &str, claims: &Value, settings: &OidcConfig) -> Self {
+        let groups_claim = settings.groups_claim.as_str();
         let name_in = |claim: &str| {
             let name = claims[claim].as_str()?;
             (1..=NAME_BYTES_MAX)
@@ -39,6 +63,9 @@ impl PersonClaims {
             Value::String(text) => Some(text == "true"),
             _ => None,
         };
+        let is_email_verified = is_email_verified
+            .map(|is_verified| is_verified && is_authoritative_for_address(claims, settings));
+
         let groups = match &claims[groups_claim] {
             Value::Array(groups) => {
                 let names = groups.iter().filter_map(Value::as_str);
@@ -77,7 +104,11 @@ impl PersonClaims {
     }
 
     /// Takes the missing claims from a response of the provider's UserInfo endpoint.
-    pub fn complete(&mut self, user_info: &Value, groups_claim: &str) -> Result<(), SignInError> {
+    pub fn complete(
+        &mut self,
+        user_info: &Value,
+        settings: &OidcConfig,
+    ) -> Result<(), SignInError> {
         if user_info["sub"] != self.subject {
             return Err(SignInError::Unconfirmed(
                 "The identity provider's UserInfo response is about another person (`sub`).".into(),
@@ -88,7 +119,7 @@ impl PersonClaims {
             self.name_in_token = Some(self.name());
         }
 
-        let more = Self::parse(&self.subject, user_info, groups_claim);
+        let more = Self::parse(&self.subject, user_info, settings);
         // An address and its verification are taken together, so that one cannot vouch for another.
         if !self.has_email_claims() && more.email.is_some() {
             self.email = more.email;
@@ -188,6 +219,9 @@ impl PersonClaims {
         }
         if self.verified_email().is_none() && !settings.selectors().all(is_group) {
             message.push_str(" The identity provider sent no verified address.");
+            if is_google(settings) {
+                message.push_str(" At Google, sign in with a Gmail or Workspace account.");
+            }
         }
         message
     }
@@ -208,7 +242,7 @@ mod tests {
     }
 
     fn parse(claims: &Value) -> PersonClaims {
-        PersonClaims::parse("s1", claims, "groups")
+        PersonClaims::parse("s1", claims, &settings())
     }
 
     #[test]
@@ -258,15 +292,40 @@ mod tests {
     }
 
     #[test]
+    fn an_address_at_google_counts_only_if_google_manages_it() {
+        let settings = json!({
+            "issuer": GOOGLE_ISSUER,
+            "operators": ["email:ada@example.com", "email:ada@gmail.com"],
+        });
+        let settings: OidcConfig = serde_json::from_value(settings).unwrap();
+
+        for (email, hd, is_admitted) in [
+            ("ada@example.com", None, false),
+            ("ada@example.com", Some("example.com"), true),
+            ("Ada@Gmail.com", None, true),
+        ] {
+            let claims = json!({ "sub": "s1", "email": email, "email_verified": true, "hd": hd });
+            let from_token = PersonClaims::parse("s1", &claims, &settings);
+            let mut from_user_info = PersonClaims::parse("s1", &json!({}), &settings);
+            from_user_info.complete(&claims, &settings).unwrap();
+
+            for person in [from_token, from_user_info] {
+                assert_eq!(person.admit(&settings).is_ok(), is_admitted, "{claims}");
+            }
+        }
+    }
+
+    #[test]
     fn user_info_adds_only_what_the_token_lacks() {
         let mut person = parse(&json!({ "groups": ["support"], "email": "oncall@example.com" }));
         assert!(person.is_incomplete(&settings()));
-        assert!(person.complete(&json!({ "sub": "s2" }), "groups").is_err());
+        let other_person = json!({ "sub": "s2" });
+        assert!(person.complete(&other_person, &settings()).is_err());
 
         let user_info = json!({
             "sub": "s1", "groups": ["platform"], "email": "other@example.com", "email_verified": true,
         });
-        person.complete(&user_info, "groups").unwrap();
+        person.complete(&user_info, &settings()).unwrap();
         assert!(!person.is_incomplete(&settings()));
 
         let member = person.admit(&settings()).unwrap().member;

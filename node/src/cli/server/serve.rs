@@ -69,12 +69,6 @@ fn log_warnings(config: &Config) -> Result<(), RunError> {
     if config.allows_remote_registration() {
         tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
     }
-
-    if !crate::audit::is_logged() {
-        tracing::warn!(
-            "`log.level` hides the audit log. To keep it, add `muster_node::audit=info`."
-        );
-    }
     Ok(())
 }
 

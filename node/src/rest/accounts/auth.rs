@@ -5,17 +5,18 @@
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Secret};
-use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{CredentialId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use serde::Serialize;
+use muster_protocol::limit;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::app::App;
 use crate::auth::{Caller, CredentialOptions};
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::revealed_secret::RevealedSecret;
-use crate::rest::common::extract::State;
+use crate::rest::common::extract::{Body, State};
 use crate::rest::common::views::{Envelope, ErrorResponses, IssuedKeyResponse, RevokedResponse};
 
 /// A session.
@@ -120,6 +121,16 @@ pub async fn logout(app: State, caller: Caller) -> ApiResult {
     })
 }
 
+/// The longest time for which a rotated key stays valid.
+const OVERLAP_MS_MAX: i64 = 30 * 86_400_000;
+
+/// How to rotate a key.
+#[derive(Deserialize, ToSchema)]
+pub struct RotationRequest {
+    /// How long the old key stays valid beside the new key, up to 30 days. By default, the old key ends immediately.
+    overlap_ms: Option<i64>,
+}
+
 /// The key that replaces a rotated key, and what the rotation has preserved.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Rotated)]
@@ -140,12 +151,23 @@ pub struct RotatedKeyResponse {
 
 /// Rotates the key used for this request.
 ///
-/// The old key stops working immediately, and its sockets close. Keys and webhooks created with the old key are
+/// The old key stops working after `overlap_ms`, and its sockets then close. Keys and webhooks created with the old key are
 /// transferred to the new key, and listed in the response. To disable them too, revoke the key instead.
-#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<RotatedKeyResponse>), ErrorResponses))]
-pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
+#[utoipa::path(post, path = "/api/v1/auth/rotate-key", request_body = Option<RotationRequest>,
+    responses((status = 200, body = Envelope<RotatedKeyResponse>), ErrorResponses))]
+pub async fn rotate_key(
+    app: State,
+    caller: Caller,
+    Body(request): Body<RotationRequest>,
+) -> ApiResult {
     if caller.principal.kind == CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
+    }
+
+    let overlap_ms = request.overlap_ms.unwrap_or(0);
+    if !(0..=OVERLAP_MS_MAX).contains(&overlap_ms) {
+        let message = format!("must be from 0 to {OVERLAP_MS_MAX}");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "overlap_ms", message).into());
     }
 
     let old_credential_id = caller.principal.credential;
@@ -169,9 +191,18 @@ pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
         ..CredentialOptions::default()
     };
     let (credential, secret) = app.auth.issue(caller.principal.kind, owner, options);
-    let credential = accounts
-        .rotate(old_credential_id, credential, secret.hash())
-        .await?;
+    let credential = if overlap_ms == 0 {
+        accounts
+            .rotate(old_credential_id, credential, secret.hash())
+            .await?
+    } else {
+        let ends_at = credential.created_at.plus_ms(overlap_ms);
+        let limit = limit!(app.config.limits, credentials_per_owner_max);
+        accounts
+            .rotate_with_overlap(old_credential_id, credential, secret.hash(), ends_at)
+            .await
+            .map_err(|error| error.into_refusal_with_limit(limit))?
+    };
 
     ApiResponse::ok(&RotatedKeyResponse {
         issued: IssuedKeyResponse::new(&credential, &secret),

@@ -17,10 +17,12 @@ use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestion
 use muster_protocol::tasks::record::{Task, TaskView};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 use serde::Serialize;
+use serde_json::json;
 use utoipa::ToSchema;
 
 use super::administrator::Administrator;
 use crate::app::App;
+use crate::audit::{AuditChange, created_id, summarize_answers};
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::agents::require_own_agent;
 use crate::rest::common::extract::{Body, Id, IdempotencyKeyHash, State};
@@ -91,6 +93,7 @@ pub async fn answer_questions(
         }
     }
 
+    let decision = json!({ "answers": summarize_answers(&request) });
     let caller = administrator.caller_on_behalf_of(respondent);
     let requester = TaskRequester::Account(&caller.principal);
     let open_questions = app
@@ -99,7 +102,7 @@ pub async fn answer_questions(
         .replies
         .answer(requester, task.id, request)
         .await?;
-    administrator.audit("answer question", &task.id);
+    administrator.audit_decision("answer question", &task.id, &decision);
     Ok(open_questions)
 }
 
@@ -117,9 +120,14 @@ pub async fn retry_task(
     body: Body<RetryRequest>,
 ) -> ApiResult {
     let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
-    queues::retry(app, caller, key, Id(id), body)
-        .await
-        .inspect(|_| administrator.audit("retry task", &id))
+    let response = queues::retry(app, caller, key, Id(id), body).await?;
+    administrator.audit_change(&AuditChange {
+        action: "retry task",
+        id: Some(id.to_string()),
+        created: created_id(&response.data()),
+        ..AuditChange::default()
+    });
+    Ok(response)
 }
 
 /// Reassigns a pending task to another provider, on behalf of the task's client.
@@ -133,9 +141,10 @@ pub async fn reassign_task(
     body: Body<Reassignment>,
 ) -> ApiResult {
     let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
-    tasks::reassign(app, caller, Id(id), body)
-        .await
-        .inspect(|_| administrator.audit("reassign task", &id))
+    let response = tasks::reassign(app, caller, Id(id), body).await?;
+    let decision = json!({ "provider_agent_id": response.data()["provider_agent_id"] });
+    administrator.audit_decision("reassign task", &id, &decision);
+    Ok(response)
 }
 
 /// Queues a dead letter (a message whose delivery failed) for delivery again.

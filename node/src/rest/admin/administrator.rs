@@ -135,6 +135,21 @@ impl Administrator {
         });
     }
 
+    /// Like [`Self::audit`], but also records what was decided.
+    pub fn audit_decision(
+        &self,
+        action: &'static str,
+        id: &dyn std::fmt::Display,
+        decision: &serde_json::Value,
+    ) {
+        self.audit_change(&AuditChange {
+            action,
+            id: Some(id.to_string()),
+            details: Some(decision.to_string()),
+            ..AuditChange::default()
+        });
+    }
+
     /// Like [`Self::audit`], for a change with more fields.
     pub fn audit_change(&self, change: &AuditChange) {
         AuditActor::from_principal(&self.0.principal).log(change);

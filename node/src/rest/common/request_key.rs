@@ -68,12 +68,34 @@ fn key_in_body(body: &[u8]) -> Option<HeaderValue> {
 }
 
 /// Reads the request's idempotency key, if any. `X-Idempotency-Key` is Muster's own header. It
-/// takes precedence, and its value is validated. The standard header `Idempotency-Key` may contain
-/// any text, because generic clients and proxies send that header without knowing Muster's rules
-/// for keys.
+/// takes precedence, and must be printable ASCII. The standard header `Idempotency-Key` may contain
+/// any characters, because generic clients and proxies send that header without knowing Muster's
+/// rules for keys.
 ///
-/// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
+/// Fails if the key has more than `bytes_max` bytes.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
+    let standard_header = KEY_HEADERS[0];
+    let is_too_long = |value: &HeaderValue| match std::str::from_utf8(value.as_bytes()) {
+        Ok(text) => unquote(text).len() > bytes_max,
+        Err(_) => value.len() > bytes_max,
+    };
+
+    if headers.get_all(standard_header).iter().any(is_too_long) {
+        let message = format!(
+            "must have at most {bytes_max} bytes (`limits.idempotency_key_bytes_max`). Send a hash of a longer key"
+        );
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            standard_header,
+            message,
+        ));
+    }
+    callback_key(headers, bytes_max)
+}
+
+/// Like [`request_key`], but accepts an `Idempotency-Key` of any length. The sender of a callback is
+/// another company's service, which the task's owner cannot change.
+pub fn callback_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
     let [standard_header, muster_header] = KEY_HEADERS;
     let invalid_key = || {
         let message = format!("must have 1 to {bytes_max} bytes of printable ASCII");
@@ -266,13 +288,21 @@ mod tests {
     }
 
     #[test]
-    fn under_the_name_that_many_send_everything_is_a_key_or_none() {
+    fn under_the_name_that_many_send_only_the_length_is_checked() {
         for empty in ["", " ", "\"\""] {
             assert_eq!(read(&[(KEY_HEADERS[0], empty)]), Ok(None), "{empty:?}");
         }
 
-        let long = "x".repeat(500);
-        let sent = ["123456789", "123456780", "é", "è", "a\tb", &*long];
+        for long in ["123456789", "\"123456789\"", "ééééé"] {
+            let (field, _) = read(&[(KEY_HEADERS[0], long)]).unwrap_err();
+            assert_eq!(field, KEY_HEADERS[0], "{long}");
+
+            let mut headers = HeaderMap::new();
+            headers.insert(KEY_HEADERS[0], long.parse().unwrap());
+            assert_eq!(callback_key(&headers, 8).unwrap().unwrap().len(), 8);
+        }
+
+        let sent = ["12345678", "é", "è", "a\tb"];
         let keys: Vec<_> = sent
             .iter()
             .map(|sent| read(&[(KEY_HEADERS[0], *sent)]).unwrap().unwrap())
@@ -307,7 +337,7 @@ mod tests {
             Ok(Some("b".into()))
         );
         assert_eq!(
-            read(&[(KEY_HEADERS[1], "b"), (KEY_HEADERS[0], "123456789")]),
+            read(&[(KEY_HEADERS[1], "b"), (KEY_HEADERS[0], "é")]),
             Ok(Some("b".into()))
         );
 

@@ -58,7 +58,7 @@ pub async fn create_intervention(
         .unwrap_or_else(|| SERVER_PEER_ID.into());
     backend.check_peer_id(&from)?;
     if question.key.is_none() {
-        question.key = key_from_header(&headers, &from, &body);
+        question.key = key_from_header(&headers, &from, &body)?;
     }
 
     // Update this node's usage counter (meter) for the app with the app's current limits.

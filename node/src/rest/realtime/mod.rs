@@ -40,11 +40,13 @@ use muster_protocol::agents::account::{
     CredentialKind, Principal, Scope, Scopes, trim_quotes_and_whitespace,
 };
 use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::end_user;
 use muster_protocol::realtime::app::{KeyKind, PresentedKey, parse_presented_key};
 use muster_protocol::realtime::bridge::agent_of;
-use muster_protocol::realtime::grant::{ConnectionDenial, Grant};
+use muster_protocol::realtime::grant::{ConnectionDenial, Grant, RealtimeTokenClaims};
 use muster_protocol::wire::phoenix::params::ConnectionParams;
 use muster_protocol::wire::websocket::CloseCode;
 
@@ -120,15 +122,14 @@ pub async fn connect(
 }
 
 fn peer_mode(path: &str, query: &str) -> PeerMode {
-    if path != LISTEN_PATH {
-        return PeerMode::Full;
-    }
-
-    let params = ConnectionParams::parse(query);
-    if params.is_ok_and(|params| params.text("direct") == Some("true")) {
-        PeerMode::ListeningWithDirect
-    } else {
-        PeerMode::Listening
+    let is_set = |name: &str| {
+        ConnectionParams::parse(query).is_ok_and(|params| params.text(name) == Some("true"))
+    };
+    match path {
+        LISTEN_PATH if is_set("direct") => PeerMode::ListeningWithDirect,
+        LISTEN_PATH => PeerMode::Listening,
+        _ if is_set("acknowledge") => PeerMode::FullWithAcknowledgements,
+        _ => PeerMode::Full,
     }
 }
 
@@ -173,6 +174,7 @@ async fn admit(
         return Err(ConnectionDenial::Invalid.into());
     }
 
+    let mut revocation_id = None;
     let (grant, metadata, principal) = match &app_key.key.kind {
         KeyKind::Publishable => {
             // Reject a token whose key id is that of a publishable key. Such a key has no secret,
@@ -188,6 +190,7 @@ async fn admit(
         }
         KeyKind::Secret(secret) => {
             let claims = token::verify(&credential, secret).ok_or(ConnectionDenial::Invalid)?;
+            revocation_id = check_end_user(app, &app_key, &claims).await?;
             let metadata = claims.metadata.clone();
             let grant = claims.grant(app_key.key.clone(), app.core.environment.now())?;
             // In an app that lists agents, peer ids of the form `agent-<id>` are reserved for those
@@ -204,7 +207,7 @@ async fn admit(
         }
     };
 
-    reserve_connection(
+    let admission = reserve_connection(
         app,
         &app_key.app,
         client_ip,
@@ -212,7 +215,36 @@ async fn admit(
         app_key.as_of,
         metadata,
         principal,
-    )
+    )?;
+    Ok(PeerAdmission {
+        revocation_id,
+        ..admission
+    })
+}
+
+/// If the token is an end user's, rejects it after an erasure, and returns the id that a later
+/// erasure revokes.
+async fn check_end_user(
+    app: &App,
+    app_key: &KeyWithApp,
+    claims: &RealtimeTokenClaims,
+) -> Result<Option<CredentialId>, PeerRejection> {
+    let settings = app_key.app.end_users.as_ref();
+    let (Some(settings), Some(name), Some(_)) = (settings, &claims.sub, &claims.targets) else {
+        return Ok(None);
+    };
+
+    let id = end_user::revocation_id(settings.agent_id, name);
+    let is_erased = app
+        .realtime
+        .end_users
+        .is_erased_since(id, claims.earliest_issue_time())
+        .await
+        .map_err(|error| PeerRejection::Refused(error.into()))?;
+    if is_erased {
+        return Err(ConnectionDenial::Invalid.into());
+    }
+    Ok(Some(id))
 }
 
 /// Returns the permissions of a peer that connects to a bound app with a token. The peer can read
@@ -283,5 +315,6 @@ fn reserve_connection(
         connection_permit,
         metadata,
         principal,
+        revocation_id: None,
     })
 }

@@ -93,7 +93,7 @@ pub async fn publish(
     // A channel without history rejects a key. Generic clients send the header with every request,
     // so the header is ignored there.
     let meter = app.realtime.meters.configure(realtime_caller.app());
-    let header_key = key_from_header(&headers, &grant.peer, &body).filter(|_| {
+    let header_key = key_from_header(&headers, &grant.peer, &body)?.filter(|_| {
         let parsed = meter.parse_channel_name(&channel);
         parsed.is_ok_and(|(name, _)| meter.features(name).history.is_some())
     });

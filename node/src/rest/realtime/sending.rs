@@ -66,7 +66,7 @@ pub async fn send_to_peer(
     let grant = realtime_caller.sender_grant(request.from.as_deref())?;
     let key = request.idempotency_key.as_deref().map(Json::from_value);
     let header_key =
-        key_from_header(&headers, &grant.peer, &body).map(|key| Json::from_value(&key));
+        key_from_header(&headers, &grant.peer, &body)?.map(|key| Json::from_value(&key));
     let agent = match &realtime_caller {
         RealtimeCaller::App(_) => None,
         RealtimeCaller::Agent(bound_agent) => Some(&bound_agent.0.principal),

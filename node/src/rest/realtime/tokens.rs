@@ -284,6 +284,11 @@ fn build_claims(
     Ok(RealtimeTokenClaims {
         sub: Some(peer),
         exp: Some(expires_at as f64),
+        // The milliseconds tell a token that is issued right after an erasure from an earlier token.
+        iat: request
+            .targets
+            .is_some()
+            .then(|| now.unix_ms() as f64 / 1_000.0),
         nbf: None,
         channels: request.channels,
         permissions: request.permissions,

@@ -278,6 +278,7 @@ async fn authenticate_ticket(
         scopes: credential.scopes,
         expires_at: credential.expires_at,
         revocations_seen,
+        revocation_id: None,
         staff: None,
         tenant,
     }))

@@ -1,9 +1,10 @@
 //! The endpoint that retries, cancels or answers all tasks that match a filter.
 
 use muster_protocol::tasks::bulk::{BulkAction, BulkRequest, BulkResult};
+use serde_json::json;
 
 use crate::app::App;
-use crate::audit::{AuditActor, AuditChange};
+use crate::audit::{AuditActor, AuditChange, summarize_answers};
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult, encode_cursor};
 use crate::rest::common::extract::{Body, PageParams, State};
@@ -28,11 +29,14 @@ pub async fn run_bulk_action(
     };
     let (result, next) =
         Box::pin(app.core.tasks.bulk.apply(&caller.principal, request, after)).await?;
-    if result.done > 0 {
-        let details = Some(serde_json::json!({ "tasks": result.done }).to_string());
-        AuditActor::from_principal(&caller.principal).log(&AuditChange {
+
+    let actor = AuditActor::from_principal(&caller.principal);
+    for change in &result.changes {
+        let answers = change.answers.as_ref().map(summarize_answers);
+        actor.log(&AuditChange {
             action,
-            details,
+            id: Some(change.task_id.to_string()),
+            details: answers.map(|answers| json!({ "answers": answers }).to_string()),
             ..AuditChange::default()
         });
     }

@@ -42,6 +42,7 @@ pub(crate) mod owners;
 pub(crate) mod queues;
 pub(crate) mod realtime;
 mod restores;
+mod revocations;
 pub(crate) mod row_counts;
 pub(crate) mod rules;
 mod schedules;

@@ -199,6 +199,20 @@ pub async fn webhook(
     sql.one(&query, &[owner_id, id.into()], read_webhook).await
 }
 
+pub async fn enable(
+    sql: &Sql<'_>,
+    scope: WebhookScope,
+    id: WebhookId,
+) -> Result<Webhook, SqlFailure> {
+    let (condition, owner_id) = scope_condition(scope);
+    let update = format!(
+        "UPDATE webhooks SET disabled_at = NULL, failing_since = NULL
+        WHERE {condition} AND {IS_PRESENT} AND id = ?2 AND disabled_at IS NOT NULL"
+    );
+    sql.execute(&update, &[owner_id, id.into()]).await?;
+    webhook(sql, scope, id).await
+}
+
 /// Removes a webhook, and returns the number of events that it had not received yet.
 pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<u64, SqlFailure> {
     let (condition, owner_id) = scope_condition(scope);
@@ -607,6 +621,11 @@ impl WebhookStore for SqlStore {
 
     async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.read(transaction!(|sql| webhook(sql, scope, id).await))
+            .await
+    }
+
+    async fn enable_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+        self.write(transaction!(|sql| enable(sql, scope, id).await))
             .await
     }
 

@@ -13,6 +13,7 @@ use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, SecretHash, StoredCredential,
 };
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
@@ -24,6 +25,7 @@ use crate::tables::agents::credential_rows::{
 };
 use crate::tables::owners::{self, lock_issuer, lock_user, owner_columns};
 use crate::tables::realtime::apps;
+use crate::tables::revocations;
 use crate::tables::webhooks::removal;
 
 /// Locks the owner's row, so that only one transaction at a time adds to the owner's resources.
@@ -32,6 +34,26 @@ async fn lock_owner(sql: &Sql<'_>, owner: CredentialOwner) -> Result<(), SqlFail
         CredentialOwner::Agent(agent) => agents::lock(sql, agent).await,
         CredentialOwner::User(user) => lock_user(sql, user).await,
     }
+}
+
+/// Selects the credentials of the owner `?2` that are valid at the time `?1`. The condition matches
+/// the index's definition exactly, so that a query does not visit revoked or expired credentials.
+const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
+    AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
+
+fn owner_id(owner: CredentialOwner) -> [u8; 16] {
+    match owner {
+        CredentialOwner::Agent(agent) => *agent.as_bytes(),
+        CredentialOwner::User(user) => *user.as_bytes(),
+    }
+}
+
+/// Counts the valid credentials that share a limit with this new credential.
+async fn count_live(sql: &Sql<'_>, new: &StoredCredential) -> Result<u64, SqlFailure> {
+    let is_session = new.kind == CredentialKind::Session;
+    let count = format!("SELECT count(*) FROM {LIVE} AND (kind = 'session') = ?3");
+    let params = values![new.created_at, owner_id(new.owner), is_session];
+    sql.count(&count, &params).await
 }
 
 /// Adds a credential, and returns the ids of any sessions that were revoked to make room for it.
@@ -49,21 +71,10 @@ pub async fn create_credential(
     lock_issuer(sql, credential.parent).await?;
     lock_issuer(sql, credential.issued_by).await?;
 
-    let (agent, user) = owner_columns(credential.owner);
+    let owner = owner_id(credential.owner);
     let is_session = credential.kind == CredentialKind::Session;
     let now = credential.created_at;
-
-    // The condition matches the index's definition exactly, so that the query does not visit
-    // revoked or expired credentials.
-    const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
-        AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
-    let owner = agent
-        .map(|agent| *agent.as_bytes())
-        .or(user.map(|user| *user.as_bytes()));
-    let count_query = format!("SELECT count(*) FROM {LIVE} AND (kind = 'session') = ?3");
-    let live_count = sql
-        .count(&count_query, &values![now, owner, is_session])
-        .await?;
+    let live_count = count_live(sql, credential).await?;
 
     let mut revoked = Vec::new();
     if live_count >= live_max as u64 {
@@ -103,6 +114,11 @@ pub async fn purge_credentials(
     let delete_staff_tokens = "DELETE FROM staff_tokens WHERE id IN (SELECT id FROM staff_tokens
         WHERE revoked_at < ?1 OR expires_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_staff_tokens, &values![ended_before, rows_max])
+        .await?;
+
+    let delete_revocations = "DELETE FROM revocations WHERE id IN (
+        SELECT id FROM revocations WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    sql.execute(delete_revocations, &values![ended_before, rows_max])
         .await?;
 
     let delete_credentials = "WITH RECURSIVE needed (id) AS (
@@ -208,11 +224,12 @@ pub async fn credentials_ended_since(
     after: Option<CredentialId>,
     limit: usize,
 ) -> Result<Vec<(Timestamp, CredentialId)>, SqlFailure> {
-    // App keys and staff tokens are included, because they also authenticate connections.
+    // The other tables are included, because connections depend on their ids too.
     let list = format!(
         "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT revoked_at, id FROM app_keys WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT revoked_at, id FROM staff_tokens WHERE (revoked_at, id) > (?1, ?2)
+        UNION ALL SELECT revoked_at, id FROM revocations WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT suspended_at, id FROM {} WHERE (suspended_at, id) > (?1, ?2)
         ORDER BY revoked_at, id LIMIT ?3",
         users::SUSPENDED_CREDENTIALS
@@ -348,14 +365,57 @@ async fn issuer_of(
     .await
 }
 
-/// Revokes a credential and adds its successor. The successor has the same issuer, and takes over
-/// everything that the old credential has issued. Returns the successor and the revoked ids.
+/// Adds a credential's successor, and revokes the credential. Returns the successor and the revoked
+/// ids.
 pub async fn rotate_credential(
     sql: &Sql<'_>,
     old_id: CredentialId,
     successor: StoredCredential,
     hash: SecretHash,
 ) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
+    let successor = add_successor(sql, old_id, successor, hash).await?;
+    let revoked =
+        revoke_credential(sql, successor.owner, old_id, successor.created_at, false).await?;
+    Ok((successor, revoked))
+}
+
+/// Adds a credential's successor, and makes the credential and its sessions expire at `ends_at`.
+pub async fn rotate_with_overlap(
+    sql: &Sql<'_>,
+    old_id: CredentialId,
+    successor: StoredCredential,
+    hash: SecretHash,
+    ends_at: Timestamp,
+    live_max: usize,
+) -> Result<StoredCredential, SqlFailure> {
+    lock_owner(sql, successor.owner).await?;
+    if count_live(sql, &successor).await? >= live_max as u64 {
+        return Err(StoreError::LimitReached.into());
+    }
+    let successor = add_successor(sql, old_id, successor, hash).await?;
+
+    // Open connections know only the earlier expiry time. The nodes learn the new one from these
+    // revocations.
+    revocations::record(sql, old_id, ends_at).await?;
+    let shorten = "UPDATE credentials SET expires_at = ?2 WHERE (id = ?1 OR parent = ?1)
+        AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > ?2) RETURNING id";
+    let shortened: Vec<CredentialId> = sql
+        .many(shorten, &values![old_id, ends_at], |row| row.take())
+        .await?;
+    for session in shortened.into_iter().filter(|id| *id != old_id) {
+        revocations::record(sql, session, ends_at).await?;
+    }
+    Ok(successor)
+}
+
+/// Adds a credential that has the same issuer as the old credential, and takes over everything that
+/// the old credential has issued.
+async fn add_successor(
+    sql: &Sql<'_>,
+    old_id: CredentialId,
+    successor: StoredCredential,
+    hash: SecretHash,
+) -> Result<StoredCredential, SqlFailure> {
     // First lock the old credential's issuer. Otherwise, a concurrent rotation of the issuer would
     // miss the successor that is added here. Such a rotation may also replace the issuer after its
     // id has been read but before it is locked. So repeat until the locked credential is still the
@@ -378,6 +438,14 @@ pub async fn rotate_credential(
         return Err(StoreError::NotFound.into());
     }
 
+    // A second successor would inherit the end of the overlap as its expiry time.
+    if revocations::time_of(sql, old_id).await?.is_some() {
+        let refusal = Refusal::invalid(
+            "this key has already been rotated, and works only until its overlap ends. Rotate the new key instead",
+        );
+        return Err(StoreError::Refused(Box::new(refusal)).into());
+    }
+
     let successor = StoredCredential {
         issued_by: made_by,
         ..successor
@@ -391,8 +459,5 @@ pub async fn rotate_credential(
         sql.execute(transfer, &values![successor.id, old_id])
             .await?;
     }
-
-    let revoked =
-        revoke_credential(sql, successor.owner, old_id, successor.created_at, false).await?;
-    Ok((successor, revoked))
+    Ok(successor)
 }

@@ -8,6 +8,7 @@ pub(crate) mod users;
 use std::collections::HashSet;
 
 use async_trait::async_trait;
+use muster_actors::ports::store::revocations::RevocationStore;
 use muster_actors::ports::store::{
     AccountStore, BlockedPairs, CapabilitySearch, PageRequest, ResultPage, Seller, StoreResult,
     Suspension,
@@ -20,7 +21,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
 
-use super::agents;
+use super::{agents, revocations};
 use crate::SqlStore;
 use crate::sql::{Sql, SqlFailure, transaction, values};
 use crate::tables::agents::credential_rows::{CREDENTIAL_COLUMNS, read_credential};
@@ -49,6 +50,39 @@ pub async fn check_writable(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFail
     sql.execute(upsert, &values![&now.unix_ms().to_be_bytes()])
         .await?;
     Ok(())
+}
+
+#[async_trait]
+impl RevocationStore for SqlStore {
+    async fn record_revocation(&self, id: CredentialId, at: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| revocations::record(sql, id, at).await))
+            .await
+    }
+
+    async fn revocation_time(&self, id: CredentialId) -> StoreResult<Option<Timestamp>> {
+        self.read(transaction!(|sql| revocations::time_of(sql, id).await))
+            .await
+    }
+
+    async fn rotate_with_overlap(
+        &self,
+        old: CredentialId,
+        new: StoredCredential,
+        hash: SecretHash,
+        overlap_ends_at: Timestamp,
+        live_max: usize,
+    ) -> StoreResult<StoredCredential> {
+        self.write(transaction!(|sql| credentials::rotate_with_overlap(
+            sql,
+            old,
+            new.clone(),
+            hash,
+            overlap_ends_at,
+            live_max
+        )
+        .await))
+            .await
+    }
 }
 
 #[async_trait]

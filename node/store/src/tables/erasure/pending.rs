@@ -13,13 +13,14 @@
 use muster_actors::ports::store::erasure::{AccountId, ErasureSubject, UnsettledFunds};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::end_user::revocation_id;
 
 use super::{former_owners, ledger};
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
-use crate::tables::agents;
 use crate::tables::owners::lock_user;
+use crate::tables::{agents, revocations};
 
 fn primary_key(subject: &ErasureSubject) -> [Value<'_>; 3] {
     match subject {
@@ -93,7 +94,18 @@ pub async fn begin(
     .await?;
     // This looks at the agent's payment channels, which are about to be deleted.
     former_owners::record(sql, &accounts).await?;
-    deactivate_accounts(sql, accounts, now).await.map(Ok)
+    let mut revoked = deactivate_accounts(sql, accounts, now).await?;
+
+    // Only an agent that belongs to an app has end users with tokens.
+    let has_app = "SELECT 1 FROM app_agents WHERE agent = ?1";
+    if let ErasureSubject::EndUser(client, name) = subject
+        && sql.exists(has_app, &values![*client]).await?
+    {
+        let id = revocation_id(*client, name);
+        revocations::record(sql, id, now).await?;
+        revoked.push(id);
+    }
+    Ok(Ok(revoked))
 }
 
 /// Suspends or bans these accounts and revokes their credentials, so that they cannot store more
