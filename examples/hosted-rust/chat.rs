@@ -67,6 +67,7 @@ impl Agent for ChatAgent {
 async fn main() -> Result {
     Host::from_env()?
         .class("ChatAgent", |_name| ChatAgent)
+        .public() // `admit` checks the clients
         .run()
         .await
 }

@@ -1,7 +1,7 @@
 //! A host inside another program, which calls its agent and then ends. Run it with `MUSTER_URL` and `MUSTER_KEY` set.
 #![allow(clippy::print_stdout, reason = "an example shows what happens")]
 
-use muster_agents::{Agent, Args, Context, Error, Host, Result, Stream, Value};
+use muster_agents::{Access, Agent, Args, Context, Error, Host, Options, Result, Stream, Value};
 
 struct Tally;
 
@@ -27,8 +27,12 @@ impl Agent for Tally {
 
 #[tokio::main]
 async fn main() -> Result {
+    let options = Options {
+        access: Access::Owner,
+        ..Options::default()
+    };
     let host = Host::from_env()?
-        .class("Tally", |_name| Tally)
+        .class_with("Tally", options, |_name| Tally)
         .start()
         .await?;
     let runs: u64 = host

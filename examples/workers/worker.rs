@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use muster_agents::{Agent, Context, Error, Host, Options, Result, Task, TaskStream, Value, json};
+use muster_agents::{
+    Access, Agent, Context, Error, Host, Options, Result, Task, TaskStream, Value, json,
+};
 
 struct Shouter;
 
@@ -26,6 +28,7 @@ async fn main() -> Result {
     let options = Options {
         marketplace: Some("default".into()),
         task_slots: 4,
+        access: Access::Owner,
         ..Options::default()
     };
     Host::from_env()?

@@ -13,7 +13,7 @@ export async function bareHost(server, { key }, className, options = {}) {
   const say = (frame) => socket.send(JSON.stringify(frame));
   const hears = (type) => until(type, () => frames.find(({ t }) => t === type));
   await once(socket, "open");
-  say({ t: "hello", classes: [{ class: className, ...options }] });
+  say({ t: "hello", classes: [{ class: className, access: "anyone", ...options }] });
   await hears("welcome");
   return { say, hears, closed: once(socket, "close").then(([code]) => code) };
 }

@@ -14,12 +14,16 @@ export const library = path.join(here, "../../sdk/typescript/dist/cli.js");
 /** A host bundles its code first, which takes seconds of CPU, often beside the load of its own test. */
 const START_MS = 120_000;
 
-/** A process with the agents of a file in tests/hosted/programs, or any `command` that prints "hosting …" when it is ready. */
+/**
+ * A process with the agents of a file in tests/hosted/programs, or any `command` that prints "hosting …" when it is ready.
+ * The file's classes are public, unless `closed` is set.
+ */
 export class Hosting {
-  static async start(server, agent, { file = "agents.mjs", args = [], env = {}, command, cwd } = {}) {
+  static async start(server, agent, { file = "agents.mjs", args = [], env = {}, command, cwd, closed } = {}) {
     const hosting = new Hosting();
     hosting.logs = "";
-    const [program, ...first] = command ?? [...NODE, library, path.resolve(here, "../hosted/programs", file)];
+    const flags = closed ? [] : ["--public"];
+    const [program, ...first] = command ?? [...NODE, library, path.resolve(here, "../hosted/programs", file), ...flags];
     hosting.process = spawn(program, [...first, ...args], {
       cwd,
       env: { PATH: process.env.PATH, MUSTER_URL: server.url, MUSTER_KEY: agent.key, ...env },
@@ -66,6 +70,15 @@ export class Hosting {
     return this.exited;
   }
 }
+
+/** The options of a client that answers no ping, so that the server takes its socket for dead. */
+export const DEAD_SOCKET = {
+  WebSocket: class extends WebSocket {
+    constructor(url, protocols) {
+      super(url, protocols, { autoPong: false });
+    }
+  },
+};
 
 /** A client of a hosted agent that notes all it hears. */
 export function client(server, agent, name, { Client = AgentClient, ...options } = {}) {

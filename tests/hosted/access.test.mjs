@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { describe, test } from "node:test";
+import { Agent, callable, host, routeAgentRequest } from "muster-agents";
 import WebSocket from "ws";
 import { becomes, World } from "../harness/hosted-world.mjs";
 import { frames, messages } from "../harness/hosting.mjs";
@@ -10,7 +11,36 @@ import { until } from "../harness/server.mjs";
 
 describe("access to hosted agents", { concurrency: true }, () => {
   let hosting;
-  const world = World.ofSuite(async () => (hosting = await world.host("access.mjs")));
+  const world = World.ofSuite(async () => (hosting = await world.host("access.mjs", { closed: true })));
+
+  test("a class without an access rule is rejected, unless it has checks for both sockets and requests", async () => {
+    class Open extends Agent {}
+    const start = (options) => host({ Open }, { url: world.server.url, key: world.agent.key, ...options });
+    for (const options of [{}, { onBeforeConnect() {} }, { onBeforeRequest() {} }])
+      await assert.rejects(start(options).ready, /open needs `access` \(owner, credential or anyone\).*`--public`/);
+    await assert.rejects(world.host("routed.mjs", { closed: true }), /diary needs `access`/);
+    assert.match(await (await world.fetch("open/a")).text(), /no host/i);
+
+    const published = start({ public: true });
+    await published.ready;
+    await published.close();
+    await assert.rejects(start({}).ready, /open needs `access`/);
+  });
+
+  test("a misspelt option of a class, a host or a call is an error, and env lacks the host's key", async () => {
+    const connection = { url: world.server.url, key: world.agent.key };
+    class Vault extends Agent {
+      static options = { acess: "owner" };
+    }
+    assert.throws(() => host({ Vault }, connection), /"acess" is not an option of the class Vault.*"access"/);
+    assert.throws(() => host({}, { ...connection, onBeforeConect() {} }), /Did you mean "onBeforeConnect"/);
+    assert.throws(() => callable({ streming: true }), /Did you mean "streaming"/);
+    await assert.rejects(routeAgentRequest(new Request(world.server.url), {}, { onBeforRequest() {} }), /Did you mean/);
+
+    const { errors, variables } = await (await world.fetch("raw/options")).json();
+    assert.match(errors.join("\n"), /mean "props".*\n.*`jurisdiction` has no effect.*\n.*mean "idempotent"/);
+    assert.deepEqual(variables, [["PATH"], ["PATH"]]);
+  });
 
   test("a credential in a header or the query tells the code who calls, and is itself kept from the code", async () => {
     const [user, agent] = [await world.server.user(), await world.server.agent()];
@@ -85,8 +115,7 @@ describe("access to hosted agents", { concurrency: true }, () => {
     for (const route of ["diary/admin", "Diary/%61dmin"]) assert.equal(await post(`${route}?pass=open`), "401 no");
     assert.match(await post("diary/me?pass=open"), /^500/);
     await post("diary/prefixed");
-    for (const warning of ["looks for /api/ does not apply", "whom the default export lets through"])
-      await until(warning, () => routed.logs.includes(warning));
+    await until("the prefix is reported", () => routed.logs.includes("looks for /api/ does not apply"));
 
     const [thief, intruder] = [world.connect("diary", "ada"), world.connect("diary", "admin")];
     await becomes(() => [thief.closes[0]?.[0], intruder.closes[0]?.[0]], [4403, 4401]);

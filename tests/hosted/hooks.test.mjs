@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { describe, test } from "node:test";
 import WebSocket from "ws";
 import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
-import { frames, messages } from "../harness/hosting.mjs";
+import { DEAD_SOCKET, frames, messages } from "../harness/hosting.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
@@ -157,7 +157,7 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
   });
 
   test("a client that reconnects closes its old connection first, and a rejected client closes nothing", async () => {
-    const old = await world.ready("register", "desk", { id: "ada" });
+    const old = await world.ready("register", "desk", { id: "ada", ...DEAD_SOCKET });
     const banned = world.connect("register", "desk", { id: "ada", query: { banned: "1" } });
     await becomes(() => banned.closes[0]?.[0], 4003);
     assert.deepEqual(await old.call("history"), ["open ada"]);
@@ -167,9 +167,16 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     assert.deepEqual(await current.call("history"), ["open ada", "close ada 4409", "open ada"]);
   });
 
+  test("a stranger who knows the id of a live connection is turned away", async () => {
+    const ada = await world.ready("register", "hall", { id: "ada" });
+    const stranger = world.connect("register", "hall", { id: "ada" });
+    await becomes(() => stranger.closes[0]?.[0], 4409);
+    assert.deepEqual([await ada.call("history"), ada.closes, stranger.heard], [["open ada"], [], []]);
+  });
+
   test("an onConnect that waits for the close delays neither onClose nor a reconnect", async () => {
     const watcher = await world.ready("register", "porch", { id: "watcher" });
-    world.connect("register", "porch", { id: "ada", query: { linger: "1" } });
+    world.connect("register", "porch", { id: "ada", query: { linger: "1" }, ...DEAD_SOCKET });
     await becomes(() => watcher.call("history"), ["open watcher", "open ada"]);
 
     await world.ready("register", "porch", { id: "ada" });

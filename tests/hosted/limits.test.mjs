@@ -11,7 +11,7 @@ import { sized } from "../harness/size.mjs";
 const FILE = "failing.mjs";
 
 /** A host that says hello and nothing by itself. */
-async function bareHost(world, key, { classes = ["room"], access, slots, headers } = {}) {
+async function bareHost(world, key, { classes = ["room"], access = "anyone", slots, headers } = {}) {
   const socket = await rawClient(`${world.server.ws}/socket/host`, { headers: { "x-api-key": key, ...headers } });
   socket.say = (frame) => socket.send(JSON.stringify(frame));
   socket.got = (kind) => socket.heard.map((text) => JSON.parse(text)).filter(({ t }) => t === kind);

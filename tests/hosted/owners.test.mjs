@@ -2,15 +2,17 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { copyFile, mkdir } from "node:fs/promises";
+import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import http2 from "node:http2";
 import { describe, test } from "node:test";
 import WebSocket from "ws";
+import { bareHost } from "../harness/bare-host.mjs";
 import { certificate, muster, scratch } from "../harness/cli.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { becomes, World } from "../harness/hosted-world.mjs";
 import { Hosting } from "../harness/hosting.mjs";
 import { until } from "../harness/server.mjs";
+import { query } from "../harness/stored.mjs";
 import { TlsServer } from "../harness/tls.mjs";
 
 describe("an owner's classes", () => {
@@ -106,32 +108,47 @@ test("over HTTP/2, code sees the request that the client sent", async (t) => {
   });
 });
 
-test("another program with the same class name is reported once, and a new release is not", async (t) => {
+test("a class follows its package to another folder, and goes to another package only by a handover", async (t) => {
   const world = await World.ofTest(t);
+  const token = world.server.adminToken;
+  const route = (name) => `/api/v1/admin/agent-classes/${name}`;
   const folder = await scratch();
   world.atEnd(folder.remove);
-  const isReportedFrom = async (location) => {
+  const hostFrom = async (location, name) => {
     await mkdir(folder.file(location), { recursive: true });
+    await writeFile(folder.file(`${location}/package.json`), JSON.stringify({ name }));
     const file = folder.file(`${location}/server.mjs`);
     await copyFile(new URL("programs/owners.mjs", import.meta.url), file);
     const hosting = await world.host(file);
     await world.ready("vault", "1", { query: { token: world.agent.key } });
-    await hosting.stop();
-    return /the class vault was hosted from .*shop.*shares its instances with .*blog/.test(hosting.logs);
+    return hosting;
   };
 
-  const reports = [];
-  for (const location of ["shop/20270104", "shop/v1.2.0", "shop/3fa9c1e", "blog", "blog"])
-    reports.push(await isReportedFrom(location));
-  assert.deepEqual(reports, [false, false, false, true, false]);
-  assert.match(world.server.logs, /the class vault was hosted from/);
+  const hosts = [await hostFrom("first", "shop"), await hostFrom("moved", "shop")];
+  await assert.rejects(hostFrom("other", "blog"), /another project hosts/);
+  for (const hosting of hosts) await hosting.stop();
+  await becomes(async () => (await world.server.ok("GET", route("vault"), { token })).hosts, 0);
+  await assert.rejects(hostFrom("other", "blog"), /another project has data in vault.*\(shop\)/);
 
-  const token = world.server.adminToken;
-  const { locations } = await world.server.ok("GET", "/api/v1/admin/agent-classes/vault", { token });
-  assert.deepEqual(
-    locations.map((location) => /(blog|shop\/\*)\/server.mjs/.exec(location)?.[1]),
-    ["blog", "shop/*"],
-  );
+  await world.server.ok("PUT", route("vault"), { token, body: { owner_id: world.owner.id } });
+  await hostFrom("other", "blog");
+  assert.equal((await world.server.ok("GET", route("vault"), { token })).package, "blog");
+});
+
+test("a stored class that was public by default stays so, until a host closes it", async (t) => {
+  const world = await World.ofTest(t);
+  await (await world.host("chat-agent.mjs")).stop();
+  await world.server.kill();
+  await query(world.server, "UPDATE hosted_classes SET is_public_by_default = true");
+  await world.server.startAgain();
+
+  const hosting = await world.host("chat-agent.mjs", { closed: true });
+  assert.equal(await (await world.fetch("chat-agent/a")).text(), "Not implemented");
+  await hosting.stop();
+  const { say, closed } = await bareHost(world.server, world.agent, "chat-agent", { access: "owner" });
+  say({ t: "drain" });
+  await closed;
+  await assert.rejects(world.host("chat-agent.mjs", { closed: true }), /needs `access`/);
 });
 
 test("a transferred class leaves its timers behind, and a class can be removed", async (t) => {

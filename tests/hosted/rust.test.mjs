@@ -3,8 +3,6 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
-import { copyFile, mkdtemp, rm } from "node:fs/promises";
-import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
@@ -13,7 +11,7 @@ import { certificate } from "../harness/cli.mjs";
 import { promised } from "../harness/exact-times.mjs";
 import { hostedBasics } from "./lib/hosted-basics.mjs";
 import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
-import { frames, Hosting, messages } from "../harness/hosting.mjs";
+import { DEAD_SOCKET, frames, Hosting, messages } from "../harness/hosting.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { binary, PATIENCE_MS, sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
@@ -70,14 +68,12 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await world.logged("room/late: on_connect has closed a connection");
   });
 
-  test("the host logs Muster's warning about another program with its class", async (t) => {
-    const own = await World.ofTest(t);
-    const folder = await mkdtemp(path.join(os.tmpdir(), "muster-copy-"));
-    own.atEnd(() => rm(folder, { recursive: true }));
-    await copyFile(example("test_agents"), path.join(folder, "copy"));
-    await host(own);
-    await own.host(undefined, { command: [path.join(folder, "copy")] });
-    await own.logged("shares its instances with");
+  test("a class needs an access rule, and belongs to its crate", async () => {
+    const start = (mode) => Hosting.start(world.server, world.agent, { command: [example("test_agents"), mode] });
+    await assert.rejects(start("closed"), /closed needs `access`/);
+    const token = world.server.adminToken;
+    const room = await world.server.ok("GET", "/api/v1/admin/agent-classes/room", { token });
+    assert.equal(room.package, "test_agents");
   });
 
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {
@@ -156,7 +152,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
 
   test("a client that reconnects closes its old connection first, and a rejected client closes nothing", async () => {
     const watcher = await world.ready("room", "register", { id: "watcher" });
-    const old = await world.ready("room", "register", { id: "ada" });
+    const old = await world.ready("room", "register", { id: "ada", ...DEAD_SOCKET });
     const banned = world.connect("room", "register", { id: "ada", query: { banned: "1" } });
     await becomes(() => banned.closes[0]?.[0], 4003);
     await exchange(old, "still here");
@@ -280,6 +276,19 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await world.logged('on_start has scheduled "remind"');
   });
 
+  test("a repeating timer of on_start replaces that of the last start, and no other", async () => {
+    const clock = await world.ready("clock", "changing");
+    const intervals = async () => (await clock.call("list", [null])).map(({ every_s }) => every_s);
+    await clock.call("every", [9e8]);
+    const [first] = await intervals();
+    await until("the instance has slept and started again", async () => {
+      await sleep(500);
+      return !(await intervals()).includes(first);
+    });
+    const [, ...others] = await intervals();
+    assert.deepEqual(others, [9e5]);
+  });
+
   test("an instance sleeps unless it is kept alive, and wakes with its state and connections", async () => {
     const kept = await world.ready("sleepy", "kept");
     const { start } = await kept.call("about");
@@ -340,8 +349,15 @@ describe("the Rust library", { concurrency: 4 }, () => {
       [first.content, second.content, second.kind, second.metadata],
       ["working", "report", "artifact", { page: 1 }],
     );
-    assert.equal((await ends({ do: "fail" }, "failed")).error_reason, "it cannot be done");
-    assert.equal((await ends({ do: "panic" }, "failed")).error_reason, FAILED);
+    const reasonsOf = async (input) => {
+      const task = await ends(input, "failed");
+      const own = await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: agent.key });
+      return [own.error_reason, task.error_reason];
+    };
+    const generic = "The provider could not complete the task.";
+    assert.deepEqual(await reasonsOf({ do: "fail" }), ["it cannot be done", generic]);
+    assert.deepEqual(await reasonsOf({ do: "refuse" }), ["we are closed", "we are closed"]);
+    assert.deepEqual(await reasonsOf({ do: "panic" }), [FAILED, generic]);
     const waiting = await server.task(hirer, agent, { do: "wait" });
     await until("it works", async () => (await log(server, hirer, waiting)).length > 0);
     await server.ok("POST", `/api/v1/tasks/${waiting.id}/cancel`, { key: hirer.key, body: {} });

@@ -9,17 +9,23 @@ import { HOUR_MS } from "../harness/time.mjs";
 const SETTINGS = ["drills.enabled=true", "alerts.every_ms=200", "alerts.no_worker_ms=1000"];
 
 describe("slips in hosted agents", () => {
-  const hostWith = (guard) => world.host("slips.mjs", { env: { GUARD: guard } });
-  const world = World.ofSuite(() => hostWith("onBeforeConnect"), SETTINGS);
+  const world = World.ofSuite(() => world.host("slips.mjs"), SETTINGS);
 
-  test("schedules that onStart duplicates are reported, and careful ones are not", async () => {
+  test("onStart replaces its own repeating schedule, and its duplicate of a one-time schedule is reported", async () => {
     const planner = await world.ready("planner", "forgetful");
+    await planner.call("pollDaily");
     await world.logged("forgetful sleeps");
     assert.doesNotMatch(world.hosting.logs, /onStart has scheduled/);
 
-    planner.send("wake up");
-    for (const method of ["remind", "poll"]) await world.logged(`Planner.onStart has scheduled ${method}()`);
-    assert.doesNotMatch(world.hosting.logs, /careful/);
+    await becomes(async () => {
+      const intervals = await planner.call("intervals");
+      return intervals.map((interval) =>
+        interval.replace(`poll ${3_600 * planner.state.starts}`, "poll of this start"),
+      );
+    }, ["careful 3600", "careful 7200", "poll of this start", "poll 86400"]);
+    assert.ok(planner.state.starts > 1);
+    await world.logged("Planner.onStart has scheduled remind()");
+    assert.doesNotMatch(world.hosting.logs, /careful|poll/);
     planner.close();
   });
 
@@ -48,11 +54,10 @@ describe("slips in hosted agents", () => {
     await world.logged("stuck/default: onNotice() has been running");
   });
 
-  test("a guard for only one kind of request does not silence the warning about public classes", async () => {
-    await world.logged("can send HTTP requests to the instances of Stuck. `onBeforeConnect` checks only WebSockets");
-    await world.hosting.kill();
-    await hostWith("onBeforeRequest");
-    await world.logged("can read and change the instances of Planner, Stuck. `onBeforeRequest` does not check");
+  test("a host ends when it finds onTask as a class field", async () => {
+    world.connect("fielded", "a");
+    assert.deepEqual(await world.hosting.exited, { code: 1, signal: null });
+    assert.match(world.hosting.logs, /Fielded\.onTask is a class field/);
   });
 
   test("timers that no host runs raise no_host, although no client waits", async (t) => {

@@ -27,6 +27,7 @@ class Broker extends Agent {
 test("a hosted agent negotiates, hires, messages and charges, and says when it cannot relay a stream", async (t) => {
   const muster = await TestServer.start();
   Object.assign(process.env, muster.env);
+  // The test server is `muster dev`, which accepts a class without an access rule.
   const hosting = host({ Broker });
   t.after(() => hosting.close().finally(() => muster.close()));
   const writer = await muster.agent("writer");

@@ -106,11 +106,11 @@ describe("the library's Agent", () => {
     );
   });
 
-  test("what a sleeping instance loses is logged, and `hibernate: false` keeps one awake", async () => {
+  test("a sleeping instance throws, what it loses is logged, and `hibernate: false` keeps one awake", async () => {
     const insomniac = await world.ready("insomniac", "a");
     assert.equal(await exchange(insomniac, "go"), "message 1");
     (await world.ready("sleeper", "a")).send("go");
-    for (const text of ["was dropped", "changed this.state without", "changed connection.state without"])
+    for (const text of ["3 late calls threw", "changed this.state without", "changed connection.state without"])
       await world.logged(text);
     assert.equal(await exchange(insomniac, "go"), "message 2");
   });
@@ -120,13 +120,8 @@ describe("the library's Agent", () => {
     for (const text of ["hang() has been running for", "an Error in it loses its message"]) await world.logged(text);
   });
 
-  test("classes that are public by default and options without effect are named", async () => {
-    for (const text of [
-      "instances of Probe, Scraper, Sleeper.",
-      "hungScheduleTimeoutSeconds has no",
-      "`jurisdiction` has no",
-    ])
-      await world.logged(text);
+  test("an option that only Cloudflare enforces is named", async () => {
+    await world.logged("hungScheduleTimeoutSeconds has no");
   });
 
   test("stubs clone, turns are not depth, and a missing payload is undefined", async () => {
@@ -197,7 +192,8 @@ describe("the library's Agent", () => {
   test("a host whose SQLite has trapped exits, and one under Bun goes on", async () => {
     (await world.ready("probe", "trap")).call("overflow").catch(() => undefined);
     await becomes(() => world.hosting.process.exitCode, 70);
-    await world.host(FILE, { command: [path.join(import.meta.dirname, "node_modules/.bin/bun"), library, FILE] });
+    const bun = path.join(import.meta.dirname, "node_modules/.bin/bun");
+    await world.host(FILE, { command: [bun, library, FILE, "--public"] });
     assert.equal(await (await world.ready("probe", "keys")).call("count"), 51);
   });
 });

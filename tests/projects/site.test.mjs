@@ -188,6 +188,9 @@ describe("a project's folder", () => {
   test("a lone file on Cloudflare's classes is hosted too", async () => {
     await world.host(path.join(import.meta.dirname, "chat/server.mjs"), { args: ["--listen", "0"] });
     assert.deepEqual(await (await world.fetch("chat/a/get-messages")).json(), []);
+
+    const withoutGate = path.join(import.meta.dirname, "../bench/echo-object.mjs");
+    await assert.rejects(world.host(withoutGate, { closed: true }), /echo-object needs `access`/);
   });
 });
 
@@ -234,10 +237,9 @@ describe("a project's objects", { concurrency: true }, () => {
     const assign = (name) => world.server.ok("PUT", `/api/v1/admin/agent-classes/${name}`, handover);
     const hosting = await world.hostProject(SITE);
     await call(hosting, "agents/note/a", "add");
-    await call(hosting, "env/CACHE", "put", "key", "value");
 
     const { warning } = await assign("note");
-    assert.match(warning, /If Muster's Agent hosts this class next.*KV namespaces stay in the class site-kv/);
+    assert.match(warning, /If Muster's Agent hosts this class next/);
     assert.equal((await assign("unused")).warning, undefined);
   });
 
@@ -300,7 +302,7 @@ describe("a project's objects", { concurrency: true }, () => {
       'import site from "./worker.mjs"; export * from "./worker.mjs"; export default { ...site, email() {} };';
     await writeFile(path.join(store, "mail.mjs"), withEmail);
     assert.equal(await addFrom(store), 4);
-    assert.match(world.hosting.logs, /KV data of shop stays there.*email\(\) handler is never called/s);
+    assert.match(world.hosting.logs, /email\(\) handler is never called/);
     assert.equal((await showClass(world, "note")).project, "store");
   });
 
@@ -324,29 +326,49 @@ describe("a project's objects", { concurrency: true }, () => {
     await assert.rejects(world.hostProject(await release("blog", 3)), /another project hosts note/);
   });
 
-  test("a copy with the same name and a deleted class with data are reported", async (t) => {
+  test("a class with data needs its package and a migration, and a deleted one is reported", async (t) => {
     const world = await World.ofTest(t);
-    const hosting = await world.hostProject(SITE);
-    await call(hosting, "agents/note/a", "add");
-    assert.doesNotMatch(hosting.logs, /shares its instances/);
+    await call(await world.hostProject(await copyWith(world, {})), "agents/note/a", "add");
+    const otherPackage = await copyWith(world, { "package.json": '{"name":"blog"}' });
+    await assert.rejects(world.hostProject(otherPackage), /another project hosts/);
 
-    await world.hostProject(await copyWith(world, {}));
-    await world.logged(`the class note was hosted from ${path.join(SITE, "worker.mjs")}`);
-
-    const config = {
-      name: "site",
-      main: "other.mjs",
-      migrations: [{ new_sqlite_classes: ["Note", "Unused"] }, { deleted_classes: ["Note", "Unused"] }],
+    const hostWith = async (code, migrations) => {
+      const config = JSON.stringify({ name: "site", main: "other.mjs", migrations });
+      return world.hostProject(await copyWith(world, { "wrangler.jsonc": config, "other.mjs": code }));
     };
-    const files = { "wrangler.jsonc": JSON.stringify(config), "other.mjs": "export default { fetch() {} };" };
-    await world.hostProject(await copyWith(world, files));
-    await world.logged("muster class remove note");
-    assert.doesNotMatch(world.hosting.logs, /unused|does not run/);
+    const page = { new_sqlite_classes: ["Page"] };
+    await assert.rejects(hostWith("export class Page {}", [page]), /note has data but no binding/);
 
-    const renamed = { ...config, migrations: [{ new_sqlite_classes: ["Page"] }] };
-    const renamedFiles = { "wrangler.jsonc": JSON.stringify(renamed), "other.mjs": "export class Page {}" };
-    await world.hostProject(await copyWith(world, renamedFiles));
-    await world.logged("this project has data in the class note, which this host does not run");
+    const deletion = [{ new_sqlite_classes: ["Note", "Unused"] }, { deleted_classes: ["Note", "Unused"] }];
+    await hostWith("export class Page {}", [...deletion, page]);
+    await world.logged("muster class remove note");
+    assert.doesNotMatch(world.hosting.logs, /unused/);
+  });
+
+  test("a KV namespace never starts empty after a rename", async (t) => {
+    const world = await World.ofTest(t);
+    const folder = await copyWith(world, {});
+    const hostAs = async (fields, cwd = folder) => {
+      await writeFile(path.join(cwd, "wrangler.jsonc"), JSON.stringify({ main: "worker.mjs", ...fields }));
+      return world.hostProject(cwd);
+    };
+    const kv_namespaces = [{ binding: "CACHE" }];
+    const first = await hostAs({ name: "shop", kv_namespaces });
+    await call(first, "env/CACHE", "put", "key", "value");
+    await first.stop();
+
+    const newId = [{ binding: "CACHE", id: "new" }];
+    await assert.rejects(hostAs({ name: "shop", kv_namespaces: newId }), /a KV namespace in shop-kv has data but no/);
+    await assert.rejects(hostAs({ name: "store", kv_namespaces }), /shop-kv has data but no binding/);
+
+    const migrations = [{ transferred_classes: [{ from: "Note", from_script: "shop", to: "Note" }] }];
+    const durable_objects = { bindings: [{ name: "Note", class_name: "Note" }] };
+    const moved = { name: "store", kv_namespaces, durable_objects, migrations };
+    await assert.rejects(hostAs(moved, await copyWith(world, {})), /shop-kv has data but no binding/);
+
+    const [transfer] = await codeBlocks("docs/cloudflare.md", "Renaming and moving data");
+    const renamed = await hostAs({ name: "store", kv_namespaces, migrations: [JSON.parse(transfer.code)] });
+    assert.equal(await call(renamed, "env/CACHE", "get", "key"), "value");
   });
 
   test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {

@@ -17,10 +17,7 @@ use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::frame::{Access, ClassDeclaration, Hello};
-use muster_protocol::hosted::project::{
-    KV_CLASS_SUFFIX, ProjectIdentity, REMEMBERED_LOCATIONS_MAX, is_agent_class,
-    is_same_cloudflare_project,
-};
+use muster_protocol::hosted::project::{ProjectIdentity, is_agent_class};
 use smol_str::SmolStr;
 
 use super::client_sessions::HostedClientSessions;
@@ -48,8 +45,8 @@ pub struct ClassAssignment {
     pub class: AgentClass,
     /// How many of the former owner's timers were deleted.
     pub deleted_timers: usize,
-    /// Sentences about the data that the next project may be unable to read.
-    pub data_warnings: Vec<String>,
+    /// Says which data the next project may be unable to read.
+    pub data_warning: Option<String>,
 }
 
 /// Returns what the class's instances would lose if the other kind of host ran them next. Muster's
@@ -194,70 +191,71 @@ impl AgentClasses {
             ProjectIdentity::from_declaration(declared).with_stored_keys(&class.project_keys);
         if self.offers.is_hosted_by_other_project(name, &project) {
             return Ok(Some(format!(
-                "another project hosts {name}. Use `--prefix` to make class names unique"
+                "another project hosts {name}. Rename the class, or use `--prefix`"
             )));
         }
 
-        if class.instances == 0 || project.may_use_class_of(&class.project_keys) {
+        if class.instances == 0 || project.may_use_class_of(&class.project()) {
             return Ok(None);
         }
 
         // A close frame has little room, so the name that may be cut off comes last.
-        let holder = class.project_keys.first().map_or("", SmolStr::as_str);
+        let holder = if project.package == class.package || class.package.is_none() {
+            class.project_keys.first()
+        } else {
+            class.package.as_ref()
+        };
+        let holder = holder.map_or("", SmolStr::as_str);
         Ok(Some(format!(
-            "another project has data in {name}. Use `--prefix`, or hand it over with `muster class assign` ({holder})"
+            "another project has data in {name}. Rename the class, or use `--prefix` or `muster class assign` ({holder})"
         )))
     }
 
-    /// Records that a class now holds the data of the project that has declared it. Returns a warning
-    /// if the class is in use, and the host's `location` is new to it.
+    /// Returns why a host may not run a class, if the reason is that the class would be open to
+    /// anyone although nobody has chosen that.
+    pub(super) async fn find_missing_access(
+        &self,
+        declared: &ClassDeclaration,
+    ) -> StoreResult<Option<String>> {
+        // The requests to a Cloudflare project pass through the project's own `fetch`.
+        if declared.access.is_some() || declared.project.is_some() {
+            return Ok(None);
+        }
+
+        let name = &declared.class;
+        let stored = self.get_stored(name.clone()).await?;
+        if stored.is_some_and(|class| class.is_public_by_default) {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "{name} needs `access` (owner, credential or anyone), both routing checks, or `--public`"
+        )))
+    }
+
+    /// Records that a class now holds the data of the project that has declared it.
     pub(super) async fn record_project(
         &self,
         declared: &ClassDeclaration,
-        location: Option<&SmolStr>,
         stored: AgentClass,
-    ) -> StoreResult<Option<String>> {
+    ) -> StoreResult<()> {
         let project = ProjectIdentity::from_declaration(declared);
         if project.keys.is_empty() {
-            return Ok(None);
+            return Ok(());
         }
 
         let mut class = stored.clone();
-        let is_in_use = class.instances > 0 || self.offers.count_hosts(&class.name) > 0;
-        if !is_in_use || project.differs_from(&stored.project_keys) {
-            class.locations.clear();
+        // A host that names no package does not make the class forget its package.
+        if project.package.is_some() || project.differs_from(&stored.project()) {
+            class.package.clone_from(&project.package);
+            class.deployment_keys.clone_from(&declared.deployment_keys);
         }
         class.project_keys = project.with_stored_keys(&stored.project_keys).keys;
 
-        let mut warning = None;
-        if let Some(location) = location
-            && !class.locations.contains(location)
-        {
-            warning = class.locations.first().map(|former| {
-                format!(
-                    "the class {} was hosted from {former}, and now shares its instances with {location}. If \
-                     that is another program or a copy, stop it. Rename its class, or start a Cloudflare \
-                     project with `--prefix`",
-                    class.name
-                )
-            });
-            class.locations.insert(0, location.clone());
-            class.locations.truncate(REMEMBERED_LOCATIONS_MAX);
+        if class != stored {
+            self.context.store.set_class_project(class.clone()).await?;
+            self.update(&declared.class, Some(class));
         }
-        if class == stored {
-            return Ok(None);
-        }
-
-        // A project can also take over a class without the operator, as when it is given a name.
-        if !is_same_cloudflare_project(&class.project_keys, &stored.project_keys)
-            && let Some(warning) = self.kv_warning(&stored).await?
-        {
-            tracing::warn!(class = %class.name, "the class has moved to another project. {warning}");
-        }
-
-        self.context.store.set_class_project(class.clone()).await?;
-        self.update(&declared.class, Some(class));
-        Ok(warning)
+        Ok(())
     }
 
     /// Returns a warning for each class that a project's migration has deleted, and that still has
@@ -278,55 +276,11 @@ impl AgentClasses {
             if let Some(class) = self.get_stored(name.clone()).await?
                 && class.instances > 0
                 && owners.contains(&class.owner)
-                && !project.differs_from(&class.project_keys)
+                && !project.differs_from(&class.project())
             {
                 warnings.push(format!(
                     "a migration deletes the class {name}, but its data remains until the operator runs \
                      `muster class remove {name}`"
-                ));
-            }
-        }
-        Ok(warnings)
-    }
-
-    /// Returns a warning for each class that has data of the host's Cloudflare project, although the
-    /// project neither declares nor deletes it. That happens if a class is renamed without a migration.
-    ///
-    /// A class that another host runs may belong to a copy of the project with another prefix. Such a
-    /// class is reported only if this host brings a new class, which may be meant as its successor.
-    pub(super) async fn abandoned_class_warnings(
-        &self,
-        hello: &Hello,
-        claimed: &[(&ClassDeclaration, AgentClass)],
-    ) -> StoreResult<Vec<String>> {
-        let Some((declared, AgentClass { owner, .. })) = claimed.first() else {
-            return Ok(Vec::new());
-        };
-        let project = ProjectIdentity::from_declaration(declared);
-        if project.keys.is_empty() || is_agent_class(&project.keys) {
-            return Ok(Vec::new());
-        }
-
-        let has_new_class = claimed
-            .iter()
-            .any(|(_, class)| class.project_keys.is_empty());
-        let mut warnings = Vec::new();
-        for name in self.names_by_owner(*owner).await? {
-            let is_mentioned = hello.deleted_classes.contains(&name)
-                || hello.classes.iter().any(|declared| declared.class == name);
-            if is_mentioned || (self.offers.count_hosts(&name) > 0 && !has_new_class) {
-                continue;
-            }
-
-            if let Some(class) = self.get_stored(name.clone()).await?
-                && class.instances > 0
-                && is_same_cloudflare_project(&project.keys, &class.project_keys)
-            {
-                warnings.push(format!(
-                    "this project has data in the class {name}, which this host does not run. A renamed \
-                     class starts empty unless a migration lists it in `renamed_classes`, and so does a \
-                     class with another `--prefix`. If no other copy of the project needs the data, \
-                     the operator can delete it with `muster class remove {name}`"
                 ));
             }
         }
@@ -341,13 +295,13 @@ impl AgentClasses {
         cached: &AgentClass,
     ) -> bool {
         let project = ProjectIdentity::from_declaration(declared);
-        if !project.differs_from(&cached.project_keys) {
+        if !project.differs_from(&cached.project()) {
             return false;
         }
 
         // The cached class may be older than the host's own claim.
         let stored = self.get_stored(declared.class.clone()).await;
-        matches!(stored, Ok(Some(class)) if project.differs_from(&class.project_keys))
+        matches!(stored, Ok(Some(class)) if project.differs_from(&class.project()))
     }
 
     /// Assigns a class of hosted agents to a new owner. If `owner` is the id of an agent that
@@ -371,10 +325,9 @@ impl AgentClasses {
         // access rule, `access_min` applies instead.
         let mut access_min = Access::Anyone;
         let mut deleted_timers = 0;
-        let mut data_warnings = Vec::new();
+        let mut data_warning = None;
         if let Some(former) = store.agent_class(name.clone()).await? {
-            data_warnings.extend(host_kind_warning(&former));
-            data_warnings.extend(self.kv_warning(&former).await?);
+            data_warning = host_kind_warning(&former);
             access_min = former.access_min;
             if self.resolve_owner(former.owner).await.ok() != Some(owner) {
                 access_min = self.remove_owner(&former).await?;
@@ -390,30 +343,8 @@ impl AgentClasses {
         Ok(ClassAssignment {
             class: self.set_owner(name, owner, access_min).await?,
             deleted_timers,
-            data_warnings,
+            data_warning,
         })
-    }
-
-    /// Returns a warning if the class's project has KV data. The library stores that data in a class
-    /// that is named after the project, so the data does not follow a class to another project.
-    async fn kv_warning(&self, class: &AgentClass) -> StoreResult<Option<String>> {
-        for name in self.names_by_owner(class.owner).await? {
-            if !name.ends_with(KV_CLASS_SUFFIX) {
-                continue;
-            }
-
-            if let Some(kv_class) = self.get_stored(name.clone()).await?
-                && kv_class.instances > 0
-                && is_same_cloudflare_project(&kv_class.project_keys, &class.project_keys)
-            {
-                return Ok(Some(format!(
-                    "The former project's KV namespaces stay in the class {name}, which a project with \
-                     another name does not read. Run the former project to export the keys that you need."
-                )));
-            }
-        }
-
-        Ok(None)
     }
 
     /// Deletes all timers of a class, and returns their number.

@@ -110,6 +110,7 @@ impl HostedClientSocket {
             scopes: Scopes::from_list(&[]),
             expires_at: None,
             revocations_seen: hosted.core.connections.revocation_count(),
+            revocation_id: None,
             staff: None,
             address: Some(address),
             tenant: Tenant::Anonymous(address),
@@ -219,6 +220,10 @@ impl SessionOutput for HostedClientSocket {
 
     fn resume_reading(&self) {
         self.sink.wake();
+    }
+
+    fn ping(&self, callback: Box<dyn FnOnce() + Send>) {
+        self.liveness.when_read(&self.sink, callback);
     }
 
     fn is_tunnel(&self) -> bool {

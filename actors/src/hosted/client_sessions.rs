@@ -73,6 +73,8 @@ pub(super) trait SessionOutput: Send + Sync {
     fn close_with(&self, code: u16, reason: &str);
     /// Lets the client send again after backpressure.
     fn resume_reading(&self);
+    /// Runs `callback` once the client has shown that it is still there.
+    fn ping(&self, callback: Box<dyn FnOnce() + Send>);
     fn is_tunnel(&self) -> bool;
 }
 
@@ -375,6 +377,10 @@ impl HostedClientSessions {
             // disconnected.
             ToEdge::Close(..) => {}
             _ if route.owner.as_ref() != Some(from) => return,
+            ToEdge::Ping => {
+                drop(route);
+                return self.ping(&session, from.clone());
+            }
             ToEdge::Removed => self.remove(&session),
             ToEdge::Moved(_) => {
                 route.owner = None;
@@ -393,6 +399,20 @@ impl HostedClientSessions {
         if was_paused {
             self.wake(&session);
         }
+    }
+
+    /// Pings a client, and tells the owner node if the client answers.
+    fn ping(&self, session: &HostedClientSession, owner: NodeKey) {
+        let Some(output) = session.output.upgrade() else {
+            return;
+        };
+
+        let relay = self.relay.clone();
+        let pong = EdgeMessage::Pong(session.client_id);
+        let message = HostedMessage::FromEdge(session.key.clone(), pong);
+        output.ping(Box::new(move || {
+            relay.send(&owner, message);
+        }));
     }
 
     pub fn owner_lost(self: &Arc<Self>, node: &NodeKey) {

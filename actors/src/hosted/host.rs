@@ -585,9 +585,7 @@ impl HostSession {
             let reason = match class.filter(|class| self.identity.owners().contains(&class.owner)) {
                 None => format!("the class {name} was deleted or assigned to another owner"),
                 Some(class) if classes.is_lost_to_other_project(declared, &class).await => {
-                    format!(
-                        "another project hosts {name}. Use `--prefix` to make class names unique"
-                    )
+                    format!("another project hosts {name}. Rename the class, or use `--prefix`")
                 }
                 Some(_) => continue,
             };

@@ -22,6 +22,7 @@ use super::HostedAgents;
 pub use super::host::HostIdentity;
 use super::host::HostSession;
 use super::host_socket::HostSocket;
+use super::unbound_data::find_unbound_data;
 use crate::connections::handler::SocketHandler;
 use crate::connections::{
     ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
@@ -47,6 +48,8 @@ impl From<StoreError> for ClaimFailure {
 pub struct HostConnection {
     hosted: Arc<HostedAgents>,
     identity: HostIdentity,
+    /// Whether this node lets a class that declares no access rule be open to anyone.
+    is_public_by_default: bool,
     socket: Arc<HostSocket>,
     has_received_hello: AtomicBool,
     /// The session, once the handshake has succeeded.
@@ -60,6 +63,7 @@ impl HostConnection {
     pub fn start(
         hosted: &Arc<HostedAgents>,
         identity: HostIdentity,
+        is_public_by_default: bool,
         permit: SocketReservation,
         sink: Arc<Sink>,
     ) -> Arc<Self> {
@@ -71,6 +75,7 @@ impl HostConnection {
             registration: OnceLock::new(),
             hosted: hosted.clone(),
             identity,
+            is_public_by_default,
         });
 
         hosted.core.metrics.sockets.inc();
@@ -165,15 +170,24 @@ impl HostConnection {
             if let Some(reason) = classes.find_project_conflict(declared, &owners).await? {
                 return Err(ClaimFailure::Rejected(reason));
             }
+            if !self.is_public_by_default
+                && let Some(reason) = classes.find_missing_access(declared).await?
+            {
+                return Err(ClaimFailure::Rejected(reason));
+            }
+        }
+        if let Some(reason) = find_unbound_data(&self.hosted, hello, &owners).await? {
+            return Err(ClaimFailure::Rejected(reason));
         }
 
         let classes_max = core.limits.hosted_classes_per_owner_max;
         let mut claimed = Vec::new();
         for declared in declarations {
             let name = &declared.class;
+            let access = declared.access.unwrap_or_default();
             let result = core
                 .store
-                .claim_class(name.clone(), declared.access, owners.clone(), classes_max)
+                .claim_class(name.clone(), access, owners.clone(), classes_max)
                 .await;
             let class = match result {
                 Err(StoreError::LimitReached) => {
@@ -193,13 +207,10 @@ impl HostConnection {
             claimed.push((declared, class));
         }
 
-        let mut warnings = classes.deleted_class_warnings(hello, &owners).await?;
-        warnings.extend(classes.abandoned_class_warnings(hello, &claimed).await?);
-        let location = hello.location.as_ref();
         for (declared, class) in claimed {
-            warnings.extend(classes.record_project(declared, location, class).await?);
+            classes.record_project(declared, class).await?;
         }
-        Ok(warnings)
+        Ok(classes.deleted_class_warnings(hello, &owners).await?)
     }
 }
 

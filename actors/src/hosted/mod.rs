@@ -29,7 +29,7 @@
 //! * The owner: `instances` (their actors), `store_operations`, `calls` (to other agents),
 //!   `handover` (moving between owners)
 //! * The host's node: [`host_connection`], `host_socket`, `host` (a session), `hosts` (all
-//!   sessions), `tunnels` (a host as a client)
+//!   sessions), `tunnels` (a host as a client), `unbound_data` (data that a host would lose)
 //! * Other sources of events: `timers`, `overdue_timers`, `marketplace` (tasks and messages)
 
 mod call_order;
@@ -52,6 +52,7 @@ mod store_errors;
 mod store_operations;
 mod timers;
 mod tunnels;
+mod unbound_data;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};

@@ -73,9 +73,7 @@ impl HostOffers {
             .iter()
             .filter(|(_, offer)| offer.accepts_instances)
             .filter_map(|(_, offer)| find_class(offer, class))
-            .any(|hosted| {
-                !project.may_use_class_of(&ProjectIdentity::from_declaration(hosted).keys)
-            })
+            .any(|hosted| !project.may_use_class_of(&ProjectIdentity::from_declaration(hosted)))
     }
 
     /// Returns whether every host of the class has declared the class as raw. Normally, the server
@@ -111,7 +109,7 @@ impl HostOffers {
             .offers
             .iter()
             .filter_map(|(_, offer)| find_class(offer, &class.name))
-            .map(|hosted_class| hosted_class.access);
+            .map(|hosted_class| hosted_class.access.unwrap_or_default());
         declared.max().unwrap_or(class.access).max(class.access_min)
     }
 

@@ -75,6 +75,11 @@ impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
         });
     }
 
+    /// A tunnel closes with its host's session, so an open tunnel is alive.
+    fn ping(&self, callback: Box<dyn FnOnce() + Send>) {
+        callback();
+    }
+
     fn resume_reading(&self) {
         if self.is_waiting.swap(false, Ordering::SeqCst)
             && let Some(host) = self.host.upgrade()

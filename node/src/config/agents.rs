@@ -13,6 +13,9 @@ pub struct AgentsConfig {
     /// names and serve HTTP responses from this node's address. The node and `muster doctor` warn
     /// about that combination.
     pub hosts: WhoHosts,
+    /// Whether a class that has no [access rule](hosted-agents.md#who-may-connect) is open to anyone.
+    /// By default, the node rejects the host of such a class. `muster dev` turns this setting on.
+    pub public_by_default: bool,
 }
 
 /// See [`AgentsConfig::hosts`].

@@ -43,12 +43,19 @@ pub async fn connect(
     };
 
     let hosted = app.hosted.clone();
+    let is_public_by_default = app.config.agents.public_by_default;
     let connection_permit = match app.reserve_socket(identity.principal.credential) {
         Ok(connection_permit) => connection_permit,
         Err(refusal) => return rejection_response(&refusal),
     };
     let mut response = complete_upgrade(&app, &mut request, peer, async move |sink| {
-        HostConnection::start(&hosted, identity, connection_permit, sink)
+        HostConnection::start(
+            &hosted,
+            identity,
+            is_public_by_default,
+            connection_permit,
+            sink,
+        )
     });
     if request.headers().contains_key(SEC_WEBSOCKET_PROTOCOL) {
         response.headers_mut().insert(

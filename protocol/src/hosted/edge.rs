@@ -187,7 +187,7 @@ impl EdgeClient {
                     client_event.is_redelivery |= interrupted_seqs.contains(&client_event.seq);
                 }
             }
-            ToEdge::Removed => {}
+            ToEdge::Ping | ToEdge::Removed => {}
         }
 
         None

@@ -67,12 +67,23 @@ pub struct ClassDeclaration {
     /// The names or fingerprints of the projects from which this project takes over the class.
     #[serde(default)]
     pub former_projects: Vec<SmolStr>,
+    /// The name of the package that defines the class. Two packages cannot share a class.
+    #[serde(default)]
+    pub package: Option<SmolStr>,
+    /// Digests that identify this deployment of a project. A later host that has one of these keys
+    /// must declare or delete the class, if the class has data.
+    #[serde(default)]
+    pub deployment_keys: Vec<SmolStr>,
+    /// If the class holds a project's KV namespaces, the names of the instances that have a binding.
+    #[serde(default)]
+    pub kv_namespaces: Vec<SmolStr>,
     /// Whether clients are told the instance's name.
     #[serde(default = "default_true")]
     #[serde(rename = "identity")]
     pub sends_identity: bool,
+    /// Who may connect. If the server accepts a class without a rule, the class is open to anyone.
     #[serde(default)]
-    pub access: Access,
+    pub access: Option<Access>,
     /// The name of the instance that receives Muster tasks and notifications, if any. The host
     /// connects with an agent's key, and this instance gets everything that is addressed to that
     /// agent.
@@ -133,8 +144,6 @@ pub struct Hello {
     pub slots: usize,
     /// The session to resume, and the number of frames the host received in it.
     pub resume: Option<(SmolStr, u64)>,
-    /// Where the host's program is installed, as [`super::project::stable_location`] writes it.
-    pub location: Option<SmolStr>,
     /// The classes that the project's migrations have deleted.
     pub deleted_classes: Vec<SmolStr>,
 }

@@ -35,6 +35,7 @@
 //!   *verified* unless another node may have changed it since this node read it.
 
 mod clients;
+mod connection_ids;
 mod dispatch;
 mod dormant;
 mod effects;
@@ -203,6 +204,7 @@ impl HostedInstance {
             self.run.stop_due_ms(self.now_ms),
             self.queue.due_ms(),
             self.clients.resend_due_ms(),
+            self.clients.connection_ids.due_ms(),
             unreachable_due_ms,
         ];
         deadlines.into_iter().flatten().min()
@@ -355,6 +357,7 @@ impl HostedInstance {
                 self.dispatcher()
                     .forward_read_progress(&InstanceEventSource::Request(node, request_id), bytes);
             }
+            EdgeMessage::Pong(client_id) => self.dispatcher().accept_pong(client_id),
             EdgeMessage::Cancel(request_id) => {
                 let caller = InstanceEventSource::Request(node, request_id);
                 self.dispatcher().cancel(|source| *source == caller);
@@ -422,6 +425,9 @@ impl HostedInstance {
         let is_waiting_for_host = self.start_attempts.is_searching();
         self.dispatcher().reject_expired(is_waiting_for_host);
         self.clients.mark_due_resends(self.now_ms);
+        while let Some(connection_id) = self.clients.connection_ids.pop_due(self.now_ms) {
+            self.dispatcher().resume_newcomers(&connection_id);
+        }
 
         // Disconnect the clients whose node cannot be reached. Skip this if the instance is moving
         // to another node, because that node may still be able to reach them.

@@ -4,14 +4,13 @@
 //! A *host* is a process that runs the classes of hosted agents. A *project* is a program that was
 //! written for Cloudflare's Workers.
 //!
-//! Names cannot tell a project from its copy, or one program with Muster's `Agent` from another. A
-//! class therefore also remembers the *locations* of the programs that have hosted it. A new
-//! location is only reported, because a program may simply have been moved.
+//! A project's name cannot tell apart two projects from one template, or two programs with Muster's
+//! `Agent`. The name of the program's *package* must therefore match too. The program's path does
+//! not count, because deployments move.
 
 use smol_str::SmolStr;
 
 use super::frame::ClassDeclaration;
-use crate::base::text::truncate_middle;
 
 /// All classes that are built on Muster's own `Agent` count as one project. They store their state
 /// and timers in another place than a Cloudflare project does.
@@ -23,27 +22,33 @@ pub const KV_CLASS_SUFFIX: &str = "-kv";
 /// How many keys a class remembers. The keys that were declared longest ago are dropped.
 const REMEMBERED_KEYS_MAX: usize = 64;
 
-/// How many locations a class remembers. The oldest are dropped.
-pub const REMEMBERED_LOCATIONS_MAX: usize = 16;
-const LOCATION_CHARS_MAX: usize = 256;
-/// The usual length of an abbreviated commit hash.
-const COMMIT_HASH_CHARS_MIN: usize = 7;
-
 /// The project that declares a class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectIdentity {
-    /// Two projects are the same if they have a key in common. The list is empty if the project is
+    /// Two projects differ unless they have a key in common. The list is empty if the project is
     /// unknown, because its host has not identified it.
     pub keys: Vec<SmolStr>,
+    /// The name of the project's package, if it is known.
+    pub package: Option<SmolStr>,
     /// The keys of the projects whose data this project means to take over.
     former_keys: Vec<SmolStr>,
 }
 
-fn have_common_key(one: &[SmolStr], other: &[SmolStr]) -> bool {
+#[must_use]
+pub fn have_common_key(one: &[SmolStr], other: &[SmolStr]) -> bool {
     one.iter().any(|key| other.contains(key))
 }
 
 impl ProjectIdentity {
+    #[must_use]
+    pub const fn new(keys: Vec<SmolStr>, package: Option<SmolStr>) -> Self {
+        Self {
+            keys,
+            package,
+            former_keys: Vec::new(),
+        }
+    }
+
     #[must_use]
     pub fn from_declaration(class: &ClassDeclaration) -> Self {
         // Only the Durable Objects of a Cloudflare project set this option.
@@ -56,6 +61,7 @@ impl ProjectIdentity {
 
         Self {
             keys,
+            package: class.package.clone(),
             former_keys: class.former_projects.clone(),
         }
     }
@@ -79,16 +85,21 @@ impl ProjectIdentity {
         self
     }
 
-    /// Returns whether `keys` are known to be those of another project.
+    /// Returns whether `other` is known to be another project.
     #[must_use]
-    pub fn differs_from(&self, keys: &[SmolStr]) -> bool {
-        !self.keys.is_empty() && !keys.is_empty() && !have_common_key(&self.keys, keys)
+    pub fn differs_from(&self, other: &Self) -> bool {
+        let has_other_keys = !self.keys.is_empty()
+            && !other.keys.is_empty()
+            && !have_common_key(&self.keys, &other.keys);
+        let has_other_package =
+            self.package.is_some() && other.package.is_some() && self.package != other.package;
+        has_other_keys || has_other_package
     }
 
-    /// Returns whether this project may use a class of the project that has `keys`.
+    /// Returns whether this project may use a class of `holder`.
     #[must_use]
-    pub fn may_use_class_of(&self, keys: &[SmolStr]) -> bool {
-        !self.differs_from(keys) || have_common_key(&self.former_keys, keys)
+    pub fn may_use_class_of(&self, holder: &Self) -> bool {
+        !self.differs_from(holder) || have_common_key(&self.former_keys, &holder.keys)
     }
 }
 
@@ -96,41 +107,6 @@ impl ProjectIdentity {
 #[must_use]
 pub fn is_agent_class(keys: &[SmolStr]) -> bool {
     keys.iter().any(|key| key == AGENT_CLASS_KEY)
-}
-
-/// Returns whether two classes with these keys belong to the same Cloudflare project.
-#[must_use]
-pub fn is_same_cloudflare_project(one: &[SmolStr], other: &[SmolStr]) -> bool {
-    !is_agent_class(one) && have_common_key(one, other)
-}
-
-/// Replaces the names of release folders in a location with `*`, because many deployment tools put
-/// each release into a new folder.
-#[must_use]
-pub fn stable_location(location: &str) -> SmolStr {
-    let mut segments = Vec::new();
-    for segment in location.split(['/', '\\']) {
-        segments.push(if is_release_name(segment) {
-            "*"
-        } else {
-            segment
-        });
-    }
-
-    let line = segments.join("/").replace(char::is_control, " ");
-    SmolStr::new(truncate_middle(&line, LOCATION_CHARS_MAX))
-}
-
-/// Returns whether a folder's name is only a number, a version, a date or a commit hash.
-fn is_release_name(name: &str) -> bool {
-    let name = name.strip_prefix('v').unwrap_or(name);
-    let is_number = name.starts_with(|first: char| first.is_ascii_digit())
-        && name
-            .chars()
-            .all(|letter| letter.is_ascii_digit() || ".-_:TZ".contains(letter));
-    let is_commit_hash = name.len() >= COMMIT_HASH_CHARS_MIN
-        && name.chars().all(|letter| letter.is_ascii_hexdigit());
-    is_number || is_commit_hash
 }
 
 #[cfg(test)]
@@ -153,6 +129,10 @@ mod tests {
             identity(json!({ "reset": true, "project": "store", "former_projects": ["shop"] }));
         let agent = identity(json!({}));
         let unknown = identity(json!({ "reset": true }));
+        let agent_in = |package: &str| identity(json!({ "package": package }));
+        let shop_in = |package: &str| {
+            identity(json!({ "reset": true, "project": "shop", "package": package }))
+        };
 
         for (newcomer, holder, is_allowed) in [
             (&shop, &shop, true),
@@ -163,12 +143,17 @@ mod tests {
             (&agent, &shop, false),
             (&shop, &agent, false),
             (&shop, &unknown, true),
+            (&agent_in("clinic"), &agent, true),
+            (&agent_in("clinic"), &agent_in("clinic"), true),
+            (&agent_in("bakery"), &agent_in("clinic"), false),
+            (&shop_in("bakery"), &shop_in("clinic"), false),
+            (&heir, &shop_in("clinic"), true),
             (&unnamed(["here", "v2"]), &unnamed(["here", "v1"]), true),
             (&unnamed(["there", "v2"]), &unnamed(["here", "v1"]), false),
             (&unnamed(["here", "v1"]), &shop, false),
         ] {
             assert_eq!(
-                newcomer.may_use_class_of(&holder.keys),
+                newcomer.may_use_class_of(holder),
                 is_allowed,
                 "{newcomer:?} after {holder:?}"
             );
@@ -177,18 +162,17 @@ mod tests {
 
     #[test]
     fn hosts_in_two_folders_can_be_deployed_one_by_one() {
-        let host = |folder: &str, content: &str| ProjectIdentity {
-            keys: vec![folder.into(), content.into()],
-            former_keys: Vec::new(),
+        let host = |folder: &str, content: &str| {
+            ProjectIdentity::new(vec![folder.into(), content.into()], None)
         };
-        let stored = host("b", "v1").with_stored_keys(&host("a", "v1").keys).keys;
+        let stored = host("b", "v1").with_stored_keys(&host("a", "v1").keys);
 
-        let deployed = host("a", "v2").with_stored_keys(&stored);
+        let deployed = host("a", "v2").with_stored_keys(&stored.keys);
         assert!(deployed.may_use_class_of(&stored));
-        assert!(deployed.may_use_class_of(&host("b", "v1").keys));
-        assert!(!host("b", "v1").differs_from(&deployed.keys));
+        assert!(deployed.may_use_class_of(&host("b", "v1")));
+        assert!(!host("b", "v1").differs_from(&deployed));
 
-        let stranger = host("c", "other").with_stored_keys(&stored);
+        let stranger = host("c", "other").with_stored_keys(&stored.keys);
         assert!(!stranger.may_use_class_of(&stored));
     }
 }

@@ -77,6 +77,8 @@ pub enum EdgeMessage {
     /// The caller has abandoned the request with this id.
     #[serde(rename = "GivenUp")]
     Cancel(u64),
+    /// The client with this id has answered a [`ToEdge::Ping`].
+    Pong(u64),
 }
 
 /// A client's event with its sequence number.
@@ -127,6 +129,8 @@ pub enum ToEdge {
     EventFinished(u64, Option<HostedBody>),
     /// Pauses or resumes reading from the socket.
     Pause(bool),
+    /// Pings the socket, to learn whether the client is still there.
+    Ping,
     /// Closes the socket with this code and reason.
     Close(u16, String),
     /// The instance is moving to another owner node. The list has the sequence numbers of the

@@ -59,6 +59,9 @@ pub struct TimerRequest {
     pub pause_max_ms: Option<u64>,
     /// Runs once, as soon as the earlier queued calls have run.
     pub queue: bool,
+    /// Whether the timer must stay when the instance's startup code sets a similar one. The server
+    /// only stores this mark, and the host replaces the timers that lack it.
+    pub kept: bool,
     /// The id of the one-off timer that is currently running. Deduplication must ignore that timer,
     /// because it is about to be deleted.
     #[serde(skip)]
@@ -98,6 +101,9 @@ pub struct HostedTimer {
     /// See [`TimerRequest::queue`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub queue: bool,
+    /// See [`TimerRequest::kept`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub kept: bool,
 }
 
 #[allow(
@@ -124,6 +130,7 @@ impl HostedTimer {
             id: requested_id,
             attempts,
             queue,
+            kept,
             ..
         } = request;
 
@@ -189,6 +196,7 @@ impl HostedTimer {
             pause_ms,
             pause_max_ms,
             queue,
+            kept,
         })
     }
 

@@ -54,7 +54,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result {
-//!     Host::from_env()?.class("Echo", |_name| Echo).run().await
+//!     Host::from_env()?.class("Echo", |_name| Echo).public().run().await
 //! }
 //! ```
 //!

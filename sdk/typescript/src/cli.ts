@@ -21,6 +21,7 @@ const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment
 
   --listen [HOST:]PORT  address on which to serve the default export (default for a project: 127.0.0.1:8787)
   --slots N             maximum number of instances in memory (default: 10000)
+  --public              let anyone access the classes that have no access rule
   --version, --help
 
 For a project:
@@ -54,6 +55,7 @@ function readArguments() {
       as: { ...text, multiple: true },
       slots: text,
       listen: text,
+      public: flag,
       version: flag,
       help: { ...flag, short: "h" },
     },
@@ -109,7 +111,8 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   }
 
   const numbers = { slots: numberOf(options, "slots"), sleepAfterMs: numberOf(options, "sleep-after-ms") };
-  const project = new Project(config, { environment, bindings, prefix, ...numbers, bindsExports: !file });
+  const isPublic = options.public;
+  const project = new Project(config, { environment, bindings, prefix, ...numbers, isPublic, configFile: file });
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };
 }
 
@@ -127,7 +130,9 @@ async function startFile(options: Options, file: string): Promise<StartedHost> {
 
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);
   if (misplaced) throw new Error(`--${misplaced} applies only to a Cloudflare project: omit the file argument`);
-  const host = await hostFile(file, exported, options.as ?? [], numberOf(options, "slots"));
+  const slots = numberOf(options, "slots");
+  const flags = { ...(slots !== undefined && { slots }), ...(options.public && { public: true }) };
+  const host = await hostFile(file, exported, options.as ?? [], flags);
   if (options.listen === undefined) return { host };
   return { host, fetch: (await import("./hosted/project/project.js")).fetchOfExport(exported.default) };
 }

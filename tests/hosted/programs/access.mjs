@@ -1,6 +1,7 @@
 // Agents that choose who reaches them, and what these are told.
 
-import { Agent, callable, getCurrentAgent } from "muster-agents";
+import { env } from "cloudflare:workers";
+import { Agent, callable, getAgentByName, getCurrentAgent } from "muster-agents";
 
 class Private extends Agent {
   static options = { access: "credential" };
@@ -36,6 +37,19 @@ export class Raw extends Agent {
   static options = { raw: true };
   initialState = 1;
   onMessage = (connection, message) => connection.send(`got ${message}`);
+
+  async onRequest() {
+    const mistakes = await Promise.allSettled([
+      getAgentByName(env.Raw, "other", { prop: 1 }),
+      getAgentByName(env.Raw, "other", { jurisdiction: "eu" }),
+      this.schedule(60, "onMessage", null, { idempotant: true }),
+    ]);
+    const namesIn = (variables) => Object.keys(variables).filter((name) => /^(PATH|MUSTER_.*)$/.test(name));
+    return Response.json({
+      errors: mistakes.map(({ reason }) => reason?.message),
+      variables: [this.env, env].map(namesIn),
+    });
+  }
 }
 
 export class Nameless extends Agent {

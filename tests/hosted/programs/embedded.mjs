@@ -12,7 +12,7 @@ class Stray extends Agent {
 process.on("SIGUSR2", () => {
   throw new Error("the program's fault");
 });
-const running = host({ Stray });
+const running = host({ Stray }, { public: true });
 process.on("SIGTERM", () => running.close());
 await running.ready;
 console.log(`hosting ${running.classes}`);

@@ -34,7 +34,12 @@ export class Sleeper extends Agent {
   onMessage(connection) {
     this.state.count += 1;
     connection.setState({ seen: false }).seen = true;
-    this.signal.addEventListener("abort", () => this.broadcast("too late"));
+    const lateCalls = [() => this.broadcast("late"), () => connection.send("late"), () => this.setState({ count: 9 })];
+    this.signal.addEventListener("abort", async () => {
+      const outcomes = await Promise.allSettled(lateCalls.map(async (call) => call()));
+      const stopped = outcomes.filter(({ reason }) => /has stopped/.test(reason));
+      console.log(`${stopped.length} late calls threw`);
+    });
   }
 }
 
@@ -53,7 +58,7 @@ export class Insomniac extends Agent {
   }
 
   async onMessage(connection) {
-    const probe = env.Probe.getByName("far", { routingRetry: { maxAttempts: 2 }, jurisdiction: "eu" });
+    const probe = env.Probe.getByName("far", { routingRetry: { maxAttempts: 2 }, locationHint: "weur" });
     this.messages += 1;
     connection.send(await probe.echo(`message ${this.messages}`));
   }

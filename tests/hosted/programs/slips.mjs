@@ -32,6 +32,15 @@ export class Planner extends Agent {
   remind() {}
   poll() {}
 
+  @callable() async pollDaily() {
+    await this.scheduleEvery(86_400, "poll");
+  }
+
+  @callable() async intervals() {
+    const schedules = await this.listSchedules({ type: "interval" });
+    return schedules.map(({ callback, intervalSeconds }) => `${callback} ${intervalSeconds}`).sort();
+  }
+
   @callable() async misuse() {
     for (const id of ["a", "b"]) await this.scheduleEvery(3_600, "poll", "twins", { id });
     await this.schedule(3_600, "remind", { users: new Set(["ada"]) });
@@ -67,4 +76,8 @@ export class Stuck extends Agent {
   }
 }
 
-export const hostOptions = { [process.env.GUARD]: () => false };
+export class Fielded extends Agent {
+  onTask = () => "never called";
+}
+
+export const hostOptions = { onBeforeConnect: () => false };

@@ -103,7 +103,7 @@ if (Array.isArray(settings)) {
   await request(settings);
 } else if (settings.className) {
   class Scripted extends Agent {
-    static options = { taskSlots: settings.slots };
+    static options = { access: "owner", taskSlots: settings.slots };
 
     onTask(task) {
       return handler(task);

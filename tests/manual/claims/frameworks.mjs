@@ -14,6 +14,9 @@ export default {
     ["Build a shared counter", "sh js js html sh", HOSTED],
     ["Handle tasks and messages", "js", HOSTED],
   ],
-  "docs/cloudflare.md": [["Bindings", "js", "tests/projects/site.test.mjs"]],
+  "docs/cloudflare.md": [
+    ["Bindings", "js", "tests/projects/site.test.mjs"],
+    ["Renaming and moving data", "json", "tests/projects/site.test.mjs"],
+  ],
   "docs/relay.md": [["", "sh", DOORS]],
 };

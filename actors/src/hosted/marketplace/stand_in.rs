@@ -22,6 +22,7 @@ use muster_protocol::hosted::event::InstanceEvent;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest, ResponsePart};
 use muster_protocol::limits::Tenant;
+use muster_protocol::outsiders::user::has_untrusted_user;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::access::is_seller;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
@@ -56,6 +57,8 @@ const FLUSH_MARKER: &str = r#""flush""#;
 /// The host sends this marker instead of a chunk to say that it has already suspended or failed the
 /// task through the REST API.
 const RELEASED_MARKER: &str = r#""released""#;
+/// Before the host fails a task, it can send the error's `details` instead of a chunk.
+const ERROR_DETAILS_PREFIX: &str = r#"{"details":"#;
 
 const RULE_NOT_ENFORCED: &str = r#"{
     "code": "rule_not_enforced",
@@ -78,6 +81,9 @@ struct TaskForHost<'a> {
     task: TaskView<'a>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     check_budget: bool,
+    /// Whether another owner has named the task's end user, whom the agent must not believe.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_untrusted_user: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     conversation_name: Option<&'a str>,
 }
@@ -118,6 +124,7 @@ impl StandIn {
             scopes: Scopes::ALL,
             expires_at: None,
             revocations_seen: services.core.connections.revocation_count(),
+            revocation_id: None,
             staff: None,
             address: None,
             tenant: offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User),
@@ -209,6 +216,7 @@ impl StandIn {
                 .map(|conversation| conversation.name.as_str()),
             task: task.view(),
             check_budget: host_checks_budget,
+            has_untrusted_user: self.has_untrusted_user(task).await?,
         };
         let request = InstanceRequest {
             event: InstanceEvent::Task(Json::from_value(&task_for_host)),
@@ -226,7 +234,8 @@ impl StandIn {
 
         let mut pending_acks = VecDeque::new();
         let mut output = Json::null();
-        let mut has_thrown = false;
+        // The key `traceback` marks the error as an exception, whose text other owners do not see.
+        let mut error = json!({ "details": { "traceback": null } });
         let result = loop {
             match response.next().await {
                 ResponsePart::Chunk(chunk) if chunk.as_str() == RELEASED_MARKER => {
@@ -236,6 +245,9 @@ impl StandIn {
                     wait_for_all_acks(&mut pending_acks).await?;
                     response.confirm_flush();
                 }
+                ResponsePart::Chunk(chunk) if chunk.as_str().starts_with(ERROR_DETAILS_PREFIX) => {
+                    error = parse_object(chunk.as_str())?;
+                }
                 ResponsePart::Chunk(chunk) => {
                     pending_acks.extend(self.emit_chunk(task.id, attempt, &chunk).await?)
                 }
@@ -243,9 +255,10 @@ impl StandIn {
                 ResponsePart::Head(_) | ResponsePart::Body(_) => {}
                 ResponsePart::End => break Ok(TaskOutcome::completed(output)),
                 ResponsePart::Failed(failure, _) if failure.is_retryable() => break Err(failure),
-                ResponsePart::Failed(failure, message) => {
-                    has_thrown = failure == InstanceFailure::Threw;
-                    break Ok(failed_outcome("failed", &message));
+                ResponsePart::Failed(_, message) => {
+                    error["type"] = json!("failed");
+                    error["message"] = json!(message);
+                    break Ok(TaskOutcome::failed(Json::from_value(&error)));
                 }
             }
 
@@ -257,10 +270,22 @@ impl StandIn {
         };
 
         wait_for_all_acks(&mut pending_acks).await?;
-        if has_thrown {
-            Box::pin(self.warn_of_shared_error(task, attempt)).await;
-        }
         Ok(result)
+    }
+
+    async fn has_untrusted_user(&self, task: &Task) -> Result<bool, Refusal> {
+        let worker = Side {
+            agent: self.agent,
+            owner: self.owner(),
+        };
+        // These checks spare an ordinary task the query.
+        let has_user = task.external_client.is_some() || task.claims.is_some();
+        if !has_user || !is_seller(worker, task) {
+            return Ok(false);
+        }
+
+        let agent = self.services.core.store.agent(self.agent).await?;
+        Ok(has_untrusted_user(task, &agent))
     }
 
     /// Returns how long the task must wait for its budgets. Fails if a spent budget ends the task.
@@ -296,19 +321,6 @@ impl StandIn {
         self.warn(task.id, None, parse_object(OUTPUT_NOT_TAKEN_BACK)?)
             .await;
         Ok(())
-    }
-
-    /// Warns if a client of another owner will read the text of an uncaught exception. Only a library
-    /// that has steps can mark an error as meant for the client, and it sends such errors by REST.
-    async fn warn_of_shared_error(&self, task: &Task, attempt: Option<u32>) {
-        let worker = Side {
-            agent: self.agent,
-            owner: self.owner(),
-        };
-        if is_seller(worker, task) && self.work_filter().records.is_some() {
-            self.warn(task.id, attempt, NewWarning::error_text_shared())
-                .await;
-        }
     }
 
     const fn owner(&self) -> Option<UserId> {

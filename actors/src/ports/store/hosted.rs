@@ -8,6 +8,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::project::ProjectIdentity;
 use muster_protocol::hosted::storage::{ClaimedInstance, InstanceChange};
 use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
@@ -32,7 +33,7 @@ pub trait HostedStore: Send + Sync + 'static {
         owners: Vec<ClassOwner>,
         classes_max: usize,
     ) -> StoreResult<AgentClass>;
-    /// Stores the class's `project_keys` and `locations`.
+    /// Stores the class's `project_keys`, `package` and `deployment_keys`.
     async fn set_class_project(&self, class: AgentClass) -> StoreResult<()>;
     /// Sets a class's owner and `access_min` unconditionally, and forgets the class's project.
     async fn assign_class(
@@ -164,11 +165,24 @@ pub struct AgentClass {
     /// The limit is set when the class changes owner. It keeps the new owner from exposing the
     /// former owner's instances to more callers than before.
     pub access_min: Access,
+    /// Whether a host may serve the class to anyone without declaring that. This is true only for a
+    /// class that has been public since before hosts had to declare an access rule.
+    pub is_public_by_default: bool,
     /// The number of instances that are running or have stored data.
     pub instances: u64,
     /// The keys that identify the project whose data the instances hold. The list is empty if no
     /// host has run the class since it was assigned.
     pub project_keys: Vec<SmolStr>,
-    /// The locations of the programs that have hosted the class for that project, newest first.
-    pub locations: Vec<SmolStr>,
+    /// The name of that project's package, if its hosts have given one.
+    pub package: Option<SmolStr>,
+    /// The `deployment_keys` that the class was last declared with.
+    pub deployment_keys: Vec<SmolStr>,
+}
+
+impl AgentClass {
+    /// Returns the project whose data the instances hold.
+    #[must_use]
+    pub fn project(&self) -> ProjectIdentity {
+        ProjectIdentity::new(self.project_keys.clone(), self.package.clone())
+    }
 }

@@ -60,6 +60,7 @@ impl Agent for Board {
 pub async fn start_host(url: &str, key: &str) -> Result<Running> {
     Host::new(url, key)?
         .class("Board", |_name| Board)
+        .public()
         .start()
         .await
 }

@@ -32,8 +32,8 @@ pub struct AgentClassView {
     /// The Cloudflare project whose data the instances hold, or `Muster's Agent`. `null` if the next
     /// host decides.
     project: Option<String>,
-    /// The programs that have hosted these instances, newest first. Each is given by its path.
-    locations: Vec<String>,
+    /// The package of the program whose data the instances hold. `null` if the next host decides.
+    package: Option<String>,
     /// Present if this request has deleted the former owner's timers, or if the class has data that
     /// the next project may be unable to read.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,7 +57,7 @@ fn class_response(app: &App, class: &AgentClass, warning: Option<String>) -> Api
         instances: class.instances,
         hosts: app.hosted.offers.count_hosts(&class.name),
         project: class.project_keys.first().map(ToString::to_string),
-        locations: class.locations.iter().map(ToString::to_string).collect(),
+        package: class.package.as_ref().map(ToString::to_string),
         warning,
     })
 }
@@ -112,7 +112,7 @@ pub async fn assign_agent_class(
              the calls that it still needs."
         ));
     }
-    warnings.extend(assignment.data_warnings);
+    warnings.extend(assignment.data_warning);
 
     let warning = (!warnings.is_empty()).then(|| warnings.join(" "));
     class_response(&app, &assignment.class, warning)

@@ -165,6 +165,17 @@ fn a_limit_counter_keeps_its_newest_state_from_either_table() {
 }
 
 #[test]
+fn a_hosted_class_keeps_its_access_and_its_project() {
+    let rows = r#"INSERT INTO hosted_classes (class, owner, needs_credential, project) VALUES
+        ('open', x'01', 0, '["shop","location: /a","location: /b"]'), ('vault', x'01', 1, '["shop"]')"#;
+    let query = "SELECT is_public_by_default || ' ' || project FROM hosted_classes ORDER BY class";
+    assert_eq!(
+        texts_after_migration("87_class_packages", rows, query),
+        [r#"1 ["shop"]"#, r#"0 ["shop"]"#]
+    );
+}
+
+#[test]
 fn every_capability_gets_its_folded_name_and_its_price() {
     let rows = r#"WITH new (name, handlers, capabilities) AS (VALUES
             ('damaged', '{', '["Draw"]'),

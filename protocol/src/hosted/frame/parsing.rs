@@ -24,7 +24,6 @@ use super::{
 };
 use crate::base::json::{Json, given, without_lone_surrogates};
 use crate::hosted::event::{Headers, HostedBody};
-use crate::hosted::project::stable_location;
 use crate::hosted::sizes::HostedSizeLimits;
 use crate::hosted::storage::DatabasePages;
 use crate::hosted::{CONNECTION_STATE_BYTES_MAX, PAGE_BYTES, TAG_CHARS_MAX, TAGS_MAX, names};
@@ -52,7 +51,6 @@ struct RawHostFrame<'a> {
     classes: Vec<ClassDeclaration>,
     slots: Option<usize>,
     resume: Option<SmolStr>,
-    location: Option<SmolStr>,
     deleted_classes: Vec<SmolStr>,
     tags: Option<Vec<SmolStr>>,
     readonly: Option<bool>,
@@ -93,8 +91,9 @@ struct TunnelOpenFields {
 const SLOTS_MAX: usize = 10_000;
 /// Maximum classes per host.
 const CLASSES_MAX: usize = 100;
-/// Maximum fingerprints and former projects of one class.
-const PROJECT_KEYS_MAX: usize = 16;
+/// Maximum fingerprints, former projects and deployment keys of one class.
+const PROJECT_KEYS_MAX: usize = 20;
+const KV_NAMESPACES_MAX: usize = 100;
 const REASON_BYTES_MAX: usize = 1_024;
 
 /// Decodes a message or a body from either its text field or its Base64 field.
@@ -121,15 +120,34 @@ fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), String> {
 }
 
 fn check_project(class: &ClassDeclaration) -> Result<(), String> {
-    if class.project_fingerprints.len() + class.former_projects.len() > PROJECT_KEYS_MAX {
+    let keys = class
+        .project_fingerprints
+        .iter()
+        .chain(&class.former_projects)
+        .chain(&class.deployment_keys);
+    if keys.clone().count() > PROJECT_KEYS_MAX {
         return Err(format!(
-            "a class can have at most {PROJECT_KEYS_MAX} project fingerprints and former projects"
+            "a class can have at most {PROJECT_KEYS_MAX} project fingerprints, former projects and deployment keys"
         ));
     }
-
-    let names = class.project.iter().chain(&class.former_projects);
-    for name in names.chain(&class.project_fingerprints) {
+    for name in keys.chain(&class.project) {
         check_size("a project's name", name.len(), TAG_CHARS_MAX)?;
+    }
+
+    if let Some(package) = &class.package {
+        check_size("a package's name", package.len(), TAG_CHARS_MAX)?;
+        if package.contains(char::is_control) {
+            return Err("a package's name must not contain control characters".into());
+        }
+    }
+
+    if class.kv_namespaces.len() > KV_NAMESPACES_MAX {
+        return Err(format!(
+            "a project can have at most {KV_NAMESPACES_MAX} KV namespaces"
+        ));
+    }
+    for name in &class.kv_namespaces {
+        names::validate_instance(name).ok_or(names::INVALID_INSTANCE_NAME)?;
     }
     Ok(())
 }
@@ -182,7 +200,6 @@ impl RawHostFrame<'_> {
         Ok(Hello {
             classes: self.classes,
             slots,
-            location: self.location.as_deref().map(stable_location),
             deleted_classes: newest_deletions
                 .filter_map(|class| names::normalize_class(class))
                 .collect(),

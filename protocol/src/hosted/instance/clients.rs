@@ -17,6 +17,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smol_str::SmolStr;
+
+use super::connection_ids::ConnectionIds;
 use super::effects::InstanceEffects;
 use crate::base::idempotency::{self, Hash};
 use crate::base::json::Json;
@@ -65,6 +68,7 @@ pub(super) struct InstanceClients {
     /// The clients, by id. They are boxed to save memory: a B-tree node always has space for eleven
     /// values, but most instances have only one client.
     by_id: BTreeMap<u64, Box<InstanceClient>>,
+    pub connection_ids: ConnectionIds,
     /// The clients whose sockets are not being read, because the event queue is full.
     paused: BTreeSet<u64>,
     /// The clients that need to be sent the current state.
@@ -88,8 +92,14 @@ pub(super) struct CompactClients {
 
 impl CompactClients {
     pub fn expand(self) -> InstanceClients {
+        let mut connection_ids = ConnectionIds::default();
+        for (client_id, client) in &self.clients {
+            connection_ids.insert(*client_id, &client.profile);
+        }
+
         InstanceClients {
             by_id: self.clients.into_iter().collect(),
+            connection_ids,
             state_hash: self.state_hash,
             ..InstanceClients::default()
         }
@@ -160,6 +170,7 @@ impl InstanceClients {
             self.stale.insert(client_id);
         }
 
+        self.connection_ids.insert(client_id, &profile);
         let client = InstanceClient {
             node,
             profile,
@@ -174,8 +185,55 @@ impl InstanceClients {
 
     pub fn remove(&mut self, client_id: u64, effects: &mut InstanceEffects) {
         self.notify_edge(client_id, ToEdge::Removed, effects);
-        self.by_id.remove(&client_id);
+        if let Some(client) = self.by_id.remove(&client_id) {
+            self.connection_ids.remove(client_id, &client.profile);
+        }
         self.paused.remove(&client_id);
+    }
+
+    /// Pings the anonymous clients that a new client would replace, because they have its connection
+    /// id. Returns whether the new client must wait for their answers.
+    pub fn ping_id_holders(
+        &mut self,
+        newcomer: u64,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) -> bool {
+        let connection_id = match self.get(newcomer) {
+            Some(client) if !client.is_announced && client.profile.caller.is_none() => {
+                client.profile.id.clone()
+            }
+            _ => return false,
+        };
+
+        let mut must_wait = false;
+        for holder in self.connection_ids.clients_with(&connection_id) {
+            let is_open = self
+                .get(holder)
+                .is_some_and(|client| client.is_announced && !client.is_closed && !client.has_left);
+            if !is_open || self.connection_ids.has_failed_ping(holder, now_ms) {
+                continue;
+            }
+
+            must_wait = true;
+            if self
+                .connection_ids
+                .begin_ping(holder, &connection_id, now_ms)
+            {
+                self.notify_edge(holder, ToEdge::Ping, effects);
+            }
+        }
+        must_wait
+    }
+
+    /// Returns the anonymous clients with this connection id that no host has seen yet.
+    pub fn newcomers_with(&self, connection_id: &SmolStr) -> Vec<u64> {
+        let mut client_ids = self.connection_ids.clients_with(connection_id);
+        client_ids.retain(|client_id| {
+            self.get(*client_id)
+                .is_some_and(|client| !client.is_announced)
+        });
+        client_ids
     }
 
     /// Closes a client's socket. The client is not removed until the agent's code has handled its
@@ -256,7 +314,7 @@ impl InstanceClients {
                 continue;
             };
 
-            if class.access == Access::Credential && profile.caller.is_none() {
+            if class.access == Some(Access::Credential) && profile.caller.is_none() {
                 // The class now requires a credential, but this client connected before it did. The
                 // client may well have a credential that was never checked. So close the socket
                 // with a code that makes the client reconnect, and its credential is checked then.
@@ -476,6 +534,7 @@ impl InstanceClients {
             effects.send(client.node, HostedMessage::Client(client_id, moved));
         }
 
+        self.connection_ids = ConnectionIds::default();
         self.stale.clear();
         self.unreachable.clear();
         self.state_resends.clear();

@@ -14,6 +14,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use smol_str::SmolStr;
+
 use super::InstanceEffect;
 use super::clients::InstanceClients;
 use super::effects::InstanceEffects;
@@ -117,6 +119,7 @@ impl InstanceEventDispatcher<'_> {
             return;
         };
         client.has_left = true;
+        let connection_id = client.profile.id.clone();
 
         // Messages that a client sent just before it disconnected are normally still delivered. But
         // the instance may be unable to handle events right now. In that case, a client that the
@@ -143,6 +146,34 @@ impl InstanceEventDispatcher<'_> {
 
         let source = InstanceEventSource::Client(client_id, close_event.seq);
         self.enqueue(source, close_event.event, None, close_event.is_redelivery);
+        self.resume_newcomers(&connection_id);
+    }
+
+    /// Tries again to connect the clients that wait for the holder of this connection id.
+    pub fn resume_newcomers(&mut self, connection_id: &SmolStr) {
+        for client_id in self.clients.newcomers_with(connection_id) {
+            self.queue.restore_deferred(client_id);
+        }
+    }
+
+    /// Turns away the clients that want the connection id of a client that has answered a ping.
+    pub fn accept_pong(&mut self, holder: u64) {
+        let Some(client) = self.clients.get(holder) else {
+            return;
+        };
+        let connection_id = client.profile.id.clone();
+        self.clients.connection_ids.record_pong(holder);
+
+        for client_id in self.clients.newcomers_with(&connection_id) {
+            // The events of a client that is gone are dropped when they reach the front of the queue.
+            self.queue.restore_deferred(client_id);
+            self.clients.dismiss(
+                client_id,
+                CloseCode::Replaced.number(),
+                "another client is connected with this connection id",
+                self.effects,
+            );
+        }
     }
 
     /// Queues a request from a caller without a socket, or rejects it if the queue is full.
@@ -262,6 +293,20 @@ impl InstanceEventDispatcher<'_> {
     }
 
     fn dispatch_client_event(&mut self, client_id: u64, seq: u64, mut queued: QueuedInstanceEvent) {
+        // The host of a Cloudflare project never replaces a connection.
+        let may_replace = matches!(queued.event, InstanceEvent::Connect(_))
+            && self
+                .run
+                .class()
+                .is_some_and(|class| !class.closes_clients_on_interruption);
+        if may_replace
+            && self
+                .clients
+                .ping_id_holders(client_id, self.now_ms, self.effects)
+        {
+            return self.queue.defer(client_id, queued);
+        }
+
         let is_raw = self.run.is_raw();
         let needs_credential = self.run.needs_credential();
         let Some(client) = self.clients.get_mut(client_id) else {

@@ -55,7 +55,7 @@ impl QueuedInstanceEvent {
 #[derive(Debug, Default)]
 pub(super) struct InstanceEventQueue {
     ready: VecDeque<QueuedInstanceEvent>,
-    /// The events of clients whose `connect` event is still running, by client id. They are kept
+    /// The events of clients whose `connect` event has not finished, by client id. They are kept
     /// apart so that they do not block other clients.
     deferred: BTreeMap<u64, Vec<QueuedInstanceEvent>>,
     /// The number of events. Both `len` and `bytes` include the deferred events.

@@ -106,7 +106,7 @@ impl HostedRun {
 
     pub fn needs_credential(&self) -> bool {
         self.class()
-            .is_some_and(|class| class.access == Access::Credential)
+            .is_some_and(|class| class.access == Some(Access::Credential))
     }
 
     pub fn running_timer(&self) -> Option<&HostedTimer> {

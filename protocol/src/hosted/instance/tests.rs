@@ -51,6 +51,29 @@ fn a_client_is_greeted_before_it_is_answered_and_one_that_is_turned_away_is_not_
 }
 
 #[test]
+fn an_anonymous_client_gets_a_connection_id_only_if_its_holder_fails_a_ping() {
+    let mut world = world(1);
+    world.connect_with_id(2, "friend 1");
+    world.write(2, 666);
+    world.settle();
+    assert_eq!((world.pages[&1].closed, world.saves), (None, 0));
+    assert_eq!(world.pages[&2].closed, Some(4409));
+    assert!(world.pages[&2].heard.is_empty());
+
+    // The holder's socket dies, and the server does not notice.
+    world.page(1).closed = Some(1006);
+    world.connect_with_id(3, "friend 1");
+    world.say(3, "back again");
+    while world.owner_hears() || world.host_acts() || world.edge_hears() {}
+    assert!(world.pages[&3].heard.is_empty());
+
+    world.now_ms += 2_000;
+    world.give(InstanceInput::DeadlinePassed);
+    world.settle();
+    assert_eq!(world.pages[&3].heard.last().unwrap(), "back again");
+}
+
+#[test]
 fn nothing_is_seen_before_it_is_stored_and_changes_share_a_transaction() {
     let mut world = world(1);
     (0..50).for_each(|id| world.call(1, id));

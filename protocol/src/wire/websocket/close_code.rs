@@ -54,7 +54,7 @@ close_codes! {
     Unsupported = 4400, "The client tried to connect to a hosted agent with an option that Muster does not support. Read the close reason, and remove that option.";
     NoCredential = 4401, "The hosted agent requires a credential, and the client did not send one that grants access. Reconnect with a valid key or token.";
     ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another owner or project has a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
-    Replaced = 4409, "A newer connection to the hosted agent has the same connection id. If both clients are in use, give each its own id.";
+    Replaced = 4409, "Another connection to the hosted agent has the same connection id. If both clients are in use, give each its own id.";
 }
 
 /// Returns whether a client may send this code. RFC 6455 §7.4 forbids the reserved codes on the

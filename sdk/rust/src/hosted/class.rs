@@ -17,8 +17,11 @@ use super::sender::InstanceSender;
 /// Specifies who can access the instances of a class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Access {
-    /// Anyone can connect. The agent's code is responsible for authorization.
+    /// No rule has been chosen. Muster rejects the host, unless you call
+    /// [`Host::public`](crate::Host::public) or the server is `muster dev`.
     #[default]
+    Unset,
+    /// Anyone can connect. The agent's code is responsible for authorization.
     Anyone,
     /// Clients must present a Muster key, token or session. The agent receives their identity as a
     /// [`Caller`](crate::Caller).
@@ -60,7 +63,7 @@ impl Default for Options {
             again: false,
             raw: false,
             identity: true,
-            access: Access::Anyone,
+            access: Access::Unset,
             marketplace: None,
             task_slots: 10,
             sleep_after,
@@ -75,6 +78,8 @@ type Start = dyn Fn(Box<IncomingFrame>, Arc<InstanceSender>, InstanceInbox) -> B
 pub struct Class {
     pub name: String,
     pub start: Box<Start>,
+    /// The crate that defines the agent. Muster does not let two crates share a class.
+    package: &'static str,
     options: Options,
 }
 
@@ -107,7 +112,15 @@ impl Class {
         Self {
             name: kebab_case(name),
             start,
+            package: crate_of(std::any::type_name::<A>()),
             options,
+        }
+    }
+
+    /// Opens the class to anyone, unless it has an access rule.
+    pub fn make_public(&mut self) {
+        if self.options.access == Access::Unset {
+            self.options.access = Access::Anyone;
         }
     }
 
@@ -122,18 +135,32 @@ impl Class {
             ..
         } = &self.options;
         let access = match access {
-            Access::Anyone => "anyone",
-            Access::Credential => "credential",
-            Access::Owner => "owner",
+            Access::Unset => None,
+            Access::Anyone => Some("anyone"),
+            Access::Credential => Some("credential"),
+            Access::Owner => Some("owner"),
         };
 
-        let mut entry = json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });
+        let mut entry = json!({
+            "class": self.name,
+            "package": self.package,
+            "again": again,
+            "raw": raw,
+            "identity": identity,
+            "access": access,
+        });
         if let Some(instance) = marketplace {
             entry["marketplace"] = json!(instance);
             entry["task_slots"] = json!(self.options.task_slots);
         }
         entry
     }
+}
+
+fn crate_of(type_name: &str) -> &str {
+    type_name
+        .split_once("::")
+        .map_or(type_name, |(name, _)| name)
 }
 
 /// Converts a class name to the spelling that URLs and `start` frames use.

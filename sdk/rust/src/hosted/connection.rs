@@ -278,14 +278,19 @@ impl Connection {
     }
 
     /// Like [`Connection::try_send`], but an error goes to
-    /// [`Agent::on_error`](crate::Agent::on_error).
+    /// [`Agent::on_error`](crate::Agent::on_error), or to the log if the instance has stopped.
     pub fn send(&self, message: impl Into<Message>) {
-        if let Err(error) = self.try_send(message) {
-            let report = Box::pin(async { Err(error) });
-            self.0
-                .inbox
-                .post(InstanceInput::Job(Some(self.clone()), report));
+        let Err(error) = self.try_send(message) else {
+            return;
+        };
+        if self.0.sender.ended.is_cancelled() {
+            return (self.0.sender.log)(&format!("a message to a client was not sent: {error}"));
         }
+
+        let report = Box::pin(async { Err(error) });
+        self.0
+            .inbox
+            .post(InstanceInput::Job(Some(self.clone()), report));
     }
 
     /// Sends a message without waiting. The message is dropped if the client has disconnected.

@@ -3,7 +3,8 @@
 //! A client keeps its id when it reconnects, and its old connection may not have closed yet. The
 //! new connection then replaces the old one. Clients choose their own ids, so two unrelated clients
 //! could use the same id. A connection therefore replaces another only if both have the same caller
-//! (the authenticated agent or user).
+//! (the authenticated agent or user). Between anonymous clients, Muster itself turns the new
+//! connection away if the old one answers a ping.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -13,12 +13,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::agent::{Agent, Context, EventCause};
 use super::call::{Args, Stream};
 use super::connection::{Admission, Closed, Connection, Upgrade};
-use super::duplicate_timers::warn_of_duplicate_timers;
+use super::duplicate_timers::handle_duplicate_timers;
 use super::frame::{IncomingFrame, ListedConnection, OutgoingFrame};
 use super::http::Request;
 use super::state::READONLY;
@@ -40,7 +40,7 @@ pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
     .await
     {
         Ok(()) => {
-            warn_of_duplicate_timers(context).await;
+            handle_duplicate_timers(context).await;
             // Event 0 stands for the start of the instance.
             context.sender().notify(OutgoingFrame::done(0));
         }
@@ -128,6 +128,11 @@ pub async fn handle<A: Agent>(
     }
     if let ("closed", Some(connection)) = (frame.t.as_str(), context.connection()) {
         context.shared.connection_ids.release(connection);
+    }
+    // The details say which text of the error a client of another owner may read.
+    if frame.t == "task" && !error.is_panic() {
+        let details = json!({ "details": error.to_failure_report(None)["details"] });
+        sender.notify(OutgoingFrame::part(event).with("value", details));
     }
     sender.fail(event, public_message);
 }

@@ -33,7 +33,7 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 /// # struct Counter;
 /// # impl muster_agents::Agent for Counter { type State = u64; }
 /// # async fn embed(url: &str, key: &str) -> muster_agents::Result {
-/// let host = muster_agents::Host::new(url, key)?.class("Counter", |_name| Counter).start().await?;
+/// let host = muster_agents::Host::new(url, key)?.class("Counter", |_name| Counter).public().start().await?;
 /// let count: u64 = host.agents().get("Counter", "visits").call("add", (1,)).await?;
 /// host.drain().await
 /// # }
@@ -42,8 +42,7 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 pub struct Host {
     http: HttpClient,
     classes: Vec<Class>,
-    /// The names of the classes that anyone can access, although nobody has chosen that.
-    public_by_default: Vec<String>,
+    is_public: bool,
     slots: usize,
     log: Option<Log>,
     agents: Agents,
@@ -83,7 +82,7 @@ impl Host {
         Self {
             http,
             classes: Vec::new(),
-            public_by_default: Vec::new(),
+            is_public: false,
             slots: SLOTS_MAX,
             log: None,
             agents: Agents::new(),
@@ -114,14 +113,13 @@ impl Host {
     /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each
     /// time an instance wakes, `make` is called with the instance name.
     ///
-    /// Anyone can connect to the class, so the host logs a warning. To choose who has access, use
-    /// [`Host::class_with`].
+    /// The class has no access rule, so Muster rejects the host unless the server is `muster dev`.
+    /// Choose a rule with [`Host::class_with`], or call [`Host::public`].
     pub fn class<A: Agent>(
-        mut self,
+        self,
         name: &str,
         make: impl Fn(&str) -> A + Send + Sync + 'static,
     ) -> Self {
-        self.public_by_default.push(name.to_owned());
         self.class_with(name, Options::default(), make)
     }
 
@@ -133,6 +131,12 @@ impl Host {
         make: impl Fn(&str) -> A + Send + Sync + 'static,
     ) -> Self {
         self.classes.push(Class::new(name, options, make));
+        self
+    }
+
+    /// Lets anyone connect to the classes that have no access rule.
+    pub fn public(mut self) -> Self {
+        self.is_public = true;
         self
     }
 
@@ -199,8 +203,8 @@ impl Host {
     fn spawn(self) -> Result<(Running, watch::Receiver<bool>)> {
         let Self {
             http,
-            classes,
-            public_by_default,
+            mut classes,
+            is_public,
             slots,
             log,
             agents,
@@ -214,14 +218,11 @@ impl Host {
             )));
         }
 
-        let log = log.unwrap_or_else(|| Arc::new(|_| ()));
-        if !public_by_default.is_empty() {
-            log(&format!(
-                "anyone who can reach Muster can connect to {}. Choose an `Access` with `class_with`",
-                public_by_default.join(", ")
-            ));
+        if is_public {
+            classes.iter_mut().for_each(Class::make_public);
         }
 
+        let log = log.unwrap_or_else(|| Arc::new(|_| ()));
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
         let runner = SessionRunner {

@@ -37,8 +37,12 @@ impl<A: Agent> Context<A> {
         }
 
         let (id, idempotent) = (schedule.id.clone(), schedule.idempotent);
+        let is_explicit = schedule.is_explicit();
+        let is_starting = self.shared.timers_of_start.lock().is_some();
+        let is_kept = schedule.repeats() && (is_explicit || !is_starting);
         let request = schedule
             .into_request()
+            .with("kept", is_kept)
             .with("call", call)
             .with("payload", payload);
         let timer: Timer = self.sender().ask(request).await?.read()?;
@@ -54,7 +58,7 @@ impl<A: Agent> Context<A> {
         {
             of_start.push(TimerOfStart {
                 timer: timer.clone(),
-                is_explicit: id.is_some() || idempotent.is_some(),
+                is_explicit,
             });
         }
         Ok(timer)

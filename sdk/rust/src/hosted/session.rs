@@ -165,8 +165,6 @@ impl SessionRunner {
         resume: Option<&Session<'_>>,
         deadline: Instant,
     ) -> Result<Socket, SocketEnd> {
-        // Muster warns if programs in two locations use the same class.
-        let executable = std::env::current_exe().ok();
         let hello = OutgoingFrame::new("hello")
             .with("library", concat!("rust/", env!("CARGO_PKG_VERSION")))
             .with(
@@ -177,10 +175,6 @@ impl SessionRunner {
                     .collect::<Vec<_>>(),
             )
             .with("slots", self.slots)
-            .maybe(
-                "location",
-                executable.map(|path| path.display().to_string()),
-            )
             .maybe("resume", resume.map(|session| &session.id))
             .maybe("got", resume.map(|session| session.link.got()))
             .finish()?;

@@ -48,6 +48,9 @@ impl From<When> for Schedule {
 
 impl Schedule {
     /// Sets the id of the timer. An existing timer with the same id is replaced.
+    ///
+    /// Without an id, a repeating timer that `on_start` sets replaces the ones that earlier starts
+    /// have set with the same call and payload.
     pub fn id(self, id: &str) -> Self {
         Self {
             id: Some(id.to_owned()),
@@ -79,6 +82,20 @@ impl Schedule {
             backoff: Some((first, longest)),
             ..self
         }
+    }
+
+    pub(super) const fn repeats(&self) -> bool {
+        matches!(self.when, When::Every(_) | When::Cron(_))
+    }
+
+    /// Returns whether the code has said how to treat duplicates of this timer.
+    pub(super) fn is_explicit(&self) -> bool {
+        let is_idempotence_chosen = if self.repeats() {
+            self.idempotent == Some(false)
+        } else {
+            self.idempotent.is_some()
+        };
+        self.id.is_some() || is_idempotence_chosen
     }
 
     /// Returns a warning if the cron expression has a step that Muster ignores, as Cloudflare does.
@@ -151,11 +168,14 @@ pub struct Timer {
     pub attempts: u32,
     /// The number of the current try, starting at 1. Outside `on_timer`, the value is 0.
     pub attempt: u32,
+    /// Whether the timer stays if `on_start` sets a repeating timer with the same call and payload.
+    #[serde(skip_serializing)]
+    pub(super) kept: bool,
 }
 
 /// A timer that `on_start` has created or reused.
 pub struct TimerOfStart {
     pub timer: Timer,
-    /// Whether the code has said how to treat duplicates, with `id` or `idempotent`.
+    /// Whether the code has said how to treat duplicates.
     pub is_explicit: bool,
 }

@@ -1,7 +1,6 @@
 // Loads a file, and hosts its exported classes that extend this library's `Agent`.
 //
-// Hosting a class means connecting this process to Muster and running the class's instances on demand. The `slots`
-// argument of `hostFile` limits how many instances are in memory.
+// Hosting a class means connecting this process to Muster and running the class's instances on demand.
 
 import { existsSync } from "node:fs";
 import { pathToFileURL } from "node:url";
@@ -12,6 +11,7 @@ import { installLoader } from "./loader.js";
 import { DurableObject, env, WorkerEntrypoint } from "./objects/workers.js";
 import { usesRouteAgentRequest } from "./router-detection.js";
 import { markRouterInUse } from "./routing.js";
+import { withoutMusterVariables } from "./variables.js";
 
 export type Exports = Record<string, unknown> & {
   hostOptions?: HostOptions;
@@ -25,7 +25,7 @@ export type Exports = Record<string, unknown> & {
 export async function loadFile(file: string): Promise<Exports | undefined> {
   if (!existsSync(file)) throw new Error(`there is no file named ${file}: check the path`);
   installLoader();
-  Object.assign(env, process.env);
+  Object.assign(env, withoutMusterVariables(process.env));
 
   try {
     const exported = (await import(pathToFileURL(file).href)) as Exports;
@@ -91,17 +91,18 @@ async function routerOf(file: string, exported: Exports): Promise<HostOptions["r
   return undefined;
 }
 
+/** `flags` has the options from the command line, which override the file's `hostOptions`. */
 export async function hostFile(
   file: string,
   exported: Exports,
   aliases: string[],
-  slots: number | undefined,
+  flags: Pick<HostOptions, "slots" | "public">,
 ): Promise<Host> {
   const running = host(classesOf(exported, aliases), {
     ...exported.hostOptions,
     entryPoint: file,
     router: await routerOf(file, exported),
-    ...(slots !== undefined && { slots }),
+    ...flags,
   });
   Object.assign(env, running.env);
   return running;

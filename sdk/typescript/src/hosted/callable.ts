@@ -1,5 +1,7 @@
 // Looks up an agent's methods by name, and tracks which of them clients may call.
 
+import { checkOptionNames } from "../client/option-names.js";
+
 /** The options of `callable`. */
 export interface CallableOptions {
   description?: string;
@@ -19,6 +21,8 @@ export function callable(options: CallableOptions = {}) {
   if (arguments.length > 1) {
     throw new TypeError("The decorator was used without being called. Write @callable(), with parentheses");
   }
+  checkOptionNames("callable()", options, ["description", "streaming"]);
+
   // With `experimentalDecorators`, the method is passed in a property descriptor.
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;

@@ -3,11 +3,13 @@
 // A host is a process that runs agent instances. The `marketplace` option names the one instance that receives the
 // tasks and notifications of the host's agent account.
 
+import { checkOptionNames } from "../client/option-names.js";
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
 import { checkFetchHook } from "./fetch-hook.js";
 import type { HostOptions } from "./host.js";
 import { toKebabCase } from "./names.js";
+import { RETRY_OPTION_NAMES } from "./retry.js";
 
 /** A class that extends `Agent`. */
 export interface AgentClass {
@@ -93,49 +95,46 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 }
 
 /**
- * Warns about the classes that anyone can access, unless their code shows that somebody has thought about access.
- * `onBeforeConnect` protects only WebSockets, and `onBeforeRequest` protects only HTTP requests.
+ * Returns an error if an agent has `onTask` or `onNotice` as a class field that would not be called. The host tells
+ * Muster about these hooks before it constructs any instance, and then sees only the methods.
  */
-export function warnIfPublicByDefault(classes: HostedClass[], hostOptions: HostOptions): void {
-  const { onBeforeConnect, onBeforeRequest, router } = hostOptions;
+export function findUncalledHook({ Class, className, options }: HostedClass, agent: Agent): TypeError | undefined {
+  if (options.marketplace === false) return undefined;
+  const getsNotices = marketplaceInstance(Class, options) !== undefined;
+  const getsTasks = getsNotices && ("onTask" in Class.prototype || options.taskSlots !== undefined);
 
-  const names: string[] = [];
-  for (const { Class, className, options } of classes) {
-    const prototype = Class.prototype as Agent;
-    const checksRequests = prototype.fetch !== Agent.prototype.fetch;
-    const isOpenToHttp = !onBeforeRequest && prototype.onRequest !== Agent.prototype.onRequest;
-    if (options.access === undefined && !checksRequests && (!onBeforeConnect || isOpenToHttp)) names.push(className);
-  }
-  if (names.length === 0) return;
+  const problem = (hook: string) =>
+    new TypeError(
+      `${className}.${hook} is a class field, which Muster does not call. Write it as a method: ${hook}(…) { … }`,
+    );
+  if ("onTask" in agent && !getsTasks) return problem("onTask");
+  if ("onNotice" in agent && !getsNotices) return problem("onNotice");
+  return undefined;
+}
 
-  // Many default exports only call `routeAgentRequest`, and check nothing.
-  const who = router ? "anyone whom the default export lets through" : "anyone who can reach Muster";
-  const action = onBeforeConnect ? "send HTTP requests to" : "read and change";
-  let missingGuard = "";
-  if (onBeforeConnect) missingGuard = " `onBeforeConnect` checks only WebSockets, and `onBeforeRequest` is not set.";
-  if (onBeforeRequest) missingGuard = " `onBeforeRequest` does not check WebSockets, and `onBeforeConnect` is not set.";
-  console.error(
-    `muster-agents: ${who} can ${action} the instances of ${names.join(", ")}.${missingGuard} Add ` +
-      '`static options = { access: "owner" }` to the class, or `access: "anyone"` if it needs no Muster credential.',
-  );
+/**
+ * Returns the access rule of a class, or `undefined` if nobody has chosen one, in which case Muster rejects the host.
+ *
+ * One routing function is not enough, because each checks only WebSockets or only HTTP requests. A default export does
+ * not count, because many only call `routeAgentRequest`, and check nothing.
+ */
+function accessOf({ Class, options }: HostedClass, hostOptions: HostOptions): string | undefined {
+  const hasOwnFetch = (Class.prototype as Agent).fetch !== Agent.prototype.fetch;
+  const hasGuards = Boolean(hostOptions.onBeforeConnect && hostOptions.onBeforeRequest);
+  return options.access ?? (hostOptions.public === true || hasOwnFetch || hasGuards ? "anyone" : undefined);
 }
 
 // Describes a class to Muster. `again` asks Muster to redeliver a client's message if the host dies while handling it.
 // `raw` turns off the automatic messages to clients. `records` says that the host supports stored step results.
-export function announcementOf({ Class, name, marketplace, options }: HostedClass): object {
-  const {
-    again,
-    raw,
-    access,
-    sendIdentityOnConnect,
-    taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0,
-  } = options;
+export function announcementOf(hosted: HostedClass, hostOptions: HostOptions): object {
+  const { Class, name, marketplace, options } = hosted;
+  const { again, raw, sendIdentityOnConnect, taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0 } = options;
 
   return {
     class: name,
     again,
     raw,
-    access,
+    access: accessOf(hosted, hostOptions),
     identity: sendIdentityOnConnect,
     marketplace,
     task_slots: taskSlots,
@@ -160,17 +159,23 @@ const OPTION_NAMES: string[] = [
   "hungScheduleTimeoutSeconds",
 ] satisfies (keyof AgentOptions)[];
 
-/**
- * Validates a class's options. An invalid `access` value throws, because a typo there would otherwise leave the class
- * open to everyone. An unknown option name causes only a warning, because code written for Cloudflare may use options
- * that Muster lacks.
- */
+/** The limits of Cloudflare's SDK for features that this library lacks, so there is nothing that they could limit. */
+const CLOUDFLARE_LIMITS = [
+  "fiberRecoveryHookTimeoutMs",
+  "fiberRecoveryScanDeadlineMs",
+  "fiberRecoveryMaxAgeMs",
+  "agentToolReattachNoProgressTimeoutMs",
+  "agentToolReattachMaxWindowMs",
+  "detachedMaxBudgetMs",
+  "detachedNoProgressBudgetMs",
+  "maxAlarmMemoryLimitStrikes",
+];
+
 function checkOptions(className: string, options: AgentOptions): void {
-  for (const name of Object.keys(options)) {
-    if (!OPTION_NAMES.includes(name)) {
-      console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
-    }
-  }
+  const ownOptions = Object.entries(options).filter(([name]) => !CLOUDFLARE_LIMITS.includes(name));
+  checkOptionNames(`the class ${className}`, Object.fromEntries(ownOptions), OPTION_NAMES);
+  checkOptionNames(`${className}.options.retry`, options.retry, RETRY_OPTION_NAMES);
+
   if (options.hungScheduleTimeoutSeconds !== undefined) {
     console.error(
       `muster-agents: ${className}.options.hungScheduleTimeoutSeconds has no effect except on the log. The next ` +

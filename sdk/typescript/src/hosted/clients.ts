@@ -49,6 +49,7 @@ export class Clients {
   }
 
   broadcast(message: WSMessage, without: readonly (string | Connection)[]): void {
+    this.#instance.checkAwake();
     const excluded = new Set(without);
     const except =
       excluded.size === 0
@@ -68,7 +69,7 @@ export class Clients {
     try {
       const request = new Request(event.url, { headers: toHeaders(event.headers) });
       const status = await this.#runHandshake(connection, event.n, request, scope);
-      if (status !== 101) connection.close(rejectionCloseCode(status), "Refused");
+      if (status !== 101 && !instance.hasEnded) connection.close(rejectionCloseCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
       connection.markClosed();

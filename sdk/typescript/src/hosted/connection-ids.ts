@@ -2,7 +2,8 @@
 //
 // A client keeps its id when it reconnects, and its old connection may not have closed yet. The new connection then
 // replaces the old one. Clients choose their own ids, so one caller could pick the id of another. A connection
-// therefore replaces another only if both belong to the same caller.
+// therefore replaces another only if both belong to the same caller. Between anonymous clients, Muster itself turns the
+// new connection away if the old one answers a ping.
 
 import type { Connection } from "./connection.js";
 

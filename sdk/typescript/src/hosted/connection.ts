@@ -100,6 +100,7 @@ export class Connection<State = unknown> {
 
   /** Replaces the state of this connection, and returns the new state. */
   setState(next: State | null | ((previous: State | null) => State | null)): State | null {
+    this.#instance.checkAwake();
     const state =
       (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
     const { stored, value } = encodeConnectionState(state, STATE_BYTES_MAX);
@@ -133,6 +134,7 @@ export class Connection<State = unknown> {
   /** Sends a message to the client. The message is dropped if the client has disconnected. */
   send(message: WSMessage): void {
     if (this.#open) {
+      this.#instance.checkAwake();
       this.#instance.sendFields(
         "send",
         `"to":${this.number},${messageField(message, this.#instance.sizes.messageBytesMax)}`,
@@ -143,6 +145,7 @@ export class Connection<State = unknown> {
   /** Closes the socket. */
   close(code = 1000, reason = ""): void {
     if (!this.#open) return;
+    this.#instance.checkAwake();
     if (!isCloseCode(code)) {
       throw new RangeError(
         `${code} is not a close code that an application can send: use 1000, or a code from 3000 to 4999`,
@@ -192,6 +195,7 @@ export class Connection<State = unknown> {
 
   /** @internal */
   setReadonly(readonly: unknown): void {
+    this.#instance.checkAwake();
     this.#readonly = Boolean(readonly);
     this.#update({ readonly: this.#readonly });
   }

@@ -50,6 +50,8 @@ export interface TimerEntry {
   every_s?: number;
   cron?: string;
   queue?: boolean;
+  /** Whether the timer stays if `onStart` sets a repeating timer with the same method and payload. */
+  kept?: boolean;
 }
 
 /** A task as returned by the REST API. */
@@ -78,6 +80,7 @@ export interface TaskRecord<Input = unknown> {
 interface TaskClaimFields {
   conversation_name?: string;
   check_budget?: boolean;
+  has_untrusted_user?: boolean;
 }
 
 export type InstanceEvent = { i: number; n: number; again?: boolean } & (

@@ -3,15 +3,16 @@
 // The host and the server exchange JSON messages, called frames, over one WebSocket (the `Link`). This module passes
 // each incoming frame to the instance that it is meant for. `frames.ts` describes the fields of a frame.
 
-import { type AgentClass, announcementOf, hostedClasses, warnIfPublicByDefault } from "./classes.js";
+import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
 import { Api } from "../client/http/api.js";
 import { type KeyFunction, setting } from "../client/http/settings.js";
 import { VERSION } from "../client/http/version.js";
+import { checkOptionNames } from "../client/option-names.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance } from "./instance.js";
 import { Link } from "./link.js";
-import { describeLocation } from "./location.js";
+import { packageNameOf } from "./location.js";
 import { ServerRequests } from "./server-requests.js";
 import { Namespace, setDefaultRequests } from "./remote.js";
 import type { Guard } from "./routing.js";
@@ -19,6 +20,7 @@ import type { InstanceRun, HostServices } from "./run.js";
 import { loadEngine } from "./sql/engine.js";
 import { containUncaughtErrors } from "./uncaught.js";
 import { Tunnels } from "./tunnels.js";
+import { withoutMusterVariables } from "./variables.js";
 
 const IDLE_CHECK_MS = 500;
 
@@ -36,6 +38,8 @@ export interface HostOptions {
    * allowed value.
    */
   slots?: number;
+  /** If true, anyone can access the classes that have no `access` option. The command's flag `--public` sets this. */
+  public?: boolean;
   /** Additional values for `this.env` in every agent. */
   env?: object;
   /**
@@ -73,6 +77,20 @@ export interface HostOptions {
   deletedClasses?: string[];
 }
 
+const OPTION_NAMES = [
+  "url",
+  "key",
+  "slots",
+  "public",
+  "env",
+  "props",
+  "onBeforeConnect",
+  "onBeforeRequest",
+  "router",
+  "entryPoint",
+  "deletedClasses",
+] satisfies (keyof HostOptions)[];
+
 /** Maps class names to agent classes. */
 type Classes = Record<string, AgentClass>;
 
@@ -86,8 +104,9 @@ export interface DeclaredClass {
 /** Connects this process to Muster and runs agent instances. Create this object with the `host()` function. */
 export class Host<C extends Classes = Classes> {
   /**
-   * The object that agents see as `this.env`. It contains the environment variables, and one `Namespace` object for
-   * each hosted class. For example, `env.Counter` gives access to the instances of the class `Counter`.
+   * The object that agents see as `this.env`. It contains the environment variables except `MUSTER_*`, and one
+   * `Namespace` object for each hosted class. For example, `env.Counter` gives access to the instances of the class
+   * `Counter`.
    */
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
   /** @internal */
@@ -98,6 +117,7 @@ export class Host<C extends Classes = Classes> {
 
   /** @hidden @param objects The classes of a project's Durable Objects, by their names in URLs. */
   constructor(classes: C, options: HostOptions = {}, objects = new Map<string, DeclaredClass>()) {
+    checkOptionNames("a host", options, OPTION_NAMES);
     const { url = setting(["MUSTER_URL"]), slots } = options;
     const configuredKey = options.key ?? setting(["MUSTER_KEY"]);
 
@@ -111,15 +131,14 @@ export class Host<C extends Classes = Classes> {
     }
 
     this.#classes = new Map(objects);
-    const agentClasses = hostedClasses(classes);
-    warnIfPublicByDefault([...agentClasses.values()], options);
-    for (const [name, hosted] of agentClasses) {
+    for (const [name, hosted] of hostedClasses(classes)) {
       this.#classes.set(name, {
-        announcement: announcementOf(hosted),
+        announcement: announcementOf(hosted, options),
         start: (services, start) => new Instance(services, hosted, start),
       });
     }
 
+    const packageName = packageNameOf(options.entryPoint ?? process.argv[1] ?? ".");
     const socketUrl = linkUrl(url.trim());
     const api = new Api({ url, key }, "MUSTER_KEY");
     const link = new Link({
@@ -127,9 +146,8 @@ export class Host<C extends Classes = Classes> {
       api,
       hello: {
         library: `ts/${VERSION}`,
-        classes: [...this.#classes.values()].map(({ announcement }) => announcement),
+        classes: [...this.#classes.values()].map(({ announcement }) => ({ ...announcement, package: packageName })),
         slots,
-        location: describeLocation(options.entryPoint ?? process.argv[1] ?? "."),
         deleted_classes: options.deletedClasses,
       },
       onFrame: (frame) => this.#receive(frame),
@@ -139,7 +157,7 @@ export class Host<C extends Classes = Classes> {
     this.tunnels = new Tunnels(link);
     const requests = new ServerRequests(link);
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(requests, name)]));
-    this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
+    this.env = { ...withoutMusterVariables(process.env), ...options.env, ...namespaces } as typeof this.env;
 
     this.#services = {
       link,

@@ -8,7 +8,7 @@ import { warnOnce } from "../client/warn-once.js";
 import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";
 import { handleCall } from "./calls.js";
-import type { HostedClass } from "./classes.js";
+import { findUncalledHook, type HostedClass } from "./classes.js";
 import { Clients } from "./clients.js";
 import type { Connection } from "./connection.js";
 import { type EventContext, eventContexts } from "./context.js";
@@ -66,6 +66,15 @@ export class Instance extends InstanceRun {
     return hibernate === false && this.clients.hasAny ? Infinity : sleepAfterMs;
   }
 
+  /** Throws if the instance has left this host's memory, so that Muster would not get its changes or messages. */
+  checkAwake(): void {
+    if (!this.hasEnded) return;
+    throw new Error(
+      "The agent has stopped, so it cannot change its state or send messages. Pass background promises to " +
+        "this.ctx.waitUntil() to keep the agent running",
+    );
+  }
+
   /** Reports the changes that end with this run, because the agent's code has made them without `setState`. */
   #reportUnstoredChanges(): void {
     if (this.isDestroyed) return;
@@ -87,8 +96,12 @@ export class Instance extends InstanceRun {
       const stopWatching = watchHook(this, "onStart", "The instance's clients and scheduled calls");
       try {
         if (timers) await this.timers.load();
-        await new this.hosted.Class(new AgentContext(this), this.services.env as never).onStart(props);
-        void this.timers.finishStart();
+        const agent = new this.hosted.Class(new AgentContext(this), this.services.env as never);
+        const mistake = findUncalledHook(this.hosted, agent);
+        if (mistake) return this.services.link.end(mistake);
+
+        await agent.onStart(props);
+        this.timers.finishStart().catch((error: unknown) => this.log(error));
       } catch (error) {
         await this.report(error);
         throw error;

@@ -1,8 +1,10 @@
-// Describes where a host's program is installed. Muster warns if programs in two locations use the same class.
+// Finds the npm package of a host's program. Muster does not let two packages share a class.
 
 import { existsSync } from "node:fs";
 import path from "node:path";
 import { readText } from "../client/http/env-file.js";
+
+const UNNAMED = "no package name";
 
 /** Returns the nearest npm package that contains the folder, if that package has a name. */
 export function packageOf(folder: string): { name: string; folder: string } | undefined {
@@ -13,14 +15,12 @@ export function packageOf(folder: string): { name: string; folder: string } | un
   return typeof name === "string" ? { name, folder } : undefined;
 }
 
-/** The package's name tells apart two containers that both have their code in `/app`. */
-export function describeLocation(entryPoint: string): string {
-  const file = path.resolve(entryPoint);
+/** Returns the name of the package that contains a file. All programs outside a named package count as one package. */
+export function packageNameOf(file: string): string {
   try {
-    const npmPackage = packageOf(path.dirname(file));
-    return npmPackage ? `${file} (${npmPackage.name})` : file;
+    return packageOf(path.dirname(path.resolve(file)))?.name || UNNAMED;
   } catch {
     // A `package.json` that cannot be read must not keep the host from starting.
-    return file;
+    return UNNAMED;
   }
 }

@@ -6,6 +6,7 @@
 
 import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
+import { checkOptionNames } from "../client/option-names.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
 import type { AgentTarget } from "../client/tasks/targets.js";
 import type { Fields, TaskView } from "../client/values.js";
@@ -54,7 +55,9 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
   };
 }
 
-function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
+function sendChunk(attempt: Attempt, content: string, options: ChunkOptions = {}): Promise<void> {
+  checkOptionNames("a chunk", options, ["kind", "metadata"]);
+  const { kind, metadata } = options;
   if (typeof content !== "string") throw new TypeError("The content of a chunk must be a string");
   // The chunk is copied, because it may be sent after the caller has modified it.
   const chunk = JSON.parse(
@@ -90,9 +93,9 @@ async function readSavedProgress(
 async function callHandler(instance: Instance, task: Task): Promise<unknown> {
   const write = (item: TaskChunk | WorkerPart): Promise<void> => {
     if (typeof item === "string") return task.send(item);
-    return "type" in item && !("content" in item)
-      ? task.part(item)
-      : task.send(item.content as string, item as ChunkOptions);
+    if ("type" in item && !("content" in item)) return task.part(item);
+    const { content, ...options } = item as { content: string } & ChunkOptions;
+    return task.send(content, options);
   };
   const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as WorkerPart));
   if (output !== undefined) opaqueJson("The output", output, instance.sizes.messageBytesMax);
@@ -101,7 +104,7 @@ async function callHandler(instance: Instance, task: Task): Promise<unknown> {
 
 export async function handleTask(event: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
   const { again = false } = event;
-  const { check_budget, conversation_name: conversation, ...record } = event.task;
+  const { check_budget, has_untrusted_user, conversation_name: conversation, ...record } = event.task;
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
   // `attempt` counts how often a task was taken from a queue. A task that is addressed directly to this agent does not
   // come from a queue, so any `attempt` on it is left over from an earlier run.
@@ -117,6 +120,7 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
     check_budget,
+    has_untrusted_user,
     conversation,
     // `Attempt` uses `last_seq` only as a flag: a value above 0 means that an earlier attempt may have streamed output.
     // The real value is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step record. When a
@@ -136,6 +140,8 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
     // the method. The field's value is available as `scheduledBy`.
     schedule: workerTask.schedule,
     outcome: workerTask.outcome,
+    // The REST field has the claims even if another owner's agent has chosen them.
+    claims: workerTask.claims,
     get stopReason() {
       return attempt.stopReason;
     },

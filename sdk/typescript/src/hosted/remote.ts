@@ -5,6 +5,7 @@
 
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextImmediate } from "node:timers/promises";
+import { checkOptionNames } from "../client/option-names.js";
 import { asJson, cloneOf, unwrapResult } from "./call-values.js";
 import type { StreamingResponse } from "./calls.js";
 import { eventContexts } from "./context.js";
@@ -13,8 +14,8 @@ import type { FrameContent, HeaderList } from "./frames.js";
 import { STATUSES_WITHOUT_BODY, toHeaders } from "./http.js";
 import { AgentId, toKebabCase } from "./names.js";
 import { AskError, type ServerRequest, type ServerRequests } from "./server-requests.js";
-import { warnAboutJurisdiction } from "./routing.js";
-import { retry, type RetryOptions } from "./retry.js";
+import { rejectJurisdiction } from "./routing.js";
+import { retry, RETRY_OPTION_NAMES, type RetryOptions } from "./retry.js";
 
 /**
  * The type of an agent whose class is unknown to TypeScript, as in `getAgentByName("Counter", name)`. This type allows
@@ -53,11 +54,9 @@ export interface StubOptions {
    * again in that case. By default, it is tried once. A method call that has been sent is never repeated.
    */
   routingRetry?: RetryOptions | false;
-  /**
-   * This option exists for compatibility with Cloudflare's Agents SDK, and has no effect, so the host logs a warning.
-   * Muster assigns instances to hosts based on load.
-   */
+  /** Muster cannot keep an instance in a region, so it rejects this option of Cloudflare's Agents SDK. */
   jurisdiction?: string;
+  /** Muster does not follow this hint. It assigns instances to hosts based on load. */
   locationHint?: string;
 }
 
@@ -95,7 +94,9 @@ export class Namespace<T = Untyped> {
    */
   getByName(name: string, options: StubOptions = {}): Stub<T> {
     const { props, routingRetry, jurisdiction } = options;
-    warnAboutJurisdiction(jurisdiction);
+    checkOptionNames("a stub", options, ["props", "routingRetry", "jurisdiction", "locationHint"]);
+    checkOptionNames("`routingRetry`", routingRetry || undefined, RETRY_OPTION_NAMES);
+    rejectJurisdiction(jurisdiction);
 
     const send = (serverRequest: ServerRequest) => this.ask({ name, props, ...serverRequest });
     // A failed call may have run, so only the start of the instance is retried. Calls share one start, which keeps them
@@ -215,6 +216,8 @@ export async function getAgentByName<T = Untyped>(
   options: StubOptions = {},
 ): Promise<Stub<T>> {
   const namespace = namespaceOf(agent);
+  // Creating the stub checks the options, which must happen before the instance wakes.
+  const stub = namespace.getByName(name, options);
   await namespace.wake(name, options);
-  return namespace.getByName(name, options);
+  return stub;
 }

@@ -1,6 +1,9 @@
 // Retries a function with exponential backoff.
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { checkOptionNames } from "../client/option-names.js";
+
+export const RETRY_OPTION_NAMES = ["maxAttempts", "baseDelayMs", "maxDelayMs"] satisfies (keyof RetryOptions)[];
 
 /** The number of attempts and the delays between them. */
 export interface RetryOptions {
@@ -36,6 +39,7 @@ export async function retry<T>(
   policy: RetryPolicy,
   signal?: AbortSignal,
 ): Promise<T> {
+  checkOptionNames("retry()", policy, [...RETRY_OPTION_NAMES, "shouldRetry"]);
   const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults(policy);
   for (let attempt = 1; ; attempt += 1) {
     try {

@@ -4,6 +4,7 @@
 // Muster has already chosen the instance when the host gets the request. If the module routes in Cloudflare's way, the
 // host runs the default export all the same, because applications check access there.
 
+import { checkOptionNames, inapplicableOption } from "../client/option-names.js";
 import { warnOnce } from "../client/warn-once.js";
 import { type EventContext, eventContexts } from "./context.js";
 import { checkFetchHook } from "./fetch-hook.js";
@@ -22,6 +23,18 @@ export type Guard = (
 export type GuardName = "onBeforeConnect" | "onBeforeRequest";
 
 type RoutingOptions = Partial<Record<GuardName, Guard>> & { prefix?: string; props?: unknown; jurisdiction?: string };
+
+/** The options that Cloudflare's Agents SDK has for `routeAgentRequest`. */
+const ROUTING_OPTION_NAMES = [
+  "onBeforeConnect",
+  "onBeforeRequest",
+  "prefix",
+  "cors",
+  "props",
+  "routingRetry",
+  "jurisdiction",
+  "locationHint",
+];
 
 /** Whether clients' requests pass through a default export in this process. */
 let hasRouter = false;
@@ -124,7 +137,7 @@ function targetOf(url: string, prefixes: string[]): { className: string; name: s
  */
 export async function routeAgentRequest(request: Request, _env?: unknown, options?: unknown): Promise<Response | null> {
   const routing = (options ?? {}) as RoutingOptions;
-  warnAboutOptions(routing);
+  checkRoutingOptions(routing);
 
   const scope = eventContexts.getStore();
   const guardName = scope?.pendingGuard;
@@ -147,22 +160,23 @@ export async function routeAgentRequest(request: Request, _env?: unknown, option
   return checked instanceof Response ? checked : fetchThroughHostGuard(scope, guardName, checked);
 }
 
-function warnAboutOptions({ prefix = "agents", props, jurisdiction }: RoutingOptions): void {
+function checkRoutingOptions(options: RoutingOptions): void {
+  checkOptionNames("routeAgentRequest()", options, ROUTING_OPTION_NAMES);
+  const { prefix = "agents", props, jurisdiction } = options;
+  rejectJurisdiction(jurisdiction);
+  if (props !== undefined) {
+    throw inapplicableOption("props", "the instance has already started with the `props` of `hostOptions`");
+  }
+
   if (prefix !== "agents") {
     warnOnce(
       `routeAgentRequest() has the prefix "${prefix}", but the paths of clients' requests begin with /agents/. An ` +
         `access check that looks for /${prefix}/ does not apply to them`,
     );
   }
-  if (props !== undefined) {
-    warnOnce("the option `props` of routeAgentRequest() has no effect. Set `props` in `hostOptions` instead");
-  }
-  warnAboutJurisdiction(jurisdiction);
 }
 
-export function warnAboutJurisdiction(jurisdiction: string | undefined): void {
+export function rejectJurisdiction(jurisdiction: string | undefined): void {
   if (jurisdiction === undefined) return;
-  warnOnce(
-    "the option `jurisdiction` has no effect. Instances are stored in Muster's database, and run on any of your hosts",
-  );
+  throw inapplicableOption("jurisdiction", "instances are stored in Muster's database, and run on any of your hosts");
 }

@@ -55,7 +55,6 @@ export abstract class InstanceRun {
   #idleSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
   #ended = false;
-  #hasLoggedLoss = false;
 
   constructor(
     readonly services: HostServices,
@@ -178,18 +177,6 @@ export abstract class InstanceRun {
   /** Like `send`, for fields that are already encoded as JSON. */
   sendFields(type: string, fields: string): void {
     if (!this.#ended) this.#emit(`{"t":"${type}","i":${this.#runNumber},${fields}}`);
-    else if (type === "send" || type === "state") this.#logLoss();
-  }
-
-  #logLoss(): void {
-    if (this.#hasLoggedLoss) return;
-    this.#hasLoggedLoss = true;
-    this.log(
-      new Error(
-        "An outgoing message or a state update was dropped, because the agent had already stopped. Pass " +
-          "background promises to this.ctx.waitUntil() to keep the agent running.",
-      ),
-    );
   }
 
   readonly #emit = (frame: string): void => {

@@ -26,7 +26,10 @@ export type QueueItem<T = unknown> = Item<T> & { createdAt: number };
 
 /** The options of `Agent.schedule` and `Agent.scheduleEvery`. */
 export interface ScheduleOptions {
-  /** The id of the schedule. An existing schedule with the same id is replaced. */
+  /**
+   * The id of the schedule. An existing schedule with the same id is replaced. Without an id, a repeating schedule that
+   * `onStart` sets replaces the ones that earlier starts have set for the same method and payload.
+   */
   id?: string;
   /**
    * Prevents duplicate schedules. If true, the call reuses an existing schedule that has the same type, method and

@@ -84,6 +84,7 @@ export class SharedState {
 
   #change(value: unknown, source: Connection | "server"): void {
     if (this.#instance.isDestroyed) throw new Error("The agent is destroyed");
+    this.#instance.checkAwake();
     const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
     // An `async` validator would throw only after the change had been applied, so it could never reject anything.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");

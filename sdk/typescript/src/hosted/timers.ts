@@ -1,14 +1,15 @@
 // The timers behind a hosted agent's schedules and queue. Muster stores and fires them, and this local copy lets the
 // agent's code read them synchronously.
 
+import { checkOptionNames } from "../client/option-names.js";
 import { warnOnce } from "../client/warn-once.js";
 import { requireMethod } from "./callable.js";
-import { type TimerOfStart, warnAboutDuplicateTimers } from "./duplicate-timers.js";
+import { findDuplicateTimers, repeats, type TimerOfStart, warnAboutDuplicateTimer } from "./duplicate-timers.js";
 import { stringify } from "./encoding.js";
 import type { Frame, TimerEntry } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { ServerRequest } from "./server-requests.js";
-import { withDefaults } from "./retry.js";
+import { RETRY_OPTION_NAMES, withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 import { watchTimer } from "./slow-timer.js";
 import { findLostCollection } from "./stored-state.js";
@@ -57,13 +58,20 @@ export class Timers {
     }
   }
 
-  /** Checks the schedules of `onStart` for duplicates. Call this method when that hook has returned. */
+  /**
+   * Cancels the repeating schedules that `onStart` has replaced, and reports the one-time schedules that it has
+   * duplicated. Call this method when that hook has returned, because one start may set several similar schedules.
+   */
   async finishStart(): Promise<void> {
     const ofStart = this.#ofStart ?? [];
     this.#ofStart = undefined;
 
     await this.settled();
-    if (ofStart.length > 0) warnAboutDuplicateTimers(this.#instance.hosted.className, ofStart, this.list("schedule"));
+    if (ofStart.length === 0) return;
+    for (const duplicate of findDuplicateTimers(ofStart, this.list("schedule"))) {
+      if (repeats(duplicate)) await this.cancel(duplicate.id);
+      else warnAboutDuplicateTimer(this.#instance.hosted.className, duplicate);
+    }
   }
 
   /** Returns the timers in the order in which they will run. */
@@ -82,9 +90,15 @@ export class Timers {
     timing: Partial<TimerEntry>,
     call: string,
     payload: unknown,
-    { id, idempotent, retry }: ScheduleOptions = {},
+    options: ScheduleOptions = {},
   ): Promise<TimerEntry> {
+    const { id, idempotent, retry } = options;
+    checkOptionNames("a schedule", options, ["id", "idempotent", "retry"]);
+    checkOptionNames("a schedule's `retry`", retry, RETRY_OPTION_NAMES);
     requireMethod(this.#instance.agent, call);
+
+    const ofStart = timing.queue ? undefined : this.#ofStart;
+    const isExplicit = id !== undefined || (repeats(timing) ? idempotent === false : idempotent !== undefined);
     const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults({ ...this.#instance.hosted.options.retry, ...retry });
     const request = {
       what: "schedule",
@@ -93,15 +107,15 @@ export class Timers {
       payload,
       id,
       idempotent,
+      kept: repeats(timing) && (isExplicit || !ofStart),
       attempts: maxAttempts,
       pause_ms: baseDelayMs,
       pause_max_ms: maxDelayMs,
     };
 
-    const ofStart = timing.queue ? undefined : this.#ofStart;
     const change = this.#change<TimerEntry>(request, (entry) => {
       if (!this.#finishedRuns.has(runKey(entry))) this.#entries.set(entry.id, entry);
-      ofStart?.push({ entry, isExplicit: id !== undefined || idempotent !== undefined });
+      ofStart?.push({ entry, isExplicit });
       if (id && idempotent === undefined && entry.id !== id) warnAboutIgnoredId(call);
     });
 

@@ -1,10 +1,14 @@
 //! Sets timers, and tells its clients when they run.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_agents::{
     Agent, Args, Connection, Context, Error, Result, Schedule, Stream, Timer, Value, When, json,
 };
+
+/// The interval that the instance `changing` sets next, in seconds.
+static NEXT_INTERVAL_S: AtomicU64 = AtomicU64::new(3_600);
 
 pub struct Clock;
 
@@ -12,6 +16,12 @@ impl Agent for Clock {
     type State = ();
 
     async fn on_start(&self, context: &Context<Self>) -> Result {
+        if context.name() == "changing" {
+            let interval = Duration::from_secs(NEXT_INTERVAL_S.fetch_add(1, Ordering::Relaxed));
+            context
+                .schedule(When::Every(interval), "every", 900_000_000)
+                .await?;
+        }
         if context.name() == "forgetful" {
             let hour = Duration::from_secs(3_600);
             context.schedule(When::After(hour), "remind", ()).await?;

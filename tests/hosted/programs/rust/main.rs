@@ -32,8 +32,13 @@ async fn main() -> Result {
         };
         return Host::from_env()?
             .class_with("Mute", options, |_| basics::Counter)
+            .public()
             .run()
             .await;
+    }
+    if std::env::args().any(|argument| argument == "closed") {
+        let host = Host::from_env()?.class("Closed", |_| basics::Counter);
+        return host.run().await;
     }
 
     let sleepy = Options {
@@ -41,6 +46,7 @@ async fn main() -> Result {
         ..Options::default()
     };
     Host::from_env()?
+        .public()
         .class("DialogueAgent", |_| basics::Dialogue)
         .class("Slow", |_| basics::Slow)
         .class("Counter", |_| basics::Counter)

@@ -16,6 +16,7 @@ impl Agent for Worker {
         out.send("working").await?;
         match task.input["do"].as_str() {
             Some("fail") => return Err(Error::new("it cannot be done")),
+            Some("refuse") => return Err(Error::for_user("we are closed")),
             Some("panic") => panic!("secret of on_task"),
             Some("wait") => {
                 context.cancelled().await;

@@ -15,10 +15,15 @@ use super::file_holds;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-const SELECT_CLASSES: &str = "SELECT class, owner, needs_credential, owner_only, access_min, instances, project FROM hosted_classes";
+const SELECT_CLASSES: &str = "SELECT class, owner, needs_credential, owner_only, access_min,
+    is_public_by_default, instances, project, package, deployment_keys FROM hosted_classes";
 
-/// The column `project` lists the project's keys, and then its locations, each with this prefix.
-const LOCATION_PREFIX: &str = "location: ";
+fn read_keys(row: &mut Row<'_>) -> Result<Vec<SmolStr>, SqlFailure> {
+    let keys: Option<Vec<SmolStr>> = row
+        .cell()?
+        .document_or_report(Damage::somewhere_in("hosted_classes"))?;
+    Ok(keys.unwrap_or_default())
+}
 
 fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
     let name = row.take()?;
@@ -37,28 +42,17 @@ fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
         1 => Access::Credential,
         _ => Access::Owner,
     };
-    let instances = row.take()?;
-    let project_entries: Option<Vec<SmolStr>> = row
-        .cell()?
-        .document_or_report(Damage::somewhere_in("hosted_classes"))?;
-
-    let mut project_keys = Vec::new();
-    let mut locations = Vec::new();
-    for entry in project_entries.unwrap_or_default() {
-        match entry.strip_prefix(LOCATION_PREFIX) {
-            Some(location) => locations.push(SmolStr::new(location)),
-            None => project_keys.push(entry),
-        }
-    }
 
     Ok(AgentClass {
         name,
         owner,
         access,
         access_min,
-        instances,
-        project_keys,
-        locations,
+        is_public_by_default: row.take()?,
+        instances: row.take()?,
+        project_keys: read_keys(row)?,
+        package: row.take()?,
+        deployment_keys: read_keys(row)?,
     })
 }
 
@@ -103,29 +97,29 @@ pub async fn claim(
 
     let mut class = find_class(sql, name).await?.ok_or(StoreError::NotFound)?;
     if class.access != access && owners.contains(&class.owner) {
-        let update =
-            "UPDATE hosted_classes SET needs_credential = ?2, owner_only = ?3 WHERE class = ?1";
+        let update = "UPDATE hosted_classes
+            SET needs_credential = ?2, owner_only = ?3, is_public_by_default = false WHERE class = ?1";
         sql.execute(
             update,
             &values![name, access != Access::Anyone, access == Access::Owner],
         )
         .await?;
         class.access = access;
+        class.is_public_by_default = false;
     }
 
     Ok(class)
 }
 
 pub async fn set_project(sql: &Sql<'_>, class: &AgentClass) -> Result<(), SqlFailure> {
-    let mut entries = class.project_keys.clone();
-    for location in &class.locations {
-        entries.push(format!("{LOCATION_PREFIX}{location}").into());
-    }
-
-    let name = class.name.as_str();
-    let update = "UPDATE hosted_classes SET project = ?2 WHERE class = ?1";
-    sql.execute(update, &values![name, Json::from_value(&entries)])
-        .await?;
+    let update = "UPDATE hosted_classes SET project = ?2, package = ?3, deployment_keys = ?4 WHERE class = ?1";
+    let values = values![
+        class.name.as_str(),
+        Json::from_value(&class.project_keys),
+        class.package.as_deref(),
+        Json::from_value(&class.deployment_keys)
+    ];
+    sql.execute(update, &values).await?;
     Ok(())
 }
 
@@ -136,7 +130,8 @@ pub async fn assign(
     access_min: Access,
 ) -> Result<AgentClass, SqlFailure> {
     let assign = "INSERT INTO hosted_classes (class, owner, access_min) VALUES (?1, ?2, ?3)
-        ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min, project = '[]'";
+        ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min,
+            project = '[]', package = NULL, deployment_keys = '[]'";
     sql.execute(assign, &values![name, owner, access_min as i64])
         .await?;
     Ok(find_class(sql, name).await?.ok_or(StoreError::NotFound)?)

@@ -172,7 +172,11 @@ impl World {
     }
 
     /// Connects a client. The host turns away any client that is no friend.
-    pub fn connect(&mut self, client: u64, id: &str) {
+    pub fn connect(&mut self, client: u64, kind: &str) {
+        self.connect_with_id(client, &format!("{kind} {client}"));
+    }
+
+    pub fn connect_with_id(&mut self, client: u64, id: &str) {
         let mut edge = EdgeClient::new(
             client,
             ClientProfile {
@@ -237,6 +241,11 @@ impl World {
                 self.page(*client)
                     .apply(ClientSocketAction::Write(body.clone()))
             }),
+            Some(HostedMessage::Client(client, ToEdge::Ping)) => {
+                if self.page(client).closed.is_none() {
+                    self.to_owner.push_back(EdgeMessage::Pong(client));
+                }
+            }
             Some(HostedMessage::Client(client, told)) => {
                 let has_moved = matches!(told, ToEdge::Moved(_));
                 let page = self.pages.get_mut(&client).unwrap();
@@ -281,7 +290,7 @@ impl World {
 
         let done = json!({ "t": "done", "n": n, "value": host.count });
         let says = match frame["t"].as_str().unwrap() {
-            "connect" if frame["id"] == "friend" => {
+            "connect" if frame["id"].as_str().unwrap().starts_with("friend") => {
                 vec![
                     json!({ "t": "connection", "c": c, "state": { "n": 1 } }),
                     done,

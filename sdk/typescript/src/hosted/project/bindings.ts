@@ -6,6 +6,7 @@ import path from "node:path";
 import { pathToFileURL } from "node:url";
 import { isPlain } from "../clone.js";
 import { env } from "../objects/workers.js";
+import { withoutMusterVariables } from "../variables.js";
 import { type Config, readSecrets } from "./config.js";
 
 const USER_BINDINGS_FILE = "muster.bindings.mjs";
@@ -60,8 +61,7 @@ export const warn = (text: string): void => console.error(`muster-agents: ${text
  */
 export function addVariables(config: Config, environment: string | undefined): void {
   const configured = { ...config.vars, ...readSecrets(config.folder, environment) };
-  for (const [name, value] of Object.entries({ ...process.env, ...configured })) {
-    if (name.startsWith("MUSTER_")) continue;
+  for (const [name, value] of Object.entries(withoutMusterVariables({ ...process.env, ...configured }))) {
     env[name] = value;
     process.env[name] = typeof value === "string" ? value : JSON.stringify(value);
   }
@@ -136,9 +136,6 @@ export function reportMissing(config: Config): void {
   }
 
   const transfers = (config.migrations ?? []).flatMap((migration) => migration.transferred_classes ?? []);
-  if (transfers[0] && config.kv_namespaces?.length) {
-    warn(`\`transferred_classes\` does not move KV namespaces. The KV data of ${transfers[0].from_script} stays there`);
-  }
   if (transfers.some(({ from, to }) => from !== to)) {
     warn(
       "Muster ignores an entry of `transferred_classes` whose `from` and `to` differ. Transfer the class under its " +

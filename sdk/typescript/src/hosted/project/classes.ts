@@ -3,6 +3,19 @@
 import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
 
+/** The name by which a migration refers to all of a project's KV namespaces, as if they were a class. */
+export const KV_NAMESPACES = "KV_NAMESPACES";
+
+/**
+ * Returns the stored name of the class whose instances are the project's KV namespaces. The class is named after the
+ * project that created it.
+ */
+export function kvClassOf({ name = "worker", migrations = [] }: Config): string {
+  const transfers = migrations.flatMap((migration) => migration.transferred_classes ?? []);
+  const firstTransfer = transfers.find(({ from, to }) => from === KV_NAMESPACES && to === KV_NAMESPACES);
+  return `${toKebabCase(firstTransfer?.from_script ?? name)}-kv`;
+}
+
 /** The bindings to the project's own classes. */
 export function ownBindings({ name, durable_objects: objects }: Config): { name: string; class_name: string }[] {
   return (objects?.bindings ?? []).filter(({ script_name: script }) => script === undefined || script === name);

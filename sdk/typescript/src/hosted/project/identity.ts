@@ -4,7 +4,7 @@ import { createHash } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
 import path from "node:path";
 import { decodeText } from "../../client/files/charset.js";
-import { packageOf } from "../location.js";
+import { packageNameOf, packageOf } from "../location.js";
 import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
 
@@ -26,6 +26,28 @@ function locationOf(entryPoint: string): string {
   if (!npmPackage) return fingerprint(entryPoint);
   const segments = path.relative(npmPackage.folder, entryPoint).split(path.sep);
   return fingerprint(JSON.stringify([npmPackage.name, ...segments]));
+}
+
+/** The keys by which Muster finds the data that an earlier version of this deployment has stored. */
+export interface DeploymentKeys {
+  /** Stays the same if the project moves. A project without a name has no such key, and gets `byLocation` instead. */
+  byName: string;
+  /** Stays the same if the project is renamed. */
+  byLocation: string;
+}
+
+/** Each environment and each prefix is a separate deployment, with its own data. */
+export function deploymentKeysOf(
+  config: Config,
+  { configFile, environment, prefix }: Partial<Record<"configFile" | "environment" | "prefix", string | undefined>>,
+): DeploymentKeys {
+  const entryPoint = path.resolve(config.folder, config.main);
+  const location = locationOf(configFile === undefined ? entryPoint : path.resolve(configFile));
+  const byLocation = fingerprint(JSON.stringify({ location, environment, prefix }));
+  if (config.name === undefined) return { byName: byLocation, byLocation };
+
+  const byName = fingerprint(JSON.stringify({ name: config.name, package: packageNameOf(entryPoint), prefix }));
+  return { byName, byLocation };
 }
 
 /**

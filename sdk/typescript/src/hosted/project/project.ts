@@ -12,6 +12,7 @@ import type { ObjectClass } from "../objects/actor.js";
 import { behaviour } from "../objects/behaviour.js";
 import { callFetch } from "../objects/endpoint.js";
 import { installGlobals } from "../objects/globals.js";
+import { instanceName, namedId } from "../objects/ids.js";
 import { DurableObjectNamespace } from "../objects/namespace.js";
 import { ObjectRun } from "../objects/object-run.js";
 import { DurableObject, env } from "../objects/workers.js";
@@ -19,10 +20,18 @@ import { promiseTry } from "../storage.js";
 import { Assets } from "./assets.js";
 import { addUserBindings, addVariables, reportMissing, warn } from "./bindings.js";
 import { loadProject } from "./bundle.js";
-import { checkClasses, deletedClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
+import {
+  checkClasses,
+  deletedClasses,
+  KV_NAMESPACES,
+  kvClassOf,
+  notExportedMessage,
+  ownBindings,
+  storedClasses,
+} from "./classes.js";
 import { type Config, hasBehaviour } from "./config.js";
 import { addExports, entrypointOf, isSubclass, serviceOf } from "./exports.js";
-import { identityOf } from "./identity.js";
+import { deploymentKeysOf, identityOf } from "./identity.js";
 import { KvNamespace, KvStore, type KvStub } from "./kv.js";
 import type { Fetch } from "./server.js";
 
@@ -33,12 +42,13 @@ export interface ProjectOptions {
   prefix?: string | undefined;
   slots?: number | undefined;
   sleepAfterMs?: number | undefined;
-  /**
-   * If true, each exported class is added to `env` under its own name. This is for a single file that has no
-   * configuration to declare bindings.
-   */
-  bindsExports?: boolean;
+  /** Whether anyone may reach the objects of a single file that has no default export to check requests. */
+  isPublic?: boolean | undefined;
+  /** The Wrangler configuration. Without one, each exported class is added to `env` under its own name. */
+  configFile?: string | undefined;
 }
+
+const KV_STORED_NAME = toKebabCase(KV_NAMESPACES);
 
 /** Returns a `fetch` function that never rejects. Errors are logged, and the client gets only a generic response. */
 export function fetchOfExport(exported: unknown): Fetch {
@@ -67,7 +77,8 @@ export class Project {
   /** Starts the host. The returned `fetch` serves requests to the host's own port. */
   async start(): Promise<{ host: Host; fetch: Fetch }> {
     const config = this.#config;
-    const { environment, bindings, slots, bindsExports } = this.#options;
+    const { environment, bindings, slots, configFile } = this.#options;
+    const bindsExports = configFile === undefined;
     const assets = new Assets(config);
 
     behaviour.deleteAllDeletesAlarm = hasBehaviour(
@@ -101,7 +112,9 @@ export class Project {
     const hostOptions = {
       ...(slots !== undefined && { slots }),
       entryPoint: path.resolve(config.folder, config.main),
-      deletedClasses: deletedClasses(config).map((storedName) => this.#prefixed(storedName)),
+      deletedClasses: deletedClasses(config).map((storedName) =>
+        this.#prefixed(storedName === KV_STORED_NAME ? kvClassOf(config) : storedName),
+      ),
     };
     this.#host = new Host({}, hostOptions, this.#declare(fetch));
     const site = fetchOfExport({
@@ -112,10 +125,6 @@ export class Project {
 
   #prefixed(name: string): string {
     return this.#options.prefix ? `${toKebabCase(this.#options.prefix)}-${name}` : name;
-  }
-
-  get #kvClass(): string {
-    return `${toKebabCase(this.#config.name ?? "worker")}-kv`;
   }
 
   #namespace(storedName: string): DurableObjectNamespace {
@@ -136,7 +145,7 @@ export class Project {
     for (const { name, class_name: className } of ownBindings(config)) env[name] = this.#namespaces.get(className);
 
     for (const { binding, id } of config.kv_namespaces ?? []) {
-      env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(id || binding) as KvStub);
+      env[binding] = new KvNamespace(this.#namespace(kvClassOf(config)).getByName(id || binding) as KvStub);
     }
 
     for (const { binding, service, entrypoint = "default", props } of config.services ?? []) {
@@ -200,24 +209,40 @@ export class Project {
   }
 
   #declare(fetch: Fetch): Map<string, DeclaredClass> {
-    const { environment, prefix, sleepAfterMs } = this.#options;
+    const config = this.#config;
+    const { environment, prefix, sleepAfterMs, configFile, isPublic } = this.#options;
+    const { byName, byLocation } = deploymentKeysOf(config, this.#options);
+    // Clients reach the objects only through the default export, unless `#routeByPath` takes its place.
+    const hasGate = configFile !== undefined || Boolean(this.#module.default);
+    const access = hasGate || isPublic ? "anyone" : undefined;
+
     const declared = new Map<string, DeclaredClass>();
-    const declare = (storedName: string, Class?: ObjectClass, name = this.#prefixed(storedName)) => {
+    const declare = (name: string, storedName: string, Class?: ObjectClass, fields?: object) => {
+      const identity = identityOf(config, environment, storedName);
       declared.set(name, {
         // This describes the class to the server. `raw` turns off the server's automatic messages to clients.
-        announcement: { class: name, raw: true, reset: true, ...identityOf(this.#config, environment, storedName) },
+        announcement: { class: name, raw: true, reset: true, access, ...identity, ...fields },
         start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
       });
     };
 
     // Clients use the binding's name in `/agents/…` URLs, so that name is declared too. It is transferred with its class.
     if (!prefix) {
-      for (const { name, class_name: className } of ownBindings(this.#config)) {
-        declare(this.#storedNames.get(className)!, undefined, toKebabCase(name));
+      for (const { name, class_name: className } of ownBindings(config)) {
+        declare(toKebabCase(name), this.#storedNames.get(className)!);
       }
     }
-    for (const [name, storedName] of this.#storedNames) declare(storedName, this.#classOf(name));
-    if (this.#config.kv_namespaces?.length) declare(this.#kvClass, KvStore);
+    for (const [name, storedName] of this.#storedNames) {
+      declare(this.#prefixed(storedName), storedName, this.#classOf(name), { deployment_keys: [byName] });
+    }
+
+    if (config.kv_namespaces?.length) {
+      const kvClass = this.#prefixed(kvClassOf(config));
+      const namespaces = config.kv_namespaces.map(({ id, binding }) => instanceName(namedId(kvClass, id || binding)));
+      // A renamed project gets another KV class, so only the project's location leads to the former one.
+      const fields = { deployment_keys: [byName, byLocation], kv_namespaces: [...new Set(namespaces)] };
+      declare(kvClass, KV_STORED_NAME, KvStore, fields);
+    }
     return declared;
   }
 }
