@@ -58,7 +58,7 @@ describe("restarts of the node", () => {
       // Keys and seq go on in a new life.
       const paths = await emitters(connections, server, provider);
       for (const path of Object.values(paths))
-        assert.deepEqual(await path(task, { content: "x", idempotency_key: "k1" }), { seq: seqOf.get(1) });
+        assert.deepEqual(await path(task, { content: "1", idempotency_key: "k1" }), { seq: seqOf.get(1) });
       assert.deepEqual(await paths.rest(task, { content: "new" }), { seq: seqOf.size + 1 });
       await connections.close();
     } finally {

@@ -68,9 +68,12 @@ pub(super) fn error_body(kind: &str, code: &str, message: &str, field: Option<&s
 /// cannot correct that.
 #[must_use]
 pub fn is_provider_rejection(ending: &TaskOutcome) -> bool {
-    let status = Object::from_json(Some(&ending.document))
-        .object("details")
-        .json("provider_status");
+    rejects_request(&Object::from_json(Some(&ending.document)).object("details"))
+}
+
+/// Like [`is_provider_rejection`], for the `details` of an error.
+pub(super) fn rejects_request(details: &Object) -> bool {
+    let status = details.json("provider_status");
     matches!(status.as_str(), "400" | "413" | "422")
 }
 

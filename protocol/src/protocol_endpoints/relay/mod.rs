@@ -29,7 +29,7 @@ use std::collections::HashSet;
 use super::extra::{ProtocolName, without_reserved_fields};
 use super::history::Turn;
 use super::object::{Object, as_text, object};
-use super::openai::OPENAI;
+use super::openai::{OPENAI, rejects_request};
 use super::questions::questions_in;
 use crate::base::error_code::Refusal;
 use crate::base::json::Json;
@@ -329,9 +329,18 @@ impl RelayFailure {
     }
 
     /// Returns the fields for the `task.fail` request.
+    ///
+    /// The server's error text can quote its address or the relay's key. A `traceback` field makes
+    /// Muster keep that text from a client of another owner. Only a rejection of the client's own
+    /// request is meant for that client.
     #[must_use]
     pub fn fields(&self) -> Object {
-        let error = object! { "type": self.kind, "message": self.message, "details": self.details.clone().unless_empty() };
+        let details = if rejects_request(&self.details) {
+            self.details.clone()
+        } else {
+            self.details.clone().with_nullable("traceback", None)
+        };
+        let error = object! { "type": self.kind, "message": self.message, "details": details };
         object! { "error": error, "retry": self.retry, "retry_in_ms": self.retry_in_ms }
     }
 

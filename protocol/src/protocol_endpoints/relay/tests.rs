@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::conversations::request::TurnRequest;
 use crate::limits::Limits;
+use crate::outsiders::errors::error_for_buyer;
 use crate::protocol_endpoints::a2a::card::ServerInterface;
 use crate::protocol_endpoints::fixture::*;
 use crate::protocol_endpoints::history::NewUserMessage;
@@ -418,5 +419,15 @@ fn an_agent_servers_error_is_retried_only_if_it_reports_an_overload() {
     ] {
         let failure = RelayFailure::permanent(code, message).retried_if_overloaded();
         assert_eq!((failure.kind.as_str(), failure.retry), (code, is_retried));
+    }
+}
+
+#[test]
+fn a_buyer_reads_the_servers_error_only_if_it_rejects_the_request() {
+    for (status, is_shown) in [(400, true), (401, false), (500, false)] {
+        let failure = RelayFailure::from_http_status(status, "sk-1", &Object::default(), None);
+        let error = failure.fields().json("error");
+        let shown = error_for_buyer(&error).unwrap_or(error);
+        assert_eq!(shown.as_str().contains("sk-1"), is_shown, "{status}");
     }
 }
