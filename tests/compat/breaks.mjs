@@ -20,6 +20,10 @@ export const BREAKS = {
     "POST /api/v1/tasks/{id}/callbacks takes no idempotency-key any more",
     "PUT /api/v1/tasks/{id}/state takes no idempotency-key any more",
   ],
+  "`tasks.require_base_price`": ["setting tasks.require_base_price is gone"],
+  "`waived_disputes`": ["DELETE /api/v1/* has no *waived_disputes* any more"],
+  "`channels_with_old_key`": ["PUT /api/v1/agents/{id}/public_key* has no *old_key* any more"],
   "`has_older_lists`": ["the Python library has no History.of(has_older_lists) any more"],
+  "`locations`": ["* /api/v1/admin/agent-classes/{class}* has no *locations* any more"],
   "`TaskLogger`": ["the Rust library has no worker::TaskLogger any more"],
 };

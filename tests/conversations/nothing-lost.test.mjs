@@ -156,13 +156,18 @@ describe("a conversation", () => {
   test("the answer to a known key says that its task, child or turn existed", async () => {
     const { fleet, chat, worker } = await chatting();
     const twice = async (make) => [(await make("first")).existed, (await make("second")).existed];
-    assert.deepEqual(await twice((input) => fleet.give({ key: "k", input })), [undefined, true]);
+    assert.deepEqual(await twice(() => fleet.give({ key: "k" })), [undefined, true]);
     const child = { capability: "other", key: "k", parent_task_id: (await worker.next()).task.id };
     assert.deepEqual(await twice((input) => worker.push("task.create", { ...child, input })), [undefined, true]);
     const several = (input) => ({ children: [{ task: { capability: "other", key: "many", input } }] });
     const create = (input) => fleet.ok(worker.agent, `POST /${child.parent_task_id}/children`, several(input));
     assert.deepEqual(await twice(async (input) => (await create(input))[0]), [undefined, true]);
     assert.deepEqual(await twice(() => chat.send("same", { key: "k" })), [undefined, true]);
+
+    for (const other of [{ capability: "other" }, { options: { euros: 900 } }]) {
+      const { error } = await chat.ask("POST /turns", { message: "same", key: "k", ...other });
+      assert.equal(error?.code, "IDEMPOTENCY_MISMATCH");
+    }
   });
 
   test("a buyer answers no question that a subcontractor puts to the contractor's owner", async () => {

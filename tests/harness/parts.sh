@@ -16,7 +16,7 @@ files_of() {
       lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
       lines tests/libraries/channel-patterns.test.mjs
       ;;
-    access) lines tests/access/{access,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
+    access) lines tests/access/{access,leaks,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
     hosted)
       lines tests/hosted/{durable,hooks,instances,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted,fleet-hosted}.test.mjs
       lines tests/projects/{differential,library-agent}.test.mjs

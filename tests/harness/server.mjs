@@ -91,8 +91,12 @@ export async function freshDatabase() {
   return url.href;
 }
 
+/** The settings of a public marketplace. Most tests need them, because they register agents that have no owner. */
+export const MARKETPLACE = ["accounts.open_registration=true", "accounts.new_agents=everybody"];
+
 export class Server {
-  static async start({ set = [], env = {}, dataDir, port, args = [] } = {}) {
+  /** The node is a public marketplace, unless `closed` asks for the default settings. */
+  static async start({ set = [], env = {}, dataDir, port, args = [], closed = false } = {}) {
     const server = new Server();
     server.adminToken = "op_test_operator_token";
     server.ownsDir = !dataDir;
@@ -101,6 +105,7 @@ export class Server {
     server.url = `http://127.0.0.1:${server.port}`;
     server.ws = `ws://127.0.0.1:${server.port}`;
     const database = await freshDatabase();
+    server.presets = closed ? [] : MARKETPLACE;
     server.launch = { set, env: database ? { MUSTER_STORE_URL: database, ...env } : env, args };
     server.logs = "";
     const template = server.ownsDir && !server.launch.env.MUSTER_STORE_URL && process.env.TEST_STORE_TEMPLATE;
@@ -111,7 +116,7 @@ export class Server {
 
   async #spawn() {
     const { set, env, args } = this.launch;
-    const flags = set.flatMap((setting) => ["--set", setting]);
+    const flags = [...this.presets, ...set].flatMap((setting) => ["--set", setting]);
     const listen = ["--listen", `127.0.0.1:${this.port}`, "--data-dir", this.dataDir];
     this.process = spawn(binary(), ["serve", ...listen, ...flags, ...args], {
       env: { PATH: process.env.PATH, ...NO_CERTIFICATES, MUSTER_ADMIN_TOKEN: this.adminToken, ...env },
@@ -212,13 +217,14 @@ export class Server {
     return { ...user, token, credential };
   }
 
-  /** An agent: owned by a user when a user's token is given. */
-  async agent({ owner, name = "Agent", capabilities = ["code"], price = "1", more = {} } = {}) {
+  /** An agent: owned by a user when a user's token is given. Its key may then change the user's rules. */
+  async agent({ owner, name = "Agent", capabilities = ["code"], price = "0", more = {} } = {}) {
     Server.counter = (Server.counter ?? 0) + 1;
     const did = `did:test:${process.pid}-${Date.now()}-${Server.counter}`;
     const agent = { name, did, capabilities, pricing_model: "fixed", base_price: price, ...more };
     const path = owner ? "/api/v1/agents" : "/api/v1/agents/register";
-    const registered = await this.ok("POST", path, { token: owner?.token, body: { agent } });
+    const body = owner ? { agent, rules_scope: true } : { agent };
+    const registered = await this.ok("POST", path, { token: owner?.token, body });
     return { ...registered.agent, key: registered.api_key };
   }
 

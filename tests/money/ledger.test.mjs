@@ -374,6 +374,7 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
     const cancelled = (await world.hire(client, provider, { price: "4.5" })).data;
     assert.deepEqual([cancelled.task.price, await money(server, client)], ["4.5", ["5.5", "4.5"]]);
     await world.ok("POST", `/hirings/${cancelled.hiring.id}/cancel`, client, {});
+    await world.ok("PUT", "/agents/me", provider, { default_price: "0" });
     const plain = await world.ok("POST", "/tasks", client, {
       provider_agent_id: provider.id,
       capability: "code",
@@ -433,6 +434,7 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
     assert.deepEqual(await world.ok("GET", "/hirings", client), []);
     assert.deepEqual(await world.ok("GET", "/tasks", client), []);
     assert.equal((await world.hire(client, provider, { max_price: "3" })).status, 201);
+    await world.ok("PUT", "/agents/me", provider, { default_price: "1" });
     const many = await Promise.all(range(1, 6).map(() => world.hire(client, provider, { price: "1" })));
     assert.equal(many.filter(({ status }) => status === 201).length, 2, "as many as can be paid");
     assert.deepEqual(await money(server, client), ["0", "5"]);

@@ -136,6 +136,9 @@ onNode("a small memory", ["limits.stream_buffer_chunks_max=10", "limits.stream_r
     for (const path of Object.values(paths)) {
       assert.deepEqual(await path(task, { content: "first", idempotency_key: "k1" }), { seq: 1 });
     }
+    const other = { key: provider.key, body: { content: "other", idempotency_key: "k1" } };
+    const { error } = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, other);
+    assert.equal(error?.code, "IDEMPOTENCY_MISMATCH");
     assert.equal((await log(server, client, task)).length, 60);
   });
 });

@@ -500,7 +500,7 @@ describe("between a buyer and a seller", () => {
       assert.deepEqual([shown.questions, shown.input_needed, shown.waiting_for], [[], false, ["provider"]]);
       assert.deepEqual(await rest.ok("GET", "/questions", buyer.owner), []);
       assertKeptPrivate(await consolePage(buyer.owner, `tasks/${task.id}`));
-      const answer = [`POST /${task.id}/answers`, answers("go", true, { reason: SECRET })];
+      const answer = [`POST /${task.id}/answers`, { answers: [{ question: "go", value: true, reason: SECRET }] }];
       assert.equal(await buyer.refusal(buyer.owner, ...answer), "FORBIDDEN");
       const reassignment = { provider_agent_id: (await buyer.agent({ capabilities: [seller.capability] })).id };
       assert.equal((await buyer.ask(buyer.client, `POST /${task.id}/reassign`, reassignment)).status, 409);

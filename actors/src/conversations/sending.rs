@@ -67,7 +67,13 @@ impl Conversations {
         let keyed_request = request.key.is_some().then(|| Box::new(request.clone()));
         let built_turn = Box::pin(self.new_turn(sender, name, request, None)).await;
         match (built_turn, keyed_request) {
-            (Ok((turn, _quota_guard)), _) => Box::pin(self.submit_turn(sender, turn)).await,
+            (Ok((turn, _quota_guard)), keyed_request) => {
+                let (turn, is_new) = Box::pin(self.submit_turn(sender, turn)).await?;
+                if !is_new && let Some(request) = keyed_request {
+                    request.check_repeats(&self.context.store.task(turn.id).await?)?;
+                }
+                Ok((turn, is_new))
+            }
             // The provider may have changed its terms since an earlier request with this key.
             (Err(refusal), Some(request))
                 if matches!(
@@ -76,7 +82,9 @@ impl Conversations {
                 ) =>
             {
                 let earlier = Box::pin(self.earlier_turn(sender, name, &request)).await?;
-                Ok((earlier.ok_or(refusal)?, false))
+                let earlier = earlier.ok_or(refusal)?;
+                request.check_repeats(&self.context.store.task(earlier.id).await?)?;
+                Ok((earlier, false))
             }
             (Err(refusal), _) => Err(refusal),
         }

@@ -253,6 +253,7 @@ impl InstanceStoreRunner {
         request: TimerRequest,
     ) -> StoreResult<HostRequestResult> {
         let is_idempotent = request.idempotent;
+        let needs_same_id = request.id.is_some() && is_idempotent.is_none();
         let finishing_timer_id = request.running_timer_id.clone();
         let id = format_smolstr!("{:014x}", self.relay.random_id());
         let timer = match HostedTimer::new(request, self.relay.context.environment.now(), id) {
@@ -266,6 +267,7 @@ impl InstanceStoreRunner {
             timer,
             number: self.timers.next_number(),
             is_idempotent,
+            needs_same_id,
             finishing_timer_id,
             timers_max,
         };

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::protocol_version::{ProtocolVersion, negotiate};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
@@ -381,11 +382,15 @@ impl MessageService {
         }
 
         let mut chain_depth = 0;
+        let mut purchase_max = None;
         if let Some(task_id) = request.sending_task_id
             && let Some(task) = Box::pin(self.sending_task(from, task_id)).await?
         {
             Box::pin(self.warn_if_unhandled(&task, &sender, &recipient, &request)).await;
             chain_depth = Box::pin(self.continue_chain(&task)).await?;
+            if sender.owner == recipient.owner {
+                purchase_max = Box::pin(self.purchase_max_of(&task, &sender)).await?;
+            }
         }
 
         // A duplicate of a stored reply is not stored again, so it does not lengthen the chain.
@@ -424,6 +429,7 @@ impl MessageService {
             message,
             idempotency: dedup,
             chain_depth,
+            purchase_max,
         })
     }
 
@@ -447,6 +453,20 @@ impl MessageService {
     async fn sending_task(&self, sender: AgentId, id: TaskId) -> StoreResult<Option<Box<Task>>> {
         let task = if_found(self.context.store.task_without_input(id).await)?;
         Ok(task.filter(|task| task.provider == sender).map(Box::new))
+    }
+
+    /// Returns the limit on purchases of a task that `sender` runs. The sender's prices matter only
+    /// for another owner's task, so they are loaded only then.
+    async fn purchase_max_of(
+        &self,
+        task: &Task,
+        sender: &AgentAddress,
+    ) -> StoreResult<Option<Amount>> {
+        if sender.owner.is_some() && sender.owner == task.client_owner {
+            return Ok(task.purchase_max());
+        }
+        let worker = self.context.store.agent(task.provider).await?;
+        Ok(task.purchase_max_for(&worker))
     }
 
     /// Returns how many messages have led to a message that this task's handler sends, and reports

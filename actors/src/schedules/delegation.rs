@@ -28,7 +28,7 @@ use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::worker_check::check_worker;
 
-use super::{Declarer, Schedules};
+use super::{Declarer, DeclaringTask, Schedules};
 use crate::ports::store::if_found;
 
 /// The identity on whose behalf a worker may act. The client, end user, conversation and tags all
@@ -48,7 +48,11 @@ impl Delegation {
         Declarer {
             client: &self.client,
             owner: self.owner.clone(),
-            declaring_task: Some((self.task_id, self.tags.clone())),
+            declaring_task: Some(DeclaringTask {
+                id: self.task_id,
+                tags: self.tags.clone(),
+                purchase_max: self.purchase_max,
+            }),
         }
     }
 
@@ -131,13 +135,6 @@ impl Schedules {
         name: String,
         mut request: ScheduleRequest,
     ) -> Result<ScheduleView, Refusal> {
-        // A malformed task is reported when the schedule is declared.
-        if let Some(max) = delegation.purchase_max
-            && let Some(Ok(task)) = request.task.as_ref().map(Json::parse::<TaskRequest>)
-        {
-            task.check_purchase(max)?;
-        }
-
         request
             .conversation
             .get_or_insert_with(|| delegation.conversation.clone());

@@ -317,9 +317,13 @@ impl Schedules {
             external_client,
             ..schedule.definition.task_request()?
         };
+        let links = TaskLinks {
+            purchase_max: schedule.definition.purchase_max,
+            ..TaskLinks::default()
+        };
         let task = self
             .factory
-            .build(client, request, key, Some(TaskLinks::default()))
+            .build(client, request, key, Some(links))
             .await?;
         self.admission.admit(&task).await?;
         Ok(task)

@@ -29,6 +29,7 @@ mod firing;
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ScheduleId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -69,9 +70,16 @@ pub struct Schedules {
 pub struct Declarer<'a> {
     pub client: &'a Agent,
     pub owner: ConversationOwner,
-    /// Set if a worker creates the schedule on behalf of its task's client. It holds the id of the
-    /// worker's task, and the tags that the schedule's runs inherit.
-    pub declaring_task: Option<(TaskId, Tags)>,
+    /// Set if a worker creates the schedule on behalf of its task's client.
+    pub declaring_task: Option<DeclaringTask>,
+}
+
+/// The task whose worker declares a schedule, and what the schedule's runs inherit from that task.
+#[derive(Clone)]
+pub struct DeclaringTask {
+    id: TaskId,
+    tags: Tags,
+    purchase_max: Option<Amount>,
 }
 
 /// Returns a warning if a declaration removes the remaining runs of another conversation. An end
@@ -103,7 +111,8 @@ impl Schedules {
     ) -> Result<ScheduleView, Refusal> {
         let context = &self.context;
         let now = context.environment.now();
-        let (declaring_task, tags) = declaring_task.unzip();
+        let purchase_max = declaring_task.as_ref().and_then(|task| task.purchase_max);
+        let (declaring_task, tags) = declaring_task.map(|task| (task.id, task.tags)).unzip();
         let id = schedule_id(&owner, &name)?;
         let stored = match self.get(id).await {
             Err(StoreError::NotFound) => None,
@@ -111,8 +120,12 @@ impl Schedules {
         };
 
         let mut warnings = Vec::new();
-        let (definition, task) =
+        let (mut definition, task) =
             request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
+        definition.purchase_max = purchase_max;
+        if let Some(max) = purchase_max {
+            task.check_purchase(max)?;
+        }
 
         // The task's queue options and provider are checked now, because a mistake would otherwise
         // show only at the first run.

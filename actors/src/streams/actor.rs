@@ -168,7 +168,7 @@ impl LoadedStream {
         if self.ownership.is_owner() && commands.iter().any(is_task_suspect) {
             self.reload_task().await;
         }
-        let stored_seqs = self.appender().look_up_keys(&commands).await;
+        let originals = self.appender().look_up_keys(&commands).await;
 
         for command in commands {
             let Some(command) = self.defer_if_needed(command) else {
@@ -188,7 +188,7 @@ impl LoadedStream {
                     ack.refuse(&ErrorCode::StoreUnavailable.into());
                 }
                 StreamCommand::Emit { by, chunk, ack } if is_owner => {
-                    self.appender().emit(by, chunk, ack, &stored_seqs);
+                    self.appender().emit(by, chunk, ack, &originals);
                 }
                 StreamCommand::Emit { by, chunk, ack } => self.forward_chunk(by, chunk, ack),
                 StreamCommand::Stored {

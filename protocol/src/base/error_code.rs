@@ -80,7 +80,7 @@ error_codes! {
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists. Use the existing resource, or choose another name.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached. Remove resources that you no longer need, or ask the operator about the limit.";
     QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota. Delete data such as finished tasks, or ask the operator to raise the quota.";
-    ErasureBlocked = "erasure_blocked", "ERASURE_BLOCKED", 409, false, "The resource cannot be deleted yet, because it has unfinished tasks or unsettled money. This error lists what remains in `open_tasks`, `escrow`, `balances` or `payment_channels`. A file cannot be deleted while it is attached to a task.";
+    ErasureBlocked = "erasure_blocked", "ERASURE_BLOCKED", 409, false, "The resource cannot be deleted yet, because it has unfinished tasks or unsettled money. This error lists what remains in `open_tasks`, `tasks_in_review`, `escrow`, `balances` or `payment_channels`. A file cannot be deleted while it is attached to a task.";
     ClaimLost = "claim_lost", "CLAIM_LOST", 409, false, "Your worker no longer has the claim on this task, for example because another worker took over. Stop working on the task. The `attempt` field contains the latest attempt number.";
     ClaimRequired = "claim_required", "CLAIM_REQUIRED", 409, false, "The request does not specify an attempt. Include the `attempt` number that you received with the claim.";
     AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The question already has a different answer, which cannot be changed. Read the task's history to see that answer.";
@@ -94,8 +94,9 @@ error_codes! {
     HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The current status of the hiring request does not allow this action. Check the `status` field.";
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers. Start a new negotiation.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has already ended. Check the outcome in `status`, and start a new negotiation if necessary.";
+    ChainTooLong = "chain_too_long", "CHAIN_TOO_LONG", 409, false, "The message was not sent, because handlers have answered each other too many times in a row. Make one of them stop replying, or ask the operator to raise `alerts.message_chain_depth`.";
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation ended because it reached its limit of offers. Start a new negotiation.";
-    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because the other agent has no signed offer, or your own latest offer is not signed.";
+    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because the other agent has no signed offer, your own latest offer is not signed, or the other agent may not have seen it.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other agent can accept. Wait for its response.";
     AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "This agreement already belongs to another task. Each agreement pays for only one task, so negotiate a new agreement.";
     AgreementExpired = "agreement_expired", "AGREEMENT_EXPIRED", 409, false, "The lifetime that the seller gave this agreement has ended. Negotiate a new agreement.";
@@ -128,7 +129,7 @@ error_codes! {
     OutcomeUnknown = "outcome_unknown", "IDEMPOTENCY_OUTCOME_UNKNOWN", 409, false, "A request with this idempotency key was interrupted and may have taken effect, so it was not run again. Fetch the resource to find out. If the request had no effect, send it again with a new key.";
     MessageNotActive = "message_not_active", "MESSAGE_NOT_ACTIVE", 409, false, "The message's current status does not allow this action. Check the `status` field.";
     CapabilityMismatch = "capability_mismatch", "CAPABILITY_MISMATCH", 422, false, "The recipient lacks some required capabilities, which this error lists in its `missing` field. Choose another recipient.";
-    WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then delete the webhook and create it again.";
+    WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then enable the webhook in the console or with `POST /webhooks/<id>/enable`.";
     HandoffNotActive = "handoff_not_active", "HANDOFF_NOT_ACTIVE", 409, false, "The handoff's current status does not allow this action. Check the `status` field.";
     ProtocolVersionIncompatible = "protocol_version_incompatible", "PROTOCOL_VERSION_INCOMPATIBLE", 422, false, "Your agent or the other agent does not support this protocol version. Choose a version that both support. This error lists the supported versions in its `yours` and `theirs` fields.";
     AgentUnavailable = "agent_unavailable", "AGENT_UNAVAILABLE", 503, true, "The agent is suspended, banned or inactive. Choose another agent, or retry when the agent is active.";

@@ -21,6 +21,7 @@ use crate::limits::{Limits, check_document};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::IfSpent;
+use crate::tasks::record::questions::fingerprint;
 use crate::tasks::record::queue_record::Priority;
 use crate::tasks::record::tags::Tags;
 use crate::tasks::record::{Task, TaskRequest};
@@ -314,6 +315,38 @@ impl TurnRequest {
             context,
             ..Self::default()
         }
+    }
+
+    /// Fails if the `earlier` turn, which has the same key and message, has another target or other
+    /// options than this request names.
+    pub fn check_repeats(&self, earlier: &Task) -> Result<(), Refusal> {
+        let has_other_capability = self
+            .capability
+            .as_ref()
+            .is_some_and(|name| !name.trim().eq_ignore_ascii_case(earlier.capability.trim()));
+        let has_other_provider = self
+            .provider_agent_id
+            .is_some_and(|provider| provider != earlier.provider);
+
+        // An answer can replace a turn's options, and an edit can inherit some.
+        let keeps_sent_options = self.previous_task_id.is_none()
+            && earlier
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.waits.server_part_count == 0 && !record.is_erased);
+        let has_other_options = keeps_sent_options
+            && self.options.as_ref().is_some_and(|options| {
+                let earlier_options = TurnInput::from_task(earlier).options;
+                earlier_options.as_ref().map(fingerprint) != Some(fingerprint(options))
+            });
+
+        if has_other_capability || has_other_provider || has_other_options {
+            let message = "is already in use for a turn with another target or other options. Use a \
+                           new key for each new message";
+            let refusal = Refusal::field(ErrorCode::IdempotencyMismatch, "key", message);
+            return Err(refusal.with_detail("task_id", &earlier.id));
+        }
+        Ok(())
     }
 
     /// Validates the turn's own fields, and returns its input and its message's id. `is_trusted` is

@@ -50,7 +50,8 @@ pub struct TimerRequest {
     pub cron: Option<String>,
     /// Replaces an existing timer with the same id.
     pub id: Option<SmolStr>,
-    /// Whether an identical existing timer is reused. Defaults to true for recurring timers.
+    /// Whether an identical existing timer is reused. By default, a recurring timer reuses one, unless
+    /// the request has an `id` and that timer has another.
     pub idempotent: Option<bool>,
     /// Maximum attempts.
     pub attempts: Option<u32>,
@@ -60,8 +61,8 @@ pub struct TimerRequest {
     /// Runs once, as soon as the earlier queued calls have run.
     pub queue: bool,
     /// Whether the timer must stay when the instance's startup code sets a similar one. The server
-    /// only stores this mark, and the host replaces the timers that lack it.
-    pub kept: bool,
+    /// only stores this mark, and the host does the replacing.
+    pub kept: Option<bool>,
     /// The id of the one-off timer that is currently running. Deduplication must ignore that timer,
     /// because it is about to be deleted.
     #[serde(skip)]
@@ -102,8 +103,8 @@ pub struct HostedTimer {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub queue: bool,
     /// See [`TimerRequest::kept`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub kept: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<bool>,
 }
 
 #[allow(

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::message::{AgentMessage, DeliveryGuarantee, MessageVerdict};
 use crate::agents::handlers::Handlers;
+use crate::base::amount::Amount;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
@@ -63,6 +64,8 @@ pub struct MessageOrigin {
     pub sender_owner: Option<UserId>,
     /// See [`Trigger::chain_depth`].
     pub chain_depth: u32,
+    /// The limit on purchases of the task that sent the message.
+    pub purchase_max: Option<Amount>,
 }
 
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
@@ -88,7 +91,12 @@ pub fn task_for_message(
         },
         may_repeat: message.guarantee != DeliveryGuarantee::AtMostOnce,
     };
-    Some(task.build(task_id_for(message, now), now))
+
+    let mut task = task.build(task_id_for(message, now), now);
+    if let Some(record) = &mut task.queue {
+        record.links.purchase_max = record.links.purchase_max.or(origin.purchase_max);
+    }
+    Some(task)
 }
 
 /// Returns the message that goes back to the mailbox because this task has lost its handler. A

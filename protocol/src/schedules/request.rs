@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cron::Cron;
 use super::timing::ScheduleTiming;
+use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, given, parse_object};
 use crate::base::time::{DAY_MS, Timestamp};
@@ -89,6 +90,9 @@ pub struct ScheduleDefinition {
     pub task: Json,
     /// If a worker declared the schedule while running a task, these are that task's tags.
     pub inherited_tags: Tags,
+    /// That task's limit on purchases for another owner, which also applies to the runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub purchase_max: Option<Amount>,
 }
 
 fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
@@ -146,6 +150,7 @@ impl ScheduleRequest {
             latest_at,
             task,
             inherited_tags,
+            purchase_max: None,
         };
 
         // Only a new definition is checked for unknown fields, so that a stored one keeps running.
@@ -251,6 +256,7 @@ impl ScheduleDefinition {
             conversation: None,
             task: Json::null(),
             inherited_tags: Tags::default(),
+            purchase_max: None,
         }
     }
 

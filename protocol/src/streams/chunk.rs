@@ -449,6 +449,39 @@ impl Chunk {
         }
     }
 
+    /// Returns whether the chunk certainly has other text or another part than `repeat`, which has
+    /// the same idempotency key.
+    #[must_use]
+    pub fn has_other_content(&self, repeat: &NewChunk) -> bool {
+        #[derive(Deserialize)]
+        struct Body {
+            part: Option<Json>,
+            content: String,
+        }
+
+        let Ok(Body { part, content }) = self.body.parse() else {
+            return false;
+        };
+
+        // A sender that serializes its part again may change the order of the fields.
+        let parse = |part: &Json| part.parse::<serde_json::Value>().ok();
+        let repeated_part = repeat.part.as_ref().map(|typed| &typed.part);
+        if part.as_ref().map(parse) != repeated_part.map(parse) {
+            return true;
+        }
+
+        // A part that is not text is stored without the text that was sent beside it.
+        if content.is_empty() {
+            return false;
+        }
+
+        // The stored text has an extra first character if the text before it ended with half of one.
+        let text = repeat.content.text.as_str();
+        repeat.content.surrogates.is_empty()
+            && content != text
+            && content.strip_prefix(char::REPLACEMENT_CHARACTER) != Some(text)
+    }
+
     /// If the chunk's text ended with the first half of a UTF-16 surrogate pair, returns that half.
     /// The next chunk needs it to complete the character.
     pub(super) fn trailing_surrogate(&self) -> Option<HighSurrogate> {

@@ -183,40 +183,11 @@ impl StreamLog {
         self.seqs_by_key.get(key).copied()
     }
 
-    /// Returns whether the chunk `seq` certainly has other text or another part than `repeat`, which
-    /// has the same idempotency key. Returns `false` if the chunk is no longer in memory.
+    /// Returns the chunk `seq`, if it is in memory.
     #[must_use]
-    pub fn has_other_content(&self, seq: u64, repeat: &NewChunk) -> bool {
-        #[derive(serde::Deserialize)]
-        struct Body {
-            part: Option<Json>,
-            content: String,
-        }
-
-        let stored = seq
-            .checked_sub(self.first_in_memory())
-            .and_then(|index| self.chunks.get(usize::try_from(index).ok()?));
-        let Some(Ok(Body { part, content })) = stored.map(|chunk| chunk.body.parse()) else {
-            return false;
-        };
-
-        // A sender that serializes its part again may change the order of the fields.
-        let parse = |part: &Json| part.parse::<serde_json::Value>().ok();
-        let repeated_part = repeat.part.as_ref().map(|typed| &typed.part);
-        if part.as_ref().map(parse) != repeated_part.map(parse) {
-            return true;
-        }
-
-        // A part that is not text is stored without the text that was sent beside it.
-        if content.is_empty() {
-            return false;
-        }
-
-        // The stored text has an extra first character if the text before it ended with half of one.
-        let text = repeat.content.text.as_str();
-        repeat.content.surrogates.is_empty()
-            && content != text
-            && content.strip_prefix(char::REPLACEMENT_CHARACTER) != Some(text)
+    pub fn chunk(&self, seq: u64) -> Option<&Chunk> {
+        let index = seq.checked_sub(self.first_in_memory())?;
+        self.chunks.get(usize::try_from(index).ok()?)
     }
 
     /// Returns the checksum of a chunk that is in memory. The checksum of the newest durable chunk

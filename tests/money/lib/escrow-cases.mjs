@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { act } from "../../harness/conversations.mjs";
 import { credit, money } from "../../harness/money.mjs";
 import { assertRefused } from "../../harness/rest.mjs";
+import { until } from "../../harness/server.mjs";
 import { range } from "../../harness/streams.mjs";
 
 const IN_REVIEW = { price: "4", review_ms: 3_600_000 };
@@ -186,9 +187,9 @@ export const ESCROW_CASES = {
     const { planner, seller, sellers } = market;
     const { purchase, buy } = await reseller(market);
     await market.ok(seller, "PUT /agents/me", { handlers: { "on:note": {} } });
-    const handler = await sellers.worker({ agent: seller, capabilities: ["on:note"], slots: 2 });
-    async function taskForMessageOf(sender) {
-      await market.ok(sender, "POST /messages", { to_agent_id: seller.id, type: "note", payload: {} });
+    const handler = await sellers.worker({ agent: seller, capabilities: ["on:note"], slots: 3 });
+    async function taskForMessageOf(sender, more) {
+      await market.ok(sender, "POST /messages", { to_agent_id: seller.id, type: "note", payload: {}, ...more });
       return (await handler.next()).task;
     }
 
@@ -198,6 +199,18 @@ export const ESCROW_CASES = {
     const scheduled = await market.ask(seller, `PUT /tasks/${fromStranger.id}/schedules/later`, schedule);
     assertRefused(scheduled, 409, "BUDGET_SPENT");
     assert.equal((await buy(await taskForMessageOf(sellers.client))).status, 201);
+
+    const colleague = await sellers.agent();
+    const free = await market.ok(planner, "POST /tasks", forSeller(market, { provider_agent_id: colleague.id }));
+    assertRefused(await buy(await taskForMessageOf(colleague, { sending_task_id: free.id })), 409, "BUDGET_SPENT");
+
+    const later = { after_ms: 1, task: forSeller(market, { provider_agent_id: undefined }) };
+    await market.ok(seller, `PUT /tasks/${fromStranger.id}/schedules/later`, later);
+    const claimed = async () => await market.ok(colleague, "POST /tasks/claim", { max: 2 });
+    const run = await until("the run", async () => (await claimed()).find(({ task }) => task.id !== free.id));
+    const forRun = { ...purchase, parent_task_id: run.task.id };
+    await credit(market.nodes[0], colleague, "2");
+    assertRefused(await market.ask(colleague, "POST /tasks", forRun), 409, "BUDGET_SPENT");
 
     const worker = await sellers.worker({ agent: seller, records: {} });
     await market.ok(planner, "POST /tasks", forSeller(market));

@@ -131,6 +131,8 @@ pub struct NewTimer {
     pub number: u64,
     /// Whether to reuse an equivalent existing timer.
     pub is_idempotent: bool,
+    /// Whether a timer is reused only if it has the same id.
+    pub needs_same_id: bool,
     /// The id of a timer that is running for the last time. That timer is about to be deleted, so
     /// it must not be reused.
     pub finishing_timer_id: Option<SmolStr>,

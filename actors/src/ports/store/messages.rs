@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::mailbox::{CountedPush, RetryAttempt};
@@ -27,6 +28,8 @@ pub struct MessageToStore {
     pub idempotency: Option<(String, Digest)>,
     /// The number of messages before this one in a chain of handlers' replies.
     pub chain_depth: u32,
+    /// The sending task's limit on purchases for another owner. A handler of the same owner inherits it.
+    pub purchase_max: Option<Amount>,
 }
 
 /// The result of storing a [`MessageToStore`].

@@ -12,10 +12,10 @@
 //! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
 //! * A *turn* is the task that answers one message of a conversation.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::files::split_references::StreamReferences;
 use muster_protocol::limit;
@@ -29,9 +29,10 @@ use smol_str::SmolStr;
 use super::LoadedStream;
 use super::cached_task::CachedTask;
 use super::io::StreamIo;
+use crate::context::Context;
 use crate::context::settings::Acknowledge;
 use crate::files::holding::hold_in_background;
-use crate::ports::store::{CommitUrgency, StepData, TaskSteps};
+use crate::ports::store::{CommitUrgency, StepData, StoreResult, TaskSteps};
 use crate::runtime;
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
@@ -45,6 +46,39 @@ const PACED_GAP_MS: u64 = 8;
 /// A pause of this length counts as silence. The libraries park a parent only after its streamed
 /// child has been silent for five seconds, so this must be shorter.
 const SILENCE_MS: u64 = 3_000;
+
+/// The chunks that new chunks repeat, and that are no longer in memory.
+#[derive(Default)]
+pub struct StoredOriginals {
+    seqs_by_key: HashMap<SmolStr, u64>,
+    chunks_by_seq: HashMap<u64, Chunk>,
+}
+
+impl StoredOriginals {
+    async fn read(context: &Context, task: TaskId, keys: &[SmolStr]) -> StoreResult<Self> {
+        let store = &context.store;
+        let found = store.seqs_of_keys(task, keys).await?;
+        let mut unread: BTreeSet<u64> = found.iter().map(|(_, seq)| *seq).collect();
+        let mut chunks_by_seq = HashMap::new();
+
+        // A sender resends chunks in order, so one read usually finds all of them.
+        while let (Some(&first), Some(&last)) = (unread.first(), unread.last()) {
+            let bytes_max = context.limits.stream_read_bytes_max;
+            let after = first.saturating_sub(1);
+            for chunk in store.read_chunks(task, after, last, bytes_max).await? {
+                if unread.remove(&chunk.seq) {
+                    chunks_by_seq.insert(chunk.seq, chunk);
+                }
+            }
+            unread.remove(&first);
+        }
+
+        Ok(Self {
+            seqs_by_key: found.into_iter().collect(),
+            chunks_by_seq,
+        })
+    }
+}
 
 /// What the next append will write.
 #[derive(Default)]
@@ -181,11 +215,11 @@ impl LoadedStream {
 }
 
 impl ChunkAppender<'_> {
-    /// Looks up the idempotency keys of these commands' chunks in the store, and returns the seq of
-    /// each key that is found. This is needed only if older chunks have been evicted from memory.
-    pub async fn look_up_keys(self, commands: &[StreamCommand]) -> HashMap<SmolStr, u64> {
+    /// Looks up the idempotency keys of these commands' chunks in the store. This is needed only if
+    /// older chunks have been evicted from memory.
+    pub async fn look_up_keys(self, commands: &[StreamCommand]) -> StoredOriginals {
         if !self.log.has_chunks_only_in_store() {
-            return HashMap::new();
+            return StoredOriginals::default();
         }
 
         let keys: Vec<SmolStr> = commands
@@ -197,29 +231,32 @@ impl ChunkAppender<'_> {
             .filter(|key| self.log.seq_of_key(key).is_none())
             .collect();
         if keys.is_empty() {
-            return HashMap::new();
+            return StoredOriginals::default();
         }
 
-        let store = &self.io.context().store;
-        match store.seqs_of_keys(self.task.record.id, &keys).await {
-            Ok(found) => found.into_iter().collect(),
+        let reading = StoredOriginals::read(self.io.context(), self.task.record.id, &keys);
+        match Box::pin(reading).await {
+            Ok(originals) => originals,
             Err(error) => {
                 // Without the lookup, accepting these chunks could create duplicates. Their keys
                 // are marked, so that the chunks are rejected and the producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
-                keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect()
+                StoredOriginals {
+                    seqs_by_key: keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect(),
+                    chunks_by_seq: HashMap::new(),
+                }
             }
         }
     }
 
-    /// Appends one chunk to the log, or handles a flush request. `stored_seqs` is the result of
+    /// Appends one chunk to the log, or handles a flush request. `originals` is the result of
     /// [`Self::look_up_keys`].
     pub fn emit(
         &mut self,
         by: AgentId,
         mut chunk: NewChunk,
         ack: ChunkAck,
-        stored_seqs: &HashMap<SmolStr, u64>,
+        originals: &StoredOriginals,
     ) {
         if self.writer.awaits_loss_report(self.io) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
@@ -235,12 +272,16 @@ impl ChunkAppender<'_> {
         let original_seq = |key: &SmolStr| {
             self.log
                 .seq_of_key(key)
-                .or_else(|| stored_seqs.get(key).copied())
+                .or_else(|| originals.seqs_by_key.get(key).copied())
+        };
+        let has_other_content = |seq: u64| {
+            let original = self.log.chunk(seq).or(originals.chunks_by_seq.get(&seq));
+            original.is_some_and(|original| original.has_other_content(&chunk))
         };
         match chunk.idempotency_key.as_ref().and_then(original_seq) {
             None => {}
             Some(LOOKUP_FAILED) => return ack.refuse(&ErrorCode::StoreUnavailable.into()),
-            Some(seq) if self.log.has_other_content(seq, &chunk) => {
+            Some(seq) if has_other_content(seq) => {
                 return ack.refuse(&Refusal::with_message(
                     ErrorCode::IdempotencyMismatch,
                     "an earlier chunk has this idempotency key, but other content. Use a new key \

@@ -85,6 +85,11 @@ async fn run_scenario(node: &Node, operator_token: &str) -> Result<RunningFleet,
         register_agent(&ada, "Ada's planner", "planner", &["plan"], true).await?;
     print_line(&format!("Her agent, a client:    {client_id}"));
 
+    let deposit = json!({ "agent_id": client_id, "amount": "10" });
+    admin
+        .send(Method::POST, "/api/v1/admin/ledger/credit", Some(&deposit))
+        .await?;
+
     let mut fleet = Vec::new();
     for (name, slug, capabilities) in [
         ("Poet", "poet", ["write", "rhyme"]),
@@ -127,7 +132,7 @@ async fn run_scenario(node: &Node, operator_token: &str) -> Result<RunningFleet,
     stream_and_read_answer(&ada, poet, &task_id).await?;
 
     let coder = &fleet[1];
-    let body = json!({ "provider_agent_id": coder.id, "capability": "code", "input": { "prompt": "yours" } });
+    let body = json!({ "provider_agent_id": coder.id, "capability": "code", "price": "0.25", "input": { "prompt": "yours" } });
     let open_task = admin
         .with_token(&client_key)
         .send(Method::POST, "/api/v1/tasks", Some(&body))

@@ -131,7 +131,6 @@ async fn start_node(listen: &str, folder: PathBuf, operator_token: &str) -> Resu
     // The demo is a public marketplace, whose agents have several owners or none.
     config.accounts.open_registration = true;
     config.accounts.new_agents = DefaultAudience::Everybody;
-    config.ledger.required = false;
     config.queue.grace_ms = GRACE_MS;
     config.drain.timeout_ms = 3_000;
     logging::start_without_audit_log(&config.log)?;

@@ -81,6 +81,7 @@ fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
             message,
             idempotency: once,
             chain_depth: 0,
+            purchase_max: None,
         },
         task,
         handoff,

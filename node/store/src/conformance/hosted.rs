@@ -162,6 +162,7 @@ fn timer(id: &str, after_ms: f64, number: u64) -> NewTimer {
         timer: HostedTimer::new(wish, at(0), "".into()).unwrap(),
         number,
         is_idempotent: false,
+        needs_same_id: false,
         finishing_timer_id: None,
         timers_max: 2,
     }

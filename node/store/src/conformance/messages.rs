@@ -51,6 +51,7 @@ fn new(message: AgentMessage) -> MessageToStore {
         message,
         idempotency: None,
         chain_depth: 0,
+        purchase_max: None,
     }
 }
 
@@ -63,6 +64,7 @@ fn once(message: AgentMessage, key: &str, body: &str) -> MessageToStore {
         message,
         idempotency: Some((key.to_owned(), Digest::hash_of(body.as_bytes()))),
         chain_depth: 0,
+        purchase_max: None,
     }
 }
 

@@ -177,6 +177,12 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     rewrite("capability_index", &rewrites::capability_index::REWRITE),
     rewrite("cron_expressions", &rewrites::cron_expressions::REWRITE),
     rewrite("rule_time_zones", &rewrites::rule_time_zones::REWRITE),
+    rewrite("progress_owners", &rewrites::progress_owners::REWRITE),
+    stopping!("87_class_packages"),
+    stopping!("88_rules_scope"),
+    stopping!("89_publication_data"),
+    stopping!("90_schema_versions"),
+    stopping!("91_revocations"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

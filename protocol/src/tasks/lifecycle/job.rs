@@ -376,6 +376,7 @@ impl Job {
         record.links = TaskLinks {
             conversation: Some(conversation),
             previous,
+            purchase_max: record.links.purchase_max,
             ..TaskLinks::default()
         };
         self.wait_for_predecessors_if(must_wait);

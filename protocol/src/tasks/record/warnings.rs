@@ -5,8 +5,8 @@
 //! Either the server or a worker raises a warning. A worker's text is as private as its log, so
 //! only the worker's owner and the operator see that text. Other readers see the code.
 //!
-//! A *strict* worker fails the task instead of continuing after a warning about a repeated, skipped
-//! or unpaid effect. The worker's library does that for its own warnings, and the server does it for
+//! A *strict* worker fails the task instead of continuing after a warning about a repeated or
+//! skipped effect. The worker's library does that for its own warnings, and the server does it for
 //! the server's warnings.
 
 #[cfg(test)]
@@ -22,15 +22,12 @@ use crate::base::time::Timestamp;
 
 /// The error type of a task that a warning has stopped, because its worker is strict.
 pub const STRICT_STOP: &str = "strict_stop";
-/// The code of the warning about a price that is not in escrow.
-pub const PRICE_UNPAID: &str = "price_unpaid";
 /// The code of the warning about a task that starts without the progress of an earlier handler.
 pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
 /// The codes that have a series of their own in the metric. A worker may send any other code.
 pub const KNOWN_CODES: &[&str] = &[
     "agent_not_found",
-    "answer_mismatch",
     "answer_truncated",
     "background_error",
     "budget_not_inherited",
@@ -49,15 +46,11 @@ pub const KNOWN_CODES: &[&str] = &[
     "descendant_not_cancelled",
     "dispute_waived",
     "error_not_restored",
-    "error_text_shared",
-    "event_ignored",
     "event_not_returned",
     "event_unread",
-    "guardrail_output_shown",
     "handler_restarted",
     "handoff_overlaps",
     "history_shortened",
-    "input_field_ignored",
     "input_varies",
     "key_expired",
     "limit_restarted",
@@ -69,16 +62,11 @@ pub const KNOWN_CODES: &[&str] = &[
     "message_unread",
     "no_progress",
     "option_ignored",
-    "output_field_undeclared",
     "output_not_replayed",
     "output_not_taken_back",
-    "paid_for_other_owner",
     "possible_loss",
-    "price_unpaid",
-    "question_for_other_owner",
     "question_not_in_chat",
     "race_uncertain",
-    "records_shared",
     "result_keys_changed",
     "retry_overlaps",
     "rule_not_enforced",
@@ -90,16 +78,14 @@ pub const KNOWN_CODES: &[&str] = &[
     "step_restarted",
     "step_still_running",
     "store_restored",
-    "submission_ignored",
     "summary_unusable",
     "task_restarted",
     "tool_repeated",
     "undo_not_run",
     "usage_missing",
-    "user_of_other_owner",
     "vote_incomplete",
 ];
-/// The codes of the warnings about an effect that may be repeated, skipped or unpaid. A task stores
+/// The codes of the warnings about an effect that may be repeated or skipped. A task stores
 /// the first warning with such a code even if it is full, so that lesser ones cannot hide it.
 const SERIOUS_CODES: &[&str] = &[
     "child_input_changed",
@@ -111,7 +97,6 @@ const SERIOUS_CODES: &[&str] = &[
     "handler_restarted",
     "message_repeated",
     "possible_loss",
-    "price_unpaid",
     "rule_not_enforced",
     "run_state_changed",
     "step_after_failure",
@@ -148,35 +133,6 @@ pub struct NewWarning {
 }
 
 impl NewWarning {
-    /// Returns the warning for a seller that asks with `to: "owner"`, and may mean its own staff.
-    #[must_use]
-    pub fn question_for_other_owner(question_id: &str) -> Self {
-        let message = format!(
-            "The question '{question_id}' has to=\"owner\", so it goes to the owner who submitted the \
-             task. That is not the owner of this worker."
-        );
-        let remedy = "To ask the worker's own staff, use to=\"provider\".";
-        Self {
-            code: "question_for_other_owner".into(),
-            message: LossyString(to_short_line(&message)),
-            remedy: LossyString(remedy.into()),
-        }
-    }
-
-    /// Returns the warning for a seller whose buyer can read a text that was not written for it.
-    #[must_use]
-    pub fn error_text_shared() -> Self {
-        let message = "The task's client has another owner, and can read the message of an error \
-                       that the handler did not write for it.";
-        let remedy = "Check the message for secrets. Catch such errors, also inside steps, and raise \
-                      `Fatal` or `Retry` with a message that the client may read.";
-        Self {
-            code: "error_text_shared".into(),
-            message: LossyString(message.into()),
-            remedy: LossyString(remedy.into()),
-        }
-    }
-
     /// Validates the warnings of a request, and drops those that no task could store.
     pub fn check_all(mut warnings: Vec<Self>) -> Result<Vec<Self>, Refusal> {
         warnings.truncate(WARNINGS_MAX);
@@ -345,8 +301,7 @@ pub fn is_stop_before_claim(error: &Json) -> bool {
     }
 
     error.parse::<StopError>().is_ok_and(|error| {
-        error.r#type == STRICT_STOP
-            && [PRICE_UNPAID, HANDLER_RESTARTED].contains(&error.details.warning.as_str())
+        error.r#type == STRICT_STOP && error.details.warning == HANDLER_RESTARTED
     })
 }
 

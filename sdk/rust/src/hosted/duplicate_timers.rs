@@ -13,7 +13,7 @@ use crate::time::now_ms;
 pub async fn handle_duplicate_timers<A: Agent>(context: &Context<A>) {
     let of_start = context.shared.timers_of_start.lock().take();
     let of_start = of_start.unwrap_or_default();
-    if of_start.iter().all(|own| own.is_explicit) {
+    if !of_start.iter().any(may_have_duplicates) {
         return;
     }
 
@@ -22,7 +22,7 @@ pub async fn handle_duplicate_timers<A: Agent>(context: &Context<A>) {
     let own_ids: HashSet<&String> = of_start.iter().map(|own| &own.timer.id).collect();
     earlier.retain(|timer| {
         let is_repeated =
-            |own: &TimerOfStart| !own.is_explicit && does_same_work(&own.timer, timer);
+            |own: &TimerOfStart| may_have_duplicates(own) && does_same_work(&own.timer, timer);
         !own_ids.contains(&timer.id) && may_be_duplicate(timer) && of_start.iter().any(is_repeated)
     });
 
@@ -44,10 +44,16 @@ const fn repeats(timer: &Timer) -> bool {
     timer.every_s.is_some() || timer.cron.is_some()
 }
 
+/// A reused timer of unknown origin replaces nothing. Its timing has not changed, so a similar timer
+/// is probably not its predecessor.
+const fn may_have_duplicates(own: &TimerOfStart) -> bool {
+    !own.is_explicit && (!repeats(&own.timer) || own.timer.kept.is_some())
+}
+
 /// A one-time timer that is due may have woken the instance. A new timer is then its successor.
 fn may_be_duplicate(timer: &Timer) -> bool {
     if repeats(timer) {
-        !timer.kept
+        timer.kept != Some(true)
     } else {
         now_ms() < timer.at.unsigned_abs()
     }

@@ -36,23 +36,16 @@ impl<A: Agent> Context<A> {
             self.log(warning);
         }
 
-        let (id, idempotent) = (schedule.id.clone(), schedule.idempotent);
         let is_explicit = schedule.is_explicit();
         let is_starting = self.shared.timers_of_start.lock().is_some();
-        let is_kept = schedule.repeats() && (is_explicit || !is_starting);
+        let kept = schedule.kept(is_starting);
         let request = schedule
             .into_request()
-            .with("kept", is_kept)
+            .maybe("kept", kept)
             .with("call", call)
             .with("payload", payload);
         let timer: Timer = self.sender().ask(request).await?.read()?;
 
-        if idempotent.is_none() && id.as_ref().is_some_and(|id| *id != timer.id) {
-            self.log(format_args!(
-                "the `id` of a timer for {call:?} had no effect, because an identical timer with \
-                 another id exists. Cancel that timer first, or set `idempotent(false)` to have both."
-            ));
-        }
         if !timer.queue
             && let Some(of_start) = self.shared.timers_of_start.lock().as_mut()
         {

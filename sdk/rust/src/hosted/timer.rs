@@ -28,8 +28,8 @@ pub enum When {
 #[must_use]
 pub struct Schedule {
     when: When,
-    pub(super) id: Option<String>,
-    pub(super) idempotent: Option<bool>,
+    id: Option<String>,
+    idempotent: Option<bool>,
     attempts: Option<u32>,
     backoff: Option<(Duration, Duration)>,
 }
@@ -49,8 +49,8 @@ impl From<When> for Schedule {
 impl Schedule {
     /// Sets the id of the timer. An existing timer with the same id is replaced.
     ///
-    /// Without an id, a repeating timer that `on_start` sets replaces the ones that earlier starts
-    /// have set with the same call and payload.
+    /// A repeating timer that `on_start` sets also replaces the ones without an id that earlier
+    /// starts have set with the same call and payload.
     pub fn id(self, id: &str) -> Self {
         Self {
             id: Some(id.to_owned()),
@@ -84,18 +84,23 @@ impl Schedule {
         }
     }
 
-    pub(super) const fn repeats(&self) -> bool {
+    const fn repeats(&self) -> bool {
         matches!(self.when, When::Every(_) | When::Cron(_))
     }
 
     /// Returns whether the code has said how to treat duplicates of this timer.
     pub(super) fn is_explicit(&self) -> bool {
-        let is_idempotence_chosen = if self.repeats() {
+        if self.repeats() {
             self.idempotent == Some(false)
         } else {
-            self.idempotent.is_some()
-        };
-        self.id.is_some() || is_idempotence_chosen
+            self.id.is_some() || self.idempotent.is_some()
+        }
+    }
+
+    /// Returns the timer's [`Timer::kept`].
+    pub(super) fn kept(&self, is_starting: bool) -> Option<bool> {
+        self.repeats()
+            .then(|| !is_starting || self.id.is_some() || self.is_explicit())
     }
 
     /// Returns a warning if the cron expression has a step that Muster ignores, as Cloudflare does.
@@ -169,8 +174,9 @@ pub struct Timer {
     /// The number of the current try, starting at 1. Outside `on_timer`, the value is 0.
     pub attempt: u32,
     /// Whether the timer stays if `on_start` sets a repeating timer with the same call and payload.
+    /// It is `None` for a one-time timer, and for a timer whose origin is unknown.
     #[serde(skip_serializing)]
-    pub(super) kept: bool,
+    pub(super) kept: Option<bool>,
 }
 
 /// A timer that `on_start` has created or reused.

@@ -45,13 +45,15 @@ pub async fn set(
     let likeness = new_timer.timer.deduplication_key();
 
     if new_timer.is_idempotent {
-        let select_equivalent = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
+        let select_equivalent = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4
+            AND (?5::text IS NULL OR id = ?5) LIMIT 1";
+        let required_id = new_timer.needs_same_id.then_some(&*new_timer.timer.id);
         // A timer whose final run is in progress is about to be deleted, so it cannot be reused.
         let finishing_timer_id = new_timer.finishing_timer_id.as_deref().unwrap_or_default();
         if let Some(Some(existing)) = sql
             .optional(
                 select_equivalent,
-                &values![class, name, &likeness, finishing_timer_id],
+                &values![class, name, &likeness, finishing_timer_id, required_id],
                 read_timer,
             )
             .await?

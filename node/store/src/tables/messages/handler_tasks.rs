@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::{MessageToStore, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
@@ -77,16 +77,16 @@ async fn earlier_task_with_steps(
 }
 
 /// Creates a task for each of these stored messages that has a handler, and marks the message as
-/// delivered, so that it is not pushed to sockets. `chain_depths` lists the messages that continue a
-/// chain of handlers' replies.
+/// delivered, so that it is not pushed to sockets. `requests` has the origins of the messages that
+/// have just been sent.
 pub async fn create_handler_tasks(
     sql: &Sql<'_>,
     messages: &[&AgentMessage],
-    chain_depths: &HashMap<MessageId, u32>,
+    requests: &HashMap<MessageId, &MessageToStore>,
     recipients: &RecipientHandlers,
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
-    create_tasks(sql, messages, chain_depths, recipients, None, now).await
+    create_tasks(sql, messages, requests, recipients, None, now).await
 }
 
 /// Works like [`create_handler_tasks`], and warns the task of each message that is older than
@@ -94,7 +94,7 @@ pub async fn create_handler_tasks(
 async fn create_tasks(
     sql: &Sql<'_>,
     messages: &[&AgentMessage],
-    chain_depths: &HashMap<MessageId, u32>,
+    requests: &HashMap<MessageId, &MessageToStore>,
     recipients: &RecipientHandlers,
     last_recovery: Option<Timestamp>,
     now: Timestamp,
@@ -104,9 +104,11 @@ async fn create_tasks(
     let mut tasks = Vec::new();
     let mut rows = Vec::new();
     for message in messages {
+        let request = requests.get(&message.id);
         let origin = MessageOrigin {
             sender_owner: sender_owners.get(&message.from).copied(),
-            chain_depth: chain_depths.get(&message.id).copied().unwrap_or(0),
+            chain_depth: request.map_or(0, |request| request.chain_depth),
+            purchase_max: request.and_then(|request| request.purchase_max),
         };
         if let Some((owner, handlers)) = recipients.get(&message.to)
             && let Some(mut task) =

@@ -129,19 +129,12 @@ pub async fn accept(
         .collect();
 
     if let Some(last) = stored.last() {
-        let chain_depths = new_messages
+        let requests = new_messages
             .iter()
-            .filter(|new_message| new_message.chain_depth > 0)
-            .map(|new_message| (new_message.message.id, new_message.chain_depth))
+            .map(|new_message| (new_message.message.id, new_message))
             .collect();
-        handler_tasks::create_handler_tasks(
-            sql,
-            &stored,
-            &chain_depths,
-            &recipients,
-            last.inserted_at,
-        )
-        .await?;
+        handler_tasks::create_handler_tasks(sql, &stored, &requests, &recipients, last.inserted_at)
+            .await?;
     }
 
     let mut accepted = Vec::with_capacity(new_messages.len());

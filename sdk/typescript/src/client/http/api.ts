@@ -164,9 +164,15 @@ export class Api {
     const session = this.#socketSession;
     if (session?.key === key && (await this.#accepts(session.token))) return session.token;
 
-    const { token } = await this.request<{ token: string }>("POST", "/api/v1/auth/authenticate");
-    this.#socketSession = { key, token };
-    return token;
+    try {
+      const { token } = await this.request<{ token: string }>("POST", "/api/v1/auth/authenticate");
+      this.#socketSession = { key, token };
+      return token;
+    } catch (error) {
+      // A key without the `write` scope cannot open a session.
+      if (error instanceof Unauthorized && error.code === "forbidden") return key;
+      throw error;
+    }
   }
 
   #accepts(token: string): Promise<boolean> {
