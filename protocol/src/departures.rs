@@ -15,7 +15,6 @@ use crate::agents::capability::is_same;
 use crate::agents::handlers::{ON_OFFER, ON_OFFER_FOR, ON_VOTE};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
-use crate::messages::handling::HANDLER_REMOVED;
 use crate::money::negotiation::Negotiation;
 use crate::tasks::agreements::agreed_capability;
 use crate::tasks::record::{Task, TaskOutcome};
@@ -24,6 +23,8 @@ use crate::tasks::record::{Task, TaskOutcome};
 pub const BANNED_REASON: &str = "the other agent was banned";
 pub const ERASED_REASON: &str = "the other agent was deleted";
 pub const HANDLER_REMOVED_REASON: &str = "the seller has removed its handler";
+/// The `reason` in the error of a task that was cancelled because its handler was removed.
+pub const HANDLER_REMOVED: &str = "handler_removed";
 
 const RECHECK_MS_MIN: i64 = 5_000;
 /// A departure is no longer checked once it is this old, which is far beyond the timeout of any

@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Worker } from "../../sdk/typescript/dist/index.js";
 import { onMcpNode } from "../harness/mcp.mjs";
+import { until } from "../harness/server.mjs";
 
 const ask = (server, client, provider, capability) =>
   server.request("POST", "/api/v1/tasks", { key: client.key, body: { provider_agent_id: provider.id, capability } });
@@ -16,7 +18,14 @@ onMcpNode("capabilities as they are named", [], (world) => {
   test("an agent that declares handlers gets no task for a capability that it does not offer", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent({ capabilities: ["code"] })];
-    await server.ok("PUT", "/api/v1/agents/me", { key: provider.key, body: { handlers: { review: {} } } });
+    const worker = new Worker({ url: server.url, key: provider.key });
+    worker.task("review", () => "done");
+    const serving = worker.serve();
+    const declared = async () => (await server.ok("GET", "/api/v1/agents/me", { key: provider.key })).handlers;
+    await until("the handler is declared", declared);
+    worker.stop();
+    await serving;
+
     const refused = await ask(server, client, provider, "reveiw");
     assert.deepEqual([refused.status, refused.error.code], [422, "CAPABILITY_MISMATCH"]);
     for (const offered of ["Review", "code"]) assert.equal((await ask(server, client, provider, offered)).status, 201);

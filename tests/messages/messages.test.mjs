@@ -525,10 +525,8 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     await sleep(200);
     assert.equal(new Set(box.seen.map(({ id }) => id)).size, box.seen.length, "nothing twice");
 
-    // A key needs exactly_once, and exactly_once needs a key.
     const least = { delivery_guarantee: "at_least_once", dedup_key: "n" };
     assertRefused(await world.post(from, to, least), 422, "VALIDATION_ERROR", { field: "dedup_key" });
-    assertRefused(await world.post(from, to, once), 422, "VALIDATION_ERROR", { field: "delivery_guarantee" });
     const messages = [{}, least].map((fields) => ({ to_agent_id: to.id, type: "note", payload: {}, ...fields }));
     const batch = await world.server.request("POST", "/api/v1/messages/batch", { key: from.key, body: { messages } });
     assert.deepEqual(

@@ -138,7 +138,7 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     assert.deepEqual(await balances(market), ["99", "0", "1"]);
   });
 
-  test("deleting a conversation says that it ends the right to dispute", async () => {
+  test("the buyer can dispute a turn whose conversation was deleted", async () => {
     const market = await open();
     await allowDisputes(market);
     const asBuyer = (route, body) => market.ok(market.planner, route, body);
@@ -146,8 +146,9 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
     const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
     const turn = await market.complete(await asBuyer("POST /conversations/chat/turns", request));
     await asBuyer("DELETE /conversations/chat");
-    const { warnings } = await asBuyer(`GET /tasks/${turn.id}`);
-    assert.equal(warnings[0].code, "dispute_waived");
+    await asBuyer(`POST /tasks/${turn.id}/dispute`, { reason: "empty" });
+    await market.ok(market.seller, `POST /tasks/${turn.id}/refund`);
+    assert.deepEqual(await balances(market), ["100", "0", "0"]);
   });
 
   test("a refund or dispute that cannot be made says why", async () => {

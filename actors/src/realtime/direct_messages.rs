@@ -15,7 +15,7 @@
 //! * An agent's *address* is its cached record, which lists its handlers.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -365,6 +365,14 @@ async fn store_message(
     let address = core.messages.address(message.recipient).await?;
     if let Some(encoded) = message.held_back.take() {
         if !address.accepts_anonymous_peers() {
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
+                tracing::warn!(
+                    agent = %message.recipient,
+                    "rejected a direct message from a publishable key. To allow such messages, set the agent's \
+                     `takes_work_from` to \"everybody\", or give its `direct` handler the option `peers`"
+                );
+            });
             return Err(ErrorCode::NotFound.into());
         }
         let peer = peer_of(message.recipient);

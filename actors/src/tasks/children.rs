@@ -27,6 +27,7 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
+use muster_protocol::outsiders::child::outline_of_child;
 use muster_protocol::outsiders::user::user_for_child;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::TaskLinks;
@@ -126,7 +127,7 @@ impl ChildTasks {
 
         // The key may belong to a child of another owner's worker, which had the parent before.
         if !created.task.client_side().trusts(&worker.viewer()) {
-            created.task = created.task.into_outline();
+            created.task = outline_of_child(created.task);
         }
         Ok(created)
     }

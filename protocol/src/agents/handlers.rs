@@ -213,8 +213,14 @@ impl Handlers {
             .keys()
             .filter(|name| is_relay_cleanup(name))
             .count();
-        let added_count =
-            usize::from(handlers.contains_key(ON_OFFER_FIXED)) + relay_count.min(limit.value);
+        // A task handler without terms only repeats a capability.
+        let plain_count = handlers
+            .iter()
+            .filter(|(name, options)| !name.starts_with(TRIGGER_PREFIX) && is_default(*options))
+            .count();
+        let added_count = usize::from(handlers.contains_key(ON_OFFER_FIXED))
+            + relay_count.min(limit.value)
+            + plain_count.min(limit.value);
         if handlers.len() - added_count > limit.value {
             return Err(limit.too_large_error(ErrorCode::InvalidPayload, FIELD, "items"));
         }

@@ -158,7 +158,7 @@ mod tests {
             format!("\"Bearer {mask}\" ?token={mask}&a")
         );
 
-        let cursor = "eyJzdWIiOiJhZGEiLCJwYWdlIjoyfQ. And keyJar.rs";
+        let cursor = "eyJzdWIiOiJhZGEiLCJwYWdlIjoyfQ. And keyJar.open";
         assert_eq!(masked(cursor), cursor);
     }
 

@@ -17,6 +17,7 @@ use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
+use crate::departures::HANDLER_REMOVED;
 use crate::outsiders::errors::text_for_client;
 use crate::tasks::record::tags::{RETURNED_MESSAGE, tag_id};
 use crate::tasks::record::trigger::Trigger;
@@ -29,9 +30,6 @@ use crate::tasks::triggered::TriggeredTask;
 const REASON_CHARS_MAX: usize = 500;
 /// The reason for a rejection whose real cause the sender may not read.
 const HANDLER_FAILED: &str = "the handler has failed";
-
-/// The `reason` in the error of a task that was cancelled because its handler was removed.
-pub const HANDLER_REMOVED: &str = "handler_removed";
 /// The `reason` of a message that has returned to the mailbox.
 pub const RETURNED_REASON: &str = "its handler was removed";
 

@@ -26,9 +26,10 @@ use crate::agents::agent::{check_capabilities, require_capabilities};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, MessageId, TaskId};
-use crate::base::json::{Json, parse_object};
+use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
+use crate::base::unknown_fields::parse_checked;
 use crate::limits::Limits;
 use crate::tasks::record::queue_record::HandoffStage;
 use crate::tasks::record::{Task, TaskRequest, TaskStatus, TaskView};
@@ -309,7 +310,7 @@ impl HandoffRequest {
     /// Parses the payload of a message that [`crate::messages::message::kinds`] has already
     /// validated.
     pub fn parse(payload: &Json, limits: &Limits) -> Result<Self, Refusal> {
-        let request: Self = parse_object(payload.as_str()).map_err(prefix_field_with_payload)?;
+        let request: Self = parse_checked(payload.as_str()).map_err(prefix_field_with_payload)?;
         if request.task.is_none() && request.task_id.is_none() {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,

@@ -389,26 +389,20 @@ impl MessageRequest {
     /// request's `Idempotency-Key`.
     ///
     /// # Errors
-    /// Fails if the request has a key but asks for another guarantee than `exactly_once`, or asks for
-    /// that guarantee without a key.
+    /// Fails if the request has a key but asks for another guarantee than `exactly_once`.
     pub fn deduplication_key<'a>(
         &'a self,
         header_key: Option<&'a str>,
     ) -> Result<Option<&'a str>, Refusal> {
-        let invalid =
-            |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         let key = self.dedup_key.as_deref();
         match self.delivery_guarantee {
             None => Ok(key),
-            Some(DeliveryGuarantee::ExactlyOnce) if key.or(header_key).is_none() => invalid(
-                "delivery_guarantee",
-                "`exactly_once` needs a key to recognise a duplicate. Add a `dedup_key`",
-            ),
             Some(DeliveryGuarantee::ExactlyOnce) => Ok(key.or(header_key)),
-            Some(_) if key.is_some() => invalid(
+            Some(_) if key.is_some() => Err(Refusal::field(
+                ErrorCode::InvalidPayload,
                 "dedup_key",
                 "applies only to `exactly_once` delivery. Remove it, or remove `delivery_guarantee`",
-            ),
+            )),
             Some(_) => Ok(None),
         }
     }

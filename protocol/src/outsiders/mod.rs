@@ -10,6 +10,7 @@
 //! | An error | Its type, and a text that was written for the reader | [`errors`] |
 //! | A question for staff, and its answer | That the task waits, and that the wait is over | [`output`] |
 //! | The task and its messages, for an end user | What the user has sent, and the task's state | [`end_user`] |
+//! | A child, for its parent's client | The child's state and outcome | [`child`] |
 //! | The timeline | The events, without texts and host names | [`timeline`] |
 //! | The buyer's end user | A value that is marked as untrusted | [`user`] |
 //!
@@ -17,6 +18,7 @@
 //! may open a task's steps, logs, cleanups and children, of which an outsider gets nothing. A staff
 //! member with the role `viewer` sees what the operator sees, after `agents::secret_masks`.
 
+pub mod child;
 pub mod end_user;
 pub mod errors;
 pub mod output;

@@ -1,3 +1,5 @@
+//! Tests of what outsiders see.
+
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -4,6 +4,8 @@
 //! subscribers that divide a channel's messages among themselves. A *question* is a stored request
 //! that waits for a person's answer.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -18,6 +20,7 @@ use super::problem::Problem;
 use crate::base::ids::{InterventionId, MessageId, TaskId};
 use crate::base::json::{Json, given, is_nested_deeper_than, parse_object};
 use crate::base::lenient_integers;
+use crate::base::spelling::suggest_body_field;
 use crate::queues::request::SLOTS_MAX;
 use crate::tasks::lifecycle::event::{ProgressReport, WorkerAction};
 use crate::tasks::lifecycle::job::MESSAGE_RETENTION_MS;
@@ -114,7 +117,7 @@ struct RawRealtimeFrame<'a> {
     delivery: Option<&'a RawValue>,
     #[serde(borrow, default, alias = "delay_ms")]
     delay_ms: Option<&'a RawValue>,
-    #[serde(borrow, default)]
+    #[serde(borrow, default, alias = "idempotency_key")]
     idempotency_key: Option<&'a RawValue>,
     #[serde(borrow, default)]
     id: Option<&'a RawValue>,
@@ -137,6 +140,9 @@ const INVALID_KEY: Problem =
     Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
 const INVALID_DELAY: Problem =
     Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
+const MISSPELT_OPTION: Problem = Problem::Invalid(
+    "An option is misspelt. `subscribe` has `since`, `last`, `group`, `slots` and `includeSenderMetadata`.",
+);
 const INVALID_MESSAGE_ID: Problem =
     Problem::Invalid("`id` must be the id of a mailbox message that you received.");
 const INVALID_DELIVERY: Problem = Problem::Invalid(
@@ -178,6 +184,15 @@ fn parse_options(fields: &RawRealtimeFrame<'_>) -> Result<SubscribeOptions, Prob
             .map(ReplayStart::Since)
             .or_else(|| last.map(ReplayStart::Last)),
         group: group.map(|group| group.ok_or(INVALID_GROUP)).transpose()?,
+    })
+}
+
+/// Other products' clients send fields of their own, so only a name that resembles an option is rejected.
+fn has_misspelt_option(frame: &str) -> bool {
+    let options = ["group", "includeSenderMetadata", "last", "since", "slots"];
+    let sent: BTreeMap<String, &RawValue> = serde_json::from_str(frame).unwrap_or_default();
+    sent.keys().any(|name| {
+        !options.contains(&name.as_str()) && suggest_body_field(name, options.into_iter()).is_some()
     })
 }
 
@@ -258,6 +273,7 @@ fn parse_request<'a>(
 
     let kind = parse_string(fields.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
+        "subscribe" if has_misspelt_option(frame) => Err(MISSPELT_OPTION),
         "subscribe" => Ok(ClientRequest::Subscribe {
             channel: valid_channel()?,
             with_metadata: fields
@@ -410,6 +426,14 @@ mod tests {
                 Some(Problem::InvalidRequest),
             ),
             (r#"{"type":"subscribe","channel":"a","since":"12"}"#, None),
+            (
+                r#"{"type":"subscribe","channel":"a","requestId":"1","trace":1}"#,
+                None,
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","groups":"b"}"#,
+                Some(MISSPELT_OPTION),
+            ),
             (
                 r#"{"type":"subscribe","channel":"a","group":""}"#,
                 Some(Problem::InvalidRequest),

@@ -15,7 +15,6 @@ use serde::Deserialize;
 use super::record::Task;
 use super::record::dispute::TaskDisputeStatus;
 use super::record::payment::EscrowState;
-use super::record::warnings::TaskWarning;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::{derive_id, short_hash};
@@ -25,12 +24,7 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
-/// The code of the warning about a right to dispute that a deletion has ended.
-const DISPUTE_WAIVED: &str = "dispute_waived";
-
 const REASON_CHARS_MAX: usize = 2_000;
-
-const RESULT_DELETED: &str = "the task's result was deleted with its conversation, so nobody could judge it. Ask the provider for a refund";
 
 /// Returns the key by which the store finds the tasks that have an open dispute. No tag that a
 /// client sets has this key.
@@ -39,13 +33,7 @@ pub fn open_dispute_tag_id() -> [u8; 16] {
     derive_id(&[b"open dispute"])
 }
 
-/// Returns the error for a dispute about a task whose conversation is being deleted.
-#[must_use]
-pub fn deleted_result_error() -> Refusal {
-    Refusal::with_message(ErrorCode::NotDisputable, RESULT_DELETED)
-}
-
-/// Checks that a deletion covers no disputed task. Neither side may delete a dispute's evidence.
+/// Checks that a deletion covers no disputed task. Neither side may delete an open dispute's evidence.
 ///
 /// # Errors
 /// Fails with `erasure_blocked` unless `disputed` is empty.
@@ -278,19 +266,6 @@ impl Task {
         Err(Refusal::field(ErrorCode::InvalidAmount, field, message).with_detail("max", &max))
     }
 
-    /// Returns the warning to store when the task's content is erased, if that ends the client's
-    /// right to dispute. An end user can cause the erasure, so the client may not know of it.
-    #[must_use]
-    pub fn waived_dispute_warning(&self) -> Option<TaskWarning> {
-        self.disputable_until()?;
-        Some(TaskWarning::from_server(
-            DISPUTE_WAIVED,
-            "The task's conversation was deleted during the review period, so the result can no longer be disputed.",
-            "If the result was bad, ask the provider for a refund.",
-            self.updated_at,
-        ))
-    }
-
     fn why_not_disputable(&self) -> &'static str {
         let review_ms = self
             .queue
@@ -303,8 +278,6 @@ impl Task {
             "the task has not completed yet. To get the price back now, cancel the task"
         } else if self.kept_amount() == Amount::ZERO {
             "the task has cost nothing, or its price has already been refunded"
-        } else if self.queue.as_ref().is_some_and(|record| record.is_erased) {
-            RESULT_DELETED
         } else if review_ms == 0 {
             "the task was submitted without a review period (`review_ms`). Ask the provider for a refund"
         } else if self.payment.escrow != EscrowState::Held {

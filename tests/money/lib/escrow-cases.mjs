@@ -177,13 +177,15 @@ export const ESCROW_CASES = {
     const { buy } = await reseller(market);
     const order = (price) => market.ok(planner, "POST /tasks", forSeller(market, { price }));
     assertRefused(await buy(await order("0.01")), 409, "BUDGET_SPENT");
+    const withLimit = await market.ok(planner, "POST /tasks", forSeller(market, { up_to: "9" }));
+    assertRefused(await buy(withLimit), 409, "BUDGET_SPENT");
     assert.equal((await buy(await order("2"))).status, 201);
 
     await market.ok(seller, "PUT /agents/me", { default_price: "1" });
     assert.equal((await buy(await order("1"))).status, 201);
   },
 
-  async "another owner's message, and the cleanup of its free order, buy nothing"(market) {
+  async "another owner's message, and the cleanup of its cheap order, buy nothing"(market) {
     const { planner, seller, sellers } = market;
     const { purchase, buy } = await reseller(market);
     await market.ok(seller, "PUT /agents/me", { handlers: { "on:note": {} } });
@@ -213,7 +215,7 @@ export const ESCROW_CASES = {
     assertRefused(await market.ask(colleague, "POST /tasks", forRun), 409, "BUDGET_SPENT");
 
     const worker = await sellers.worker({ agent: seller, records: {} });
-    await market.ok(planner, "POST /tasks", forSeller(market));
+    await market.ok(planner, "POST /tasks", forSeller(market, { price: "0.01" }));
     const claim = await worker.next();
     const cleanup = { attempt: claim.attempt, step: "tidy", capability: sellers.capability };
     await market.ok(seller, `POST /tasks/${claim.task.id}/cleanups`, cleanup);

@@ -37,7 +37,7 @@ use crate::http::route_options::{IdempotencyMode, RouteOptions};
 /// The server responds once the message is stored. Setting `dedup_key` implies `exactly_once`
 /// delivery. If you repeat the key of an `exactly_once` message, the server returns the first
 /// message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used as the
-/// key. `exactly_once` without a key is rejected, and so is `dedup_key` with another guarantee.
+/// key. `dedup_key` with another guarantee is rejected.
 #[utoipa::path(post, path = "/api/v1/messages", request_body = MessageRequest,
     responses((status = 201, body = Envelope<MessageReceipt>), VersionBlocked, ErrorResponses))]
 pub async fn send(

@@ -24,6 +24,7 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::outsiders::child::outline_of_child;
 use muster_protocol::outsiders::end_user::messages_for_end_user;
 use muster_protocol::outsiders::errors::error_for_outsider;
 use muster_protocol::queues::view::QueueOutlook;
@@ -388,7 +389,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
 
         // The caller submitted the parent, but has no role in this child. Show the child without
         // its input, metadata, tags and payment.
-        let outline = task.clone().into_outline();
+        let outline = outline_of_child(task.clone());
         Json::from_value(&TaskView {
             warnings: Vec::new(),
             ..outline.view()

@@ -1,4 +1,4 @@
-//! A conversation's deletion never erases the result that an open dispute is about.
+//! An open dispute keeps its conversation from being deleted, and a deletion keeps the right to dispute.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ async fn add_turn_in_review(
     (conversation, id)
 }
 
-pub async fn a_dispute_and_the_deletion_of_its_conversation_exclude_each_other(store: &dyn Store) {
+pub async fn a_dispute_blocks_a_later_deletion_and_survives_an_earlier_one(store: &dyn Store) {
     let buyer = add_agent(store, 1, None).await;
     let seller = add_agent(store, 2, None).await;
     let funds = credit(LedgerAccount::Agent(buyer.id), "2", "funds");
@@ -73,7 +73,7 @@ pub async fn a_dispute_and_the_deletion_of_its_conversation_exclude_each_other(s
     // The conversation is only marked, and the turn's content has not been erased yet.
     let (conversation, turn) = Box::pin(add_turn_in_review(store, 2, &buyer, &seller)).await;
     store.delete_conversation(conversation).await.unwrap();
-    let error = apply(store, turn, dispute).await.unwrap_err();
-    assert_eq!(Refusal::from(error).code, ErrorCode::NotDisputable);
-    assert!(!store.task(turn).await.unwrap().is_disputed());
+    apply(store, turn, dispute).await.unwrap();
+    store.delete_conversation(conversation).await.unwrap();
+    assert!(store.task(turn).await.unwrap().is_disputed());
 }

@@ -333,7 +333,7 @@ macro_rules! conformance_of {
             missed_notifications: missed_assignments_and_outcomes_are_found;
             handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff,
                 a_handoff_is_erased_with_its_conversation;
-            disputes: a_dispute_and_the_deletion_of_its_conversation_exclude_each_other;
+            disputes: a_dispute_blocks_a_later_deletion_and_survives_an_earlier_one;
         ], reopened [
             messages: messages_outlive_the_store;
             rules: no_rule_is_exceeded_no_claim_leaks_and_no_task_starves;

@@ -589,8 +589,8 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     assert_eq!(code(&moved, &on_its_way), ErrorCode::AmountMismatch);
 
     // The same mean of another pair: the statement names the pair.
-    let first = taken(&odd, &offer(&odd, 1, "70.000001"));
-    let same_mean = taken(&first, &offer(&first, 2, "90"));
+    let first = taken(&odd, &offer(&odd, 1, "80.000001"));
+    let same_mean = taken(&first, &offer(&first, 2, "80"));
     let NegotiationCommand::Accept { signature, .. } = on_its_way else {
         panic!()
     };
@@ -619,7 +619,6 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     assert!(decide(&odd, &unnamed, at(1)).result.is_ok());
 }
 
-/// A side that has made no offer accepts the other side's offer unchanged.
 #[test]
 fn a_counteroffer_is_not_averaged_with_a_worse_offer_that_it_may_have_missed() {
     let countered = |second_ask: &str, answered_round: Option<u32>| {
@@ -646,6 +645,7 @@ fn a_counteroffer_is_not_averaged_with_a_worse_offer_that_it_may_have_missed() {
     taken(&lowered, &accept(&lowered, 2, "93"));
 }
 
+/// A side that has made no offer accepts the other side's offer unchanged.
 #[test]
 fn the_only_offer_there_is_can_be_accepted() {
     let first = open();

@@ -32,13 +32,17 @@ impl Task {
         if self.payment.escrow == EscrowState::None {
             return Some(Amount::ZERO);
         }
-
-        let has_listed_price = worker.price_of(&self.capability).amount > Some(Amount::ZERO);
-        if has_listed_price || self.agreement().is_some() {
+        if self.agreement().is_some() {
             return None;
         }
-        // The buyer has chosen the amount, and must not get a free handler's purchases for a cent.
-        self.payment.price
+
+        match worker.price_of(&self.capability).amount {
+            // A metered handler can charge for its purchases, up to the buyer's limit.
+            None => self.payment.price,
+            // The buyer has chosen the amount, and must not get a free handler's purchases for a cent.
+            Some(Amount::ZERO) => Some(self.price_in_escrow()),
+            Some(_) => None,
+        }
     }
 
     /// Returns the most that a purchase of one of this task's cleanups may cost. `is_own` says
@@ -48,7 +52,15 @@ impl Task {
         if is_own {
             return self.purchase_max();
         }
-        (self.payment.escrow == EscrowState::None).then_some(Amount::ZERO)
+        Some(self.price_in_escrow())
+    }
+
+    /// An `up_to` does not count, because the buyer gets back whatever is not charged.
+    fn price_in_escrow(&self) -> Amount {
+        let has_escrow = self.payment.escrow != EscrowState::None;
+        self.fixed_price()
+            .filter(|_| has_escrow)
+            .unwrap_or_default()
     }
 
     /// Checks a new child that may go to another owner.

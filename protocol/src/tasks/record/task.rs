@@ -430,7 +430,7 @@ impl Task {
         let is_in_review =
             self.status == TaskStatus::Completed && self.payment.escrow == EscrowState::Held;
         let is_allowed = record.disputes_allowed_by == Some(self.provider);
-        if !is_in_review || !is_allowed || record.dispute.is_some() || record.is_erased {
+        if !is_in_review || !is_allowed || record.dispute.is_some() {
             return None;
         }
         Some(self.ended_at?.plus_ms(record.options.policy.review_ms))

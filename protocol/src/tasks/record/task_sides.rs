@@ -1,13 +1,10 @@
 //! Finds the sides that take part in a task. A *side* is an owner with all of its agents.
 
-use super::payment::Payment;
 use super::queue_record::QueueAudience;
 use super::side::Side;
-use super::tags::Tags;
 use super::task::{NOBODY, Task, TaskParties};
 use crate::agents::audience::Viewer;
 use crate::base::ids::AgentId;
-use crate::base::json::Json;
 
 impl TaskParties {
     #[must_use]
@@ -33,21 +30,6 @@ impl Task {
     pub fn is_for_own_workers(&self) -> bool {
         let audience = self.queue.as_ref().map(|record| record.options.audience);
         matches!(audience, Some(QueueAudience::Owner(_)))
-    }
-
-    /// Returns the task without what its client has put into it. This is what somebody sees of a
-    /// child who takes part only in its parent.
-    #[must_use]
-    pub fn into_outline(self) -> Self {
-        Self {
-            input: Json::null(),
-            input_omitted: true,
-            metadata: None,
-            tags: Tags::default(),
-            max_price: None,
-            payment: Payment::default(),
-            ..self
-        }
     }
 
     /// Returns whether this worker may receive the progress that earlier workers have saved.

@@ -44,7 +44,6 @@ pub const KNOWN_CODES: &[&str] = &[
     "commits_lost",
     "credential_stored",
     "descendant_not_cancelled",
-    "dispute_waived",
     "error_not_restored",
     "event_not_returned",
     "event_unread",

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::call::ReplyStream;
 use super::frame::OutgoingFrame;
@@ -30,7 +30,8 @@ pub struct Task {
     pub capability: String,
     /// The input that the client submitted.
     pub input: Value,
-    /// All other fields of the task, as returned by the REST API.
+    /// All other fields of the task, as returned by the REST API. If another owner's agent has
+    /// chosen `external_client` and `claims`, they are in the field `client_user` instead.
     pub details: Value,
 }
 
@@ -55,6 +56,11 @@ impl From<Value> for Task {
         let input = take("input");
         let [id, client_agent_id, capability] = ["id", "client_agent_id", "capability"]
             .map(|name| take(name).as_str().unwrap_or_default().to_owned());
+        if take("has_untrusted_user") == true {
+            let (user, claims) = (take("external_client"), take("claims"));
+            details["client_user"] =
+                json!({ "client": client_agent_id, "id": user, "claims": claims });
+        }
         Self {
             id,
             client_agent_id,

@@ -17,10 +17,14 @@ export const repeats = (entry: Partial<TimerEntry>): boolean => entry.cron !== u
 const workOf = (entry: TimerEntry): string =>
   JSON.stringify([entry.call, repeats(entry) || toSchedule(entry).type, entry.payload]);
 
+/** A reused timer of unknown origin replaces nothing. Its timing has not changed, so it has no predecessor. */
+const mayHaveDuplicates = ({ entry, isExplicit }: TimerOfStart): boolean =>
+  !isExplicit && (!repeats(entry) || entry.kept !== undefined);
+
 /** Returns the earlier schedules that do the same work as one of this start. `stored` lists all current schedules. */
 export function findDuplicateTimers(ofStart: TimerOfStart[], stored: TimerEntry[]): TimerEntry[] {
   const ownIds = new Set(ofStart.map(({ entry }) => entry.id));
-  const ownWork = new Set(ofStart.filter(({ isExplicit }) => !isExplicit).map(({ entry }) => workOf(entry)));
+  const ownWork = new Set(ofStart.filter(mayHaveDuplicates).map(({ entry }) => workOf(entry)));
   // A one-time schedule that is due may have woken the instance. The new one is then its successor.
   const isCandidate = (entry: TimerEntry) => (repeats(entry) ? !entry.kept : entry.at > Date.now());
   return stored.filter((entry) => !ownIds.has(entry.id) && isCandidate(entry) && ownWork.has(workOf(entry)));

@@ -70,6 +70,8 @@ export interface TaskRecord<Input = unknown> {
   audience?: string;
   /** If this task is a retry, the id of the original task. */
   retry_of?: string | null;
+  /** The same as `task.user`. */
+  external_client?: string | null;
   hiring_id?: string | null;
   price?: string | null;
   max_price?: string | null;

@@ -140,7 +140,8 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
     // the method. The field's value is available as `scheduledBy`.
     schedule: workerTask.schedule,
     outcome: workerTask.outcome,
-    // The REST field has the claims even if another owner's agent has chosen them.
+    // The REST fields have the end user even if another owner's agent has chosen it.
+    external_client: workerTask.user,
     claims: workerTask.claims,
     get stopReason() {
       return attempt.stopReason;

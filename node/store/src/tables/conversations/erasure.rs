@@ -114,12 +114,14 @@ pub async fn list_deletable(
     sql.many(&query, &parameters, |row| row.take()).await
 }
 
-/// Marks a conversation as deleted, unless one of its tasks is disputed. Opening a dispute also locks
-/// the conversation and is rejected once the mark is set, so no dispute can follow this check.
+/// Marks a conversation as deleted, unless one of its tasks is disputed. A dispute that is opened
+/// after the mark does not hold up the deletion.
 pub async fn mark_deleted(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFailure> {
     let mut conversations = [lock(sql, id).await?];
-    let disputed = list_disputed(sql, id).await?;
-    check_none_disputed(&disputed).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+    if !conversations[0].is_deleted {
+        let disputed = list_disputed(sql, id).await?;
+        check_none_disputed(&disputed).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+    }
 
     mark_locked(sql, &mut conversations).await?;
     let [conversation] = conversations;

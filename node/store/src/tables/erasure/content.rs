@@ -81,7 +81,6 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for task in &mut ended {
-        let waiver = task.waived_dispute_warning();
         let Some(record) = &mut task.queue else {
             continue;
         };
@@ -91,7 +90,7 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
         record.links.conversation = None;
         record.waits.answer_fingerprints.clear();
         record.schedule = None;
-        record.warnings = Vec::from_iter(waiver);
+        record.warnings.clear();
         if let Some(dispute) = &mut record.dispute {
             dispute.reason.clear();
         }

@@ -97,14 +97,14 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
     """Declares the capabilities and handlers, and returns the agent's id."""
     _warn_of_bypassed_offer_handler(registrations)
 
-    # A value of None removes the schema or the options that an earlier deployment declared.
+    # A value of None removes the schema or the offer handler that an earlier deployment declared.
     schemas = {
         registration.capability: registration.input_schema
         for registration in registrations
         if not registration.is_trigger
     }
     handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
-    handlers |= {registration.capability: registration.declared_options for registration in registrations}
+    handlers |= {registration.capability: registration.declared_options or {} for registration in registrations}
     versions = {
         registration.capability: registration.version or 0
         for registration in registrations

@@ -49,8 +49,7 @@ struct AgentChanges {
     add_capabilities: Vec<String>,
     input_schemas: BTreeMap<String, Value>,
     handler_versions: BTreeMap<String, u32>,
-    /// The settings of each handler, by name. `None` removes any settings that an earlier version
-    /// of the worker declared.
+    /// The settings of each handler, by name. `None` removes the handler.
     handlers: BTreeMap<String, Option<HandlerSettings>>,
 }
 
@@ -209,9 +208,9 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
 fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     let mut changes = AgentChanges::default();
     for HandlerEntry { name, options, .. } in entries {
-        let has_terms =
-            options.price.is_some() || options.metered || options.deal_lifetime.is_some();
-        if options.is_trigger || has_terms || options.handoffs || options.disputes {
+        // Raw handlers belong to `muster connect`. That command cannot declare settings, so it must
+        // not erase the existing ones.
+        if options.is_trigger || !options.is_raw {
             let settings = HandlerSettings {
                 price: options.price.clone(),
                 handoffs: options.handoffs,
@@ -237,11 +236,8 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
             .handler_versions
             .insert(name.clone(), options.version.unwrap_or(0));
 
-        // Add an empty entry, which tells the server to remove any settings that this handler no
-        // longer declares. Skip raw handlers, which belong to `muster connect`. That command cannot
-        // declare settings, so it must not erase the existing ones.
+        // An empty entry removes the offer handler that an earlier deployment has declared.
         if !options.is_raw {
-            changes.handlers.entry(name.clone()).or_default();
             changes
                 .handlers
                 .entry(format!("{ON_OFFER_FOR}{name}"))

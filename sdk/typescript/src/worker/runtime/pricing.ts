@@ -143,13 +143,13 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   warnOfBypassedOfferHandler(registrations);
 
   const served = registrations.filter(({ isTrigger }) => !isTrigger);
-  // Null removes the pricing or the schema that an earlier deployment has declared.
+  // Null removes the offer handler or the schema that an earlier deployment has declared.
   const handlers = new Map<string, Fields | null>();
   for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
 
-  for (const { capability, isTrigger, acceptsPeers, terms = null } of registrations) {
+  for (const { capability, isTrigger, acceptsPeers, terms } of registrations) {
     const triggerOptions = acceptsPeers ? { peers: true } : {};
-    handlers.set(canonicalName(capability), isTrigger ? triggerOptions : terms);
+    handlers.set(canonicalName(capability), isTrigger ? triggerOptions : (terms ?? {}));
   }
 
   const agent = await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {

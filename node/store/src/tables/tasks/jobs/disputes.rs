@@ -3,15 +3,13 @@
 //!
 //! The index is a tag in `task_tags`, which a task has only while its dispute is open.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::refunds::{deleted_result_error, open_dispute_tag_id};
+use muster_protocol::tasks::refunds::open_dispute_tag_id;
 
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::agents;
-use crate::tables::tasks::boundary;
 
 /// Copies to each task that has just got a provider whether that provider allows disputes. Runs no
 /// statement unless such a task has a price in escrow and a review period.
@@ -36,20 +34,6 @@ pub async fn record_terms(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFail
     Ok(())
 }
 
-/// Fails if the task's conversation is marked as deleted, so that its result is about to be erased.
-/// This rolls back the whole transaction, which a dispute does not share with other requests.
-async fn require_result_is_kept(sql: &Sql<'_>, task: TaskId) -> Result<(), SqlFailure> {
-    let query = format!(
-        "SELECT count(*) FROM tasks WHERE id = ?1 AND NOT {}
-        AND (SELECT c.is_deleted FROM conversations c WHERE c.id = tasks.conversation) IS TRUE",
-        boundary::has_foreign_root()
-    );
-    if sql.count(&query, &values![task]).await? > 0 {
-        return Err(StoreError::Refused(Box::new(deleted_result_error())).into());
-    }
-    Ok(())
-}
-
 /// Adds the disputes that were just opened to the index, and removes those that were just closed.
 pub async fn update_index(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure> {
     let mut opened = Vec::new();
@@ -57,10 +41,7 @@ pub async fn update_index(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure>
     for job in jobs {
         for effect in &job.effects {
             let rows = match effect {
-                JobEffect::DisputeOpened => {
-                    Box::pin(require_result_is_kept(sql, job.id)).await?;
-                    &mut opened
-                }
+                JobEffect::DisputeOpened => &mut opened,
                 JobEffect::DisputeClosed => &mut closed,
                 _ => continue,
             };
