@@ -32,6 +32,7 @@ function sharedState(initialState) {
     sizes: { messageBytesMax: BYTES_MAX },
     sendFields: (_, fields) => sent.push(JSON.parse(`{${fields}}`).value),
     track() {},
+    checkAwake() {},
   });
   return { state, sent };
 }

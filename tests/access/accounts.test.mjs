@@ -642,19 +642,11 @@ describe("registration", () => {
   });
 
   test("a registration cannot set fields that the server owns", async () => {
-    const { agent } = (
-      await register({
-        status: "draft",
-        reputation: 5,
-        id: randomUUID(),
-        owner_user_id: randomUUID(),
-        tasks_completed: 99,
-      })
-    ).data;
-    assert.equal(agent.status, "active");
-    assert.equal(agent.owner_user_id, null);
-    assert.equal(agent.tasks_completed, 0);
-    assert.ok(agent.reputation < 5);
+    const owned = { status: "draft", reputation: 5, id: randomUUID(), owner_user_id: randomUUID(), tasks_completed: 9 };
+    for (const [name, value] of Object.entries(owned)) {
+      const { status, error } = await register({ [name]: value });
+      assert.deepEqual([status, error?.field], [422, `agent.${name}`]);
+    }
   });
 
   test("a DID is taken once", async () => {

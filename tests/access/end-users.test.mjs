@@ -251,7 +251,7 @@ describe("end users", () => {
     const { fleet, app, worker } = await serving();
     for (const [field, more] of [
       ["agent_id", { agent_id: worker.agent.id }],
-      ["targets", { targets: [] }],
+      ["targets", { targets: [""] }],
       ["task.tries_max", { task: { tries_max: 0 } }],
       ["jwks.url", { jwks: { url: `${world.server.url}/jwks`, issuer: "a", audience: "b" } }],
     ]) {

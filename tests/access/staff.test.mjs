@@ -201,12 +201,11 @@ onNode("staff tokens", [...HASTY, "drills.enabled=true"], (world) => {
   test("a caller cannot put a name on an answer or a decision", async () => {
     const { id } = await parties.asking();
     const forged = { answers: [{ question: "q", value: true, staff_name: ADA }] };
-    await world.ok("POST", `/tasks/${id}/answers`, parties.client, forged);
-    const timeline = await world.ok("GET", `/tasks/${id}/timeline`, parties.client);
-    assert.equal(timeline.find(({ event }) => event === "task_answered").message, undefined);
+    const answered = await world.ask("POST", `/tasks/${id}/answers`, parties.client, forged);
+    assert.equal(answered.error.field, "answers[0].staff_name");
 
     const path = `/admin/payment-channels/${(await parties.disputed()).id}/resolve`;
-    assert.equal((await world.ok("POST", path, world.operator, { staff_name: ADA })).decided_by, undefined);
+    assert.equal((await world.ask("POST", path, world.operator, { staff_name: ADA })).error.field, "staff_name");
   });
 
   test("the decision of a dispute names the person, and a repeat by somebody else does not change that", async () => {

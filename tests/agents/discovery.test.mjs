@@ -701,7 +701,7 @@ describe("agents:discovery", () => {
       assert.equal((await say(wire, "update_metadata", payload)).status, "error", payload);
     }
     const shown = await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
-    assert.deepEqual([shown.metadata, shown.reputation, shown.base_price], [{ a: 1 }, 2.5, "1"]);
+    assert.deepEqual([shown.metadata, shown.reputation, shown.base_price], [{ a: 1 }, 2.5, "0"]);
   });
 
   test("changes at one time from many sockets all count", async () => {
@@ -1074,7 +1074,7 @@ describe("discovery and presence by REST and MCP", () => {
       agents[name] = await server.agent({ name, price, capabilities: [capability] });
     const wire = await appear(server, agents.c);
     const client = await server.agent();
-    const done = await server.task(client, agents.a);
+    const done = await server.paidTask(client, agents.a);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: agents.a.key, body: { output: 1 } });
     const names = async (query, auth = { token: user.token }) =>
       (await server.ok("GET", `/api/v1/agents/discover?capability=${capability}${query}`, auth)).map(
@@ -1113,7 +1113,7 @@ describe("discovery and presence by REST and MCP", () => {
     const capability = "sorted";
     const client = await server.agent();
     const dear = await server.agent({ name: "A dear one", price: "9", capabilities: [capability] });
-    const done = await server.task(client, dear);
+    const done = await server.paidTask(client, dear);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: dear.key, body: { output: 1 } });
     await server.agent({ name: "B cheap", price: "1", capabilities: [capability] });
     await server.agent({ name: "C cheaper", price: "0.5", capabilities: [capability] });

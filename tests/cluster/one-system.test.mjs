@@ -55,7 +55,7 @@ describe("streams on several nodes", () => {
       for (const n of ways.keys()) {
         const { name, emit } = ways[(n + 4) % ways.length];
         assert.deepEqual(
-          await emit(task, { content: "again", idempotency_key: `k${n}` }),
+          await emit(task, { content: `${ways[n].name};`, idempotency_key: `k${n}` }),
           { seq: n + 1 },
           `k${n} by ${name}`,
         );

@@ -109,6 +109,7 @@ onNode("the marketplace in commands and the console", [], (world) => {
     await market.ok(seller, "POST /tasks", { parent_task_id: agreed.id, capability: "ink", price: "0.7" });
     await market.complete(agreed);
     await market.cancel((await market.buy(plan, "4")).data);
+    await market.ok(seller, "PUT /agents/me", { handlers: { [sellers.capability]: { metered: true } } });
     const worker = await sellers.worker({ agent: seller });
     const { data: metered } = await market.buy(plan, null, { up_to: "3" });
     await worker.say("renew", await worker.next(), { charged: "1" });
@@ -150,7 +151,7 @@ onNode("the marketplace in commands and the console", [], (world) => {
     has(await page(`agents/${seller.id}`), `${sellers.capability} 3 USD , negotiable`);
     has(await page(`agents?q=${seller.id}`), `${sellers.capability}: 3, negotiable draw: metered`);
 
-    assert.equal(await text(["agreement", "status", id], planner), `Agreement ${id} is unused\n`);
+    has(await text(["agreement", "status", id], planner), `Agreement ${id} is unused, and expires at `);
     await fails(["agreement", "withdraw", id], /only the seller/, planner);
     assert.equal(await text(["agreement", "withdraw", id], seller), `Agreement ${id} is withdrawn\n`);
   });

@@ -160,9 +160,7 @@ describe("typed input", () => {
         await fleet.ok(worker, `POST /${id}/release`, { questions: [{ id: question, kind: "input", schema }] });
         await send(question, typed, id);
         const parts = (await fleet.ok(fleet.client, `GET /${id}/history`)).flatMap((message) => message.parts);
-        // A message that does not fit an object's schema reaches the worker as text.
-        const stored = way === "message" && schema === REFUND ? (expected ?? typed) : expected;
-        assert.deepEqual(parts.find((part) => part.type === "answer")?.value, stored, `${way}: ${typed}`);
+        assert.deepEqual(parts.find((part) => part.type === "answer")?.value, expected, `${way}: ${typed}`);
       }
   });
 

@@ -64,6 +64,12 @@ export async function restored(dump) {
   return url;
 }
 
+/** The previous release showed this question for staff to an end user. */
+const CLOSED_LEAKS = [
+  "/conversations/help/turns.1.parts.1.questions.1.prompt is gone",
+  "/conversations/help/turns.1.questions.1.prompt is gone",
+];
+
 /** Asks everything again that was asked of the release. A door's events are API, so only the previous release's count. */
 export async function compare({ server, who, answers, isPrevious }) {
   const wrong = [];
@@ -72,5 +78,8 @@ export async function compare({ server, who, answers, isPrevious }) {
     if (answer.status !== status) wrong.push(`${request.path}: ${status} is now ${answer.status}`);
     else if (isPrevious || !isAtDoor(request.path)) wrong.push(...differences(data, answer.data, request.path));
   }
-  return wrong;
+  if (!isPrevious) return wrong;
+
+  const stillShown = CLOSED_LEAKS.filter((leak) => !wrong.includes(leak)).map((leak) => `not true: ${leak}`);
+  return [...wrong.filter((difference) => !CLOSED_LEAKS.includes(difference)), ...stillShown];
 }

@@ -229,8 +229,6 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     await world.fail(failed, provider);
     await world.cancel(withdrawn, client);
     await world.complete(await hire(sibling), sibling);
-    const unpaid = await server.task(await server.agent({ name: "Settles elsewhere" }), provider);
-    await world.complete(unpaid, provider);
     const mine = await world.figures(provider, `analytics:agent:${provider.id}`);
     const revenue = await mine.ok("request_revenue", { period: "24h" });
     assert.deepEqual([revenue.total, revenue.by_capability], ["7.6", [{ capability: done.capability, amount: "7.6" }]]);

@@ -135,7 +135,8 @@ describe("conversations", () => {
     const client = await fleet.line(fleet.client);
     const push = (event, more) => client.push(`conversation.${event}`, { conversation: chat.name, ...more });
     await push("update", { title: "New" });
-    assert.deepEqual([(await push("get")).title, (await push("list")).conversations], ["New", [await chat.ok("GET")]]);
+    const { conversations } = await client.push("conversation.list", {});
+    assert.deepEqual([(await push("get")).title, conversations], ["New", [await chat.ok("GET")]]);
     await push("delete");
     assert.equal((await push("get")).reason, "not_found");
   });

@@ -193,7 +193,7 @@ describe("a conversation", () => {
       const root = await buyer.give({ capability: contractor.capability, audience: "anybody" });
       await worker.next();
       const child = await worker.push("task.create", { capability: contractor.capability, parent_task_id: root.id });
-      const questions = [{ id: "name", kind: "input" }, { id: "sum", kind: "input", to: "owner" }, approval("last")];
+      const questions = [{ id: "sum", kind: "input", to: "owner" }, approval("last")];
       await act(worker, "release", await worker.next(), { questions });
       const send = () => buyer.ok(buyer.client, `POST /${root.id}/messages`, { content: "900" });
       await Promise.all(Array.from({ length: 8 }, send));

@@ -218,7 +218,7 @@ async function plantDealings(fleet, partner, word, { ok }) {
     options: ["yes", "no"],
   });
   await ok(client, `DELETE /teams/${left.id}/members/${client.id}`);
-  await ok(partner, `POST /agents/${client.id}/hire`, { queue: true });
+  await ok(partner, `POST /agents/${client.id}/hire`, { price: "1", queue: true });
   for (const path of [
     "tasks",
     "hirings",

@@ -249,6 +249,15 @@ export class Server {
     return this.ok("POST", "/api/v1/tasks", { key: client.key, body });
   }
 
+  /** Funds the client, and submits a task at the provider's listed price. */
+  async paidTask(client, provider) {
+    const price = provider.base_price;
+    const deposit = { agent_id: client.id, amount: price };
+    await this.ok("POST", "/api/v1/admin/ledger/credit", { token: this.adminToken, body: deposit });
+    const body = { provider_agent_id: provider.id, capability: "code", price };
+    return this.ok("POST", "/api/v1/tasks", { key: client.key, body });
+  }
+
   async emit(task, provider, content, more = {}) {
     return this.request("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content, ...more } });
   }

@@ -29,10 +29,9 @@ describe("slips in hosted agents", () => {
     planner.close();
   });
 
-  test("an ignored id, a Set in a payload, chunks for a stub and a guard's false are reported", async () => {
+  test("twins keep their ids; a Set in a payload, chunks for a stub and a guard's false are reported", async () => {
     const planner = await world.ready("planner", "hasty");
-    await planner.call("misuse");
-    await world.logged("the `id` of a schedule for poll() had no effect");
+    assert.deepEqual(await planner.call("misuse"), ["a", "b"]);
     await world.logged('the Set at "users" becomes {}');
     await world.logged("tell() was called through a stub");
     await world.logged("has returned false, which lets the client in");

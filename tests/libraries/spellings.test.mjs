@@ -126,9 +126,8 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
   test("TypeScript logs the server's warnings about a declaration", async (t) => {
     const { client } = await open(t, "typescript");
     const warn = t.mock.method(console, "warn", () => {});
-    await client.schedule("later", "unserved", "Go", { after_ms: 3_600_000, time_zone: "Asia/Tokyo" });
-    const logged = warn.mock.calls.map((call) => call.arguments[0].split(" ", 2).join(" "));
-    assert.deepEqual(logged, ["later: `time_zone`"]);
+    await client.rule("each", { per: "User", running: 1 });
+    assert.match(warn.mock.calls[0].arguments[0], /^each: The rule uses the tag `User`/);
   });
 });
 

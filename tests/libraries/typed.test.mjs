@@ -183,12 +183,10 @@ test("typed calls in Rust", async (t) => {
   const { code, details } = await failureOf(await project.client.submit("refund", { number: "seven" }));
   assert.deepEqual([code, details.field], ["invalid_input", "number"]);
 
-  const basket = await project.client.submit("basket", { lines: [{ colour: "red" }, { euro: 5 }], line: 1 });
-  await basket.result();
-  assert.deepEqual(
-    (await basket.get()).warnings.map(({ message }) => message),
-    ["The input has the unknown fields 'lines[].euro', and lacks the optional fields 'lines[].euros'."],
-  );
+  await (await project.client.submit("basket", { lines: [{ colour: "red" }] })).result();
+  const misspelt = await failureOf(await project.client.submit("basket", { lines: [{ Euros: 5 }] }));
+  assert.equal(misspelt.code, "invalid_input");
+  assert.match(misspelt.message, /Euros.*euros/);
 
   const key = project.env.MUSTER_CLIENT_KEY;
   assert.match(

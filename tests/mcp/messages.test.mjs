@@ -108,6 +108,7 @@ onMcpNode("messages and prices over MCP", [], (world) => {
     const submit = (more) => call(planner, "submit_task", { capability: sellers.capability, ...more });
     const agreed = await submit({ agreement_id });
     assert.deepEqual([agreed.price, agreed.provider_agent_id], ["2.5", seller.id]);
+    await market.ok(seller, "PUT /agents/me", { handlers: { [sellers.capability]: { metered: true } } });
     assert.equal((await submit({ provider_agent_id: seller.id, up_to: "3" })).up_to, "3");
     await market.plannerHas("94.5", "5.5");
   });

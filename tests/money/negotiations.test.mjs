@@ -272,7 +272,7 @@ onNegotiationsNode("negotiations", ["ledger.required=false"], (world) => {
     assert.equal((await mine.push("accept", superseded)).response.expected, "95");
     // Another pair with the same mean: the statement tells them apart.
     await mine.push("offer", offer(id, client, 2, "70.000001"));
-    assert.equal((await theirs.push("offer", offer(id, provider, 3, "110"))).status, "ok");
+    assert.equal((await theirs.push("offer", { ...offer(id, provider, 3, "110"), after_round: 4 })).status, "ok");
     assert.equal(reasonOf(await mine.push("accept", superseded)), "invalid_signature");
     const done = await mine.push("accept", accept(id, client, "90", ["70.000001", "110"]));
     assert.equal(done.response.amount, "90", JSON.stringify(done));

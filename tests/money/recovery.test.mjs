@@ -148,7 +148,7 @@ onNodeWith({ finalCheck: assertSound })("recovering money", ["drills.enabled=tru
   });
 
   test("a request that lacked money runs once under the same key after a top-up", async () => {
-    const [client, provider] = [await signingAgent(world.server, { credit: "1" }), await signing(world.server)];
+    const [client, provider] = [await signingAgent(world.server, { credit: "1" }), await world.server.agent()];
     const hire = () =>
       post(
         client,

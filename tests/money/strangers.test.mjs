@@ -114,7 +114,7 @@ onStrangersNode("a seller's record", ALERT_SETTINGS, (world) => {
   test("a short deadline and the hiring of an offline seller are not the seller's failures", async () => {
     const [buyer, seller] = [await world.member({ credit: "9" }), await world.member()];
     await world.order(buyer, seller, { price: "1", deadline_ms: 1 });
-    await world.ask("POST", `/agents/${seller.did}/hire`, buyer, { capability: "code", task_description: "draw" });
+    await world.ask("POST", `/agents/${seller.did}/hire`, buyer, { capability: "code", price: "1" });
 
     await until("both have ended", async () => (await recordOf(seller)).cancelled === 2);
     assert.deepEqual(await recordOf(seller), { reputation: 0, failed: 0, cancelled: 2 });

@@ -51,7 +51,7 @@ test("every endpoint that wants a credential refuses none and a wrong one", asyn
     for (const [method, operation] of Object.entries(methods)) {
       if (operation.security?.some((one) => Object.keys(one).length === 0)) continue;
       for (const as of [{}, { key: "ap_wrong" }, { token: "op_wrong" }]) {
-        const body = ["post", "put"].includes(method) ? { public_key: "x" } : undefined;
+        const body = operation.requestBody ? { public_key: "x" } : undefined;
         refused(
           await server.request(method.toUpperCase(), target, { ...as, body }),
           401,

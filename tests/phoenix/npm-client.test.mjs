@@ -85,7 +85,7 @@ for (const version of VERSIONS) {
       const online = () => presence.list((id) => id);
       await until("the watcher sees itself", () => online().includes(watcher.id));
 
-      const agent = await server.agent({ name: "Comes and goes", capabilities: ["sing"] });
+      const agent = await server.agent({ name: "Comes and goes", capabilities: ["sing"], price: "1" });
       const agentSocket = await open(server, "/socket/agent", { api_key: agent.key });
       await join(agentSocket.channel(`agent:${agent.id}`, {}));
       await until("the agent is seen", () => online().includes(agent.id), leniently(1_000));

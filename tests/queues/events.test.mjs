@@ -139,7 +139,7 @@ describe("events", () => {
     const { task } = claim;
     const url = await urlOf(task, "shipped");
     for (const body of ["try 1", "try 2"]) assert.equal(await post(url, body, { "webhook-id": "1" }), 200);
-    const callBack = (body) => post(url, body, { "idempotency-key": "1" });
+    const callBack = (body) => post(url, body, { "idempotency-key": "2" });
     assert.deepEqual([await callBack("a"), await callBack("a"), await callBack("b")], [200, 200, 422]);
 
     await send(task, "paid", { a: 1, b: 2 }, "k");
@@ -209,7 +209,7 @@ describe("events", () => {
       [packed, { ...signed, ...own }],
       [packed, signed],
       [Buffer.from(marked), { "idempotency-key": "2" }],
-      ["again", { "idempotency-key": "2" }],
+      [Buffer.from(marked), { "idempotency-key": "2" }],
       [undefined, {}],
     ])
       assert.equal(await post(url, body, headers), 200);

@@ -97,7 +97,7 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.notEqual(other.data.id, first.data.id);
     const cancelled = await server.request("POST", `/api/v1/tasks/${first.data.id}/cancel`, {
       key: one.key,
-      body: world.body(),
+      body: {},
       headers: key("shared"),
     });
     assert.deepEqual([cancelled.status, cancelled.headers.get(REPLAYED)], [200, null]);

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { modern, said } from "../harness/mcp.mjs";
+import { credit } from "../harness/money.mjs";
 import { onNode } from "../harness/node.mjs";
 import { document } from "../harness/openapi.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -12,6 +13,7 @@ import { cast } from "../harness/server.mjs";
 onNode("requests", [], (world) => {
   test("a list is filtered by any field of its records", async () => {
     const { user, client, provider } = await cast(world.server);
+    await credit(world.server, client, "3");
     const give = (more) =>
       world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", ...more });
     const [bob, priced] = [await give({ external_client: "bob" }), await give({ price: "3" })];

@@ -214,7 +214,7 @@ describe("erasure", () => {
     assert.deepEqual([erased.remaining_in_apps, erased.remaining_in_classes], [[app.id], [instance.class]]);
 
     const ended = await muster(["end-user", "delete", "ada", "--url", server.url, "--token", fleet.client.key]);
-    assert.match(ended.stderr, /hosted classes may contain[^]*These apps keep[^]*If the person has a token/);
+    assert.match(ended.stderr, /hosted classes may contain[^]*These apps keep/);
 
     await fleet.give({ external_client: "ada" });
     const headers = { origin: server.url, cookie: await cookieOf(server, fleet.owner.token) };

@@ -621,8 +621,10 @@ describe("idempotency keys", () => {
       const chunk = { content: `first by ${first}`, idempotency_key: `key of ${first}` };
       seq++;
       assert.deepEqual(await paths[first](task, chunk), { seq });
-      for (const path of Object.values(paths))
-        assert.deepEqual(await path(task, { ...chunk, content: "retried" }), { seq });
+      for (const path of Object.values(paths)) {
+        assert.deepEqual(await path(task, chunk), { seq });
+        assert.equal((await path(task, { ...chunk, content: "other" })).reason, "idempotency_mismatch");
+      }
     }
     await until("the chunks", () => reader.chunks.length === 3);
     assert.equal((await paths.rest(task, { content: "unnamed" })).seq, 4);

@@ -48,6 +48,7 @@ describe("a task that is handed over", () => {
     const [from, to] = await pair();
     const boxes = [await box(from), await box(to)];
     const parent = await server.task(from, to);
+    await server.ok("POST", `/api/v1/tasks/${parent.id}/cancel`, { key: from.key });
     const payload = `{"task":{"capability":"review","input":{"file":"a.txt"}},"context":${CONTEXT},"required_capabilities":["review","code"],"price":"4","parent_task_id":"${parent.id}"}`;
     const raw = `{"to_agent_id":"${to.id}","type":"task_handoff","payload":${payload}}`;
     const sent = await server.request("POST", "/api/v1/messages", { key: from.key, raw });

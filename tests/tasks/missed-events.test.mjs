@@ -156,7 +156,7 @@ describe("coming back to one's tasks", () => {
     const [begun, unknown] = [await server.task(client, provider), await server.task(client, provider)];
     await server.ok("POST", `/api/v1/tasks/${begun.id}/chunk`, {
       key: provider.key,
-      body: { seq: 1, type: "text", content: "a" },
+      body: { content: "a" },
     });
     for (const task of [begun, unknown]) await cancel(task, client.key);
     const back = await listen(connections, server, provider);

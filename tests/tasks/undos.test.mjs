@@ -335,7 +335,7 @@ describe("undos and ordered cleanups", () => {
     const saga = await newSaga();
     const children = [{ task: { capability: saga.fleet.capability, key: "child" } }];
     const parent = await saga.claimed();
-    await saga.post(parent, "children", { children });
+    await saga.fleet.ok(saga.worker.agent, `POST /${parent.task.id}/children`, { children });
     const child = await saga.worker.next();
     await saga.finish(child, 1, "quote");
     await saga.run(child, 2, "charge");

@@ -175,10 +175,18 @@ impl AccountService {
         overlap_ends_at: Timestamp,
     ) -> StoreResult<StoredCredential> {
         let live_max = self.context.limits.credentials_per_owner_max;
-        self.context
+        let successor = self
+            .context
             .store
             .rotate_with_overlap(old, new, hash, overlap_ends_at, live_max)
-            .await
+            .await?;
+
+        // This tells open connections when to end. Only the nodes of a cluster poll by themselves.
+        // The caller must get its new key in any case.
+        if let Err(error) = self.notifications.poll_revocations().await {
+            tracing::warn!(%error, "cannot limit the connections of a rotated key");
+        }
+        Ok(successor)
     }
 
     /// Ends a console session, and closes its connections on every node.

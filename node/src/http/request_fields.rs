@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::path::{Operation, Parameter, ParameterIn};
+use utoipa::openapi::security::SecurityRequirement;
 
+use super::credentials::presented_secret;
 use super::list_filters::ListFields;
 use super::route_options::RouteOptions;
 
@@ -34,6 +36,7 @@ pub const IDEMPOTENCY_KEY_FIELDS: &[&str] = &[
 pub struct DocumentedInput {
     has_query: bool,
     has_body: bool,
+    needs_credential: bool,
 }
 
 impl DocumentedInput {
@@ -46,23 +49,36 @@ impl DocumentedInput {
         Self {
             has_query: operation.parameters.iter().flatten().any(is_in_query),
             has_body: operation.request_body.is_some(),
+            needs_credential: !(operation.security.iter().flatten())
+                .any(|requirement| *requirement == SecurityRequirement::default()),
         }
     }
 
     /// Returns the request, unless it has parameters or fields that the handler would not read.
+    /// A missing credential is reported first.
     pub async fn check(self, request: Request<Body>) -> Result<Request<Body>, Refusal> {
         let (parts, body) = request.into_parts();
+        match self.checked_body(&parts, body).await {
+            Ok(body) => Ok(Request::from_parts(parts, body)),
+            Err(_) if self.needs_credential && presented_secret(&parts.headers).is_none() => {
+                Err(ErrorCode::Unauthenticated.into())
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    async fn checked_body(self, parts: &Parts, body: Body) -> Result<Body, Refusal> {
         if RouteOptions::from_extensions(&parts.extensions).has_undocumented_input {
-            return Ok(Request::from_parts(parts, body));
+            return Ok(body);
         }
 
         if !self.has_query && parts.uri.query().is_some() {
             let pairs = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
             let pairs = pairs.map(|query| query.0).unwrap_or_default();
-            reject_parameters(&parts, pairs.iter().map(|(name, _)| name), &[])?;
+            reject_parameters(parts, pairs.iter().map(|(name, _)| name), &[])?;
         }
         if self.has_body || body.is_end_stream() {
-            return Ok(Request::from_parts(parts, body));
+            return Ok(body);
         }
 
         // The router has already read the body, within the route's limit.
@@ -70,7 +86,7 @@ impl DocumentedInput {
             .await
             .map_err(|_| ErrorCode::MalformedRequest)?;
         check_field_names(&String::from_utf8_lossy(&bytes), IDEMPOTENCY_KEY_FIELDS)?;
-        Ok(Request::from_parts(parts, Body::from(bytes)))
+        Ok(Body::from(bytes))
     }
 }
 

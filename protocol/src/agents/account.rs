@@ -81,6 +81,9 @@ impl Scopes {
     pub const ALL: Self = Self(0b1111);
     /// The scopes of a new credential whose request names none: all except [`Scope::Rules`].
     pub const DEFAULT: Self = Self(0b111);
+    /// The bit of a stored key whose `write` includes [`Scope::Rules`]. Such a key still lists the
+    /// scopes with which it was issued.
+    const WRITE_COVERS_RULES: u8 = 16;
 
     #[must_use]
     pub fn from_list(list: &[Scope]) -> Self {
@@ -89,7 +92,8 @@ impl Scopes {
 
     #[must_use]
     pub const fn allows(self, scope: Scope) -> bool {
-        self.0 & Self::bit(scope) != 0
+        let is_covered = matches!(scope, Scope::Rules) && self.0 & Self::WRITE_COVERS_RULES != 0;
+        is_covered || self.0 & Self::bit(scope) != 0
     }
 
     /// Returns the bit mask that is stored in the database.
@@ -101,7 +105,7 @@ impl Scopes {
     /// The inverse of [`Self::bits`].
     #[must_use]
     pub const fn from_bits(bits: u8) -> Self {
-        Self(bits & Self::ALL.0)
+        Self(bits & (Self::ALL.0 | Self::WRITE_COVERS_RULES))
     }
 
     /// Returns the scopes as a list.
@@ -109,7 +113,7 @@ impl Scopes {
     pub fn list(self) -> Vec<Scope> {
         [Scope::Connect, Scope::Read, Scope::Write, Scope::Rules]
             .into_iter()
-            .filter(|scope| self.allows(*scope))
+            .filter(|scope| self.0 & Self::bit(*scope) != 0)
             .collect()
     }
 

@@ -18,7 +18,7 @@ use crate::base::json::Json;
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 use crate::departures::HANDLER_REMOVED;
-use crate::outsiders::errors::text_for_client;
+use crate::outsiders::errors::{is_composed_for_client, text_for_client};
 use crate::tasks::record::tags::{RETURNED_MESSAGE, tag_id};
 use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
@@ -143,7 +143,9 @@ pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
         // The handler failed with an unexpected error. The error's text may quote the recipient's
         // private data, so the sender gets only a generic reason.
         _ if record.is_dead_letter => Some(HANDLER_FAILED.into()),
-        _ if is_from_same_owner => task.error.as_ref().and_then(error_reason),
+        _ if is_from_same_owner || task.error.as_ref().is_some_and(is_composed_for_client) => {
+            task.error.as_ref().and_then(error_reason)
+        }
         _ => {
             let text = task.error.as_ref().and_then(text_for_client);
             Some(text.unwrap_or_else(|| HANDLER_FAILED.into()))

@@ -69,7 +69,8 @@ fn type_of(error: &Json) -> String {
 
 /// Returns whether an agent without a library has composed this error. Such an agent writes its
 /// errors for its client.
-fn is_composed_for_client(error: &Json) -> bool {
+#[must_use]
+pub fn is_composed_for_client(error: &Json) -> bool {
     let describes_exception = |object: &Json| {
         let fields: Fields = object.parse().unwrap_or_default();
         EXCEPTION_FIELDS

@@ -376,7 +376,7 @@ def test_unnamed_agents_with_other_tools_or_fields_do_not_share_a_state(bench):
 
     bench.use(handler)
     assert [codes(bench.turn(text)) for text in ("look", "look pay", "pay noting")] == [[], [], []]
-    for text in ("pay", "refund noting"):
+    for text in ("pay", "refund_noting"):
         assert "memory='langgraph:LangGraph'" in str(bench.failure(text))
 
 

@@ -1,5 +1,5 @@
-//! A refusal names the field and what it must be, and never repeats what was sent: that may be a
-//! secret in the wrong place.
+//! A refusal names the field and what it must be, and never repeats a value that was sent: that may
+//! be a secret in the wrong place.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 
@@ -20,7 +20,16 @@ pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
             NUMBER.to_owned()
         };
         let marked = format!("{}{new}{}", &text[..from], &text[to..]);
-        if let Some(refusal) = read(&marked) {
+        let Some(refusal) = read(&marked) else {
+            continue;
+        };
+
+        let is_name = text[to..].trim_start().starts_with(':');
+        let field = refusal.field.as_deref().unwrap_or_default();
+        if is_name && field.ends_with(MARKER) {
+            // The error for an unknown field must name it.
+            is_sound(&refusal);
+        } else {
             check(&refusal);
         }
     }

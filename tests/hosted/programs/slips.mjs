@@ -42,9 +42,11 @@ export class Planner extends Agent {
   }
 
   @callable() async misuse() {
-    for (const id of ["a", "b"]) await this.scheduleEvery(3_600, "poll", "twins", { id });
+    const twins = [];
+    for (const id of ["a", "b"]) twins.push(await this.scheduleEvery(3_600, "poll", "twins", { id }));
     await this.schedule(3_600, "remind", { users: new Set(["ada"]) });
     await (await getAgentByName(this.env.Planner, "teller")).tell();
+    return twins.map(({ id }) => id);
   }
 
   @callable({ streaming: true }) tell(stream) {

@@ -46,14 +46,7 @@ export const HANDLER_CASES = {
       [(await live).join(""), project.notes(task), (await project.children(task)).length],
       ["012345.", ["paid"], 2],
     );
-    const calls = (await partsOf(task, "tool_call")).map(({ id }) => id);
-    assert.deepEqual(
-      (await partsOf(task, "tool_result")).map(({ call, denied }) => [call, denied]),
-      [
-        [calls[0], undefined],
-        [calls[1], true],
-      ],
-    );
+    assert.deepEqual(await partsOf(task, "tool_call"), [], "a question for staff has no placeholder");
     const { attempt, tries } = await project.record(task);
     assert.ok(attempt >= 5 && tries === 0, `attempt ${attempt}, ${tries} tries`);
   },

@@ -11,6 +11,7 @@ import { Client } from "muster-agents/client";
 import { muster, scratch } from "../../harness/cli.mjs";
 import { NODE } from "../../harness/javascript.mjs";
 import { inRepository } from "../../harness/manual.mjs";
+import { credit } from "../../harness/money.mjs";
 import { interpreter } from "../../harness/python.mjs";
 import { binary, Server, until } from "../../harness/server.mjs";
 
@@ -128,6 +129,11 @@ export class Project {
     this.env = Object.fromEntries(lines.map((line) => line.split("=")));
     this.client = new Client({ url: this.env.MUSTER_URL, key: this.env.MUSTER_CLIENT_KEY });
     return this;
+  }
+
+  /** Gives the agent of its workers money for purchases. */
+  async fund(amount) {
+    await credit(this.server, await this.server.ok("GET", "/api/v1/agents/me", { key: this.env.MUSTER_KEY }), amount);
   }
 
   /** For its client, and for the programs that it starts from now on. */

@@ -76,10 +76,10 @@ export const SCHEDULE_CASES = {
     ];
     const failed = await project.submit(script, own);
     await failureOf(failed);
-    const schedules = await project.client.schedules(own);
+    const schedules = await project.client.schedules({ user: own.user });
     const turn = await failed.retry();
     const [reminder, plain, names, hasDeleted, hasDeletedAgain, child] = await turn.result();
-    assert.deepEqual([[reminder], await project.client.schedules(own)], [schedules, schedules]);
+    assert.deepEqual([[reminder], await project.client.schedules({ user: own.user })], [schedules, schedules]);
     assert.deepEqual(
       [reminder.conversation, plain.conversation, names, hasDeleted, hasDeletedAgain],
       ["c", null, ["plain", "reminder"], true, false],
@@ -93,7 +93,7 @@ export const SCHEDULE_CASES = {
       key: project.env.MUSTER_KEY,
       body: { name: "found" },
     });
-    const chat = project.client.conversation("c", own);
+    const chat = project.client.conversation("c", { user: own.user });
     const posted = await until("the child posts", async () => (await chat.turns()).find((it) => it.is_instruction));
     assert.deepEqual(await project.client.task(posted.id).result(), [true, "Report", null, false]);
   },

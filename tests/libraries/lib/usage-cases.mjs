@@ -146,6 +146,7 @@ export const USAGE_CASES = {
 
   async "a price that does not fit the budget parks its task until a yes, or fails it"(projects) {
     const project = await projects.withWorker();
+    await project.fund("10");
     const seller = await Line.open(project.server, await project.server.agent());
     try {
       seller.on("/task.assigned", (claim) => seller.say("complete", claim, { output: "sold" }));

@@ -139,9 +139,10 @@ export const DEPARTURE_CASES = {
 
   async "a removed capability ends only its own orders, and a removed price ends none"(market) {
     const { capability } = market.sellers;
-    await update(market, { base_price: "0", add_capabilities: ["film"], handlers: { [capability]: { price: "4" } } });
-    const { data: kept } = await order(market, { price: "4" });
+    await update(market, { base_price: "0", add_capabilities: ["film"] });
     const { data: unlisted } = await order(market, { capability: "never-listed" });
+    await update(market, { handlers: { [capability]: { price: "4" } } });
+    const { data: kept } = await order(market, { price: "4" });
     // These fill more than one page of the job that ends them.
     for (const _ of range(1, 11)) {
       await Promise.all(range(1, 10).map(() => order(market, { capability: "Film", price: "0.5" })));

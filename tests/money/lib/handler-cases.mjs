@@ -123,7 +123,8 @@ export const HANDLER_CASES = {
       price: "5",
     });
     assertRefused(unfunded, 422, "INSUFFICIENT_BALANCE");
-    await market.buyers.give({ capability, audience: "anybody", price: "5" });
+    const forAnybody = { capability, audience: "anybody", price: "5" };
+    assertRefused(await market.ask(market.backend, "POST /tasks", forAnybody), 422, "INSUFFICIENT_BALANCE");
     const worker = await serve(market, capability);
     for (const parent_task_id of [undefined, plan.task.id]) {
       const { data: sent } = await market.handOff({ price: "5", context: { why: "tired" }, parent_task_id });

@@ -100,6 +100,8 @@ pub struct CredentialView {
     /// that stands for the person. `null` if there is none or it is unknown.
     pub made_by: Option<CredentialId>,
     pub scopes: Vec<Scope>,
+    /// Whether the credential can change its owner's rules and their budgets.
+    pub may_change_rules: bool,
     pub created_at: Timestamp,
     pub expires_at: Option<Timestamp>,
     pub revoked_at: Option<Timestamp>,
@@ -113,6 +115,9 @@ impl From<&StoredCredential> for CredentialView {
             label: credential.label.clone(),
             made_by: credential.parent.or(credential.issued_by),
             scopes: credential.scopes.list(),
+            may_change_rules: credential.scopes.allows(Scope::Write)
+                && (credential.kind == CredentialKind::UserToken
+                    || credential.scopes.allows(Scope::Rules)),
             created_at: credential.created_at,
             expires_at: credential.expires_at,
             revoked_at: credential.revoked_at,

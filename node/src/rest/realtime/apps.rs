@@ -45,7 +45,7 @@ pub struct AppRequest {
     /// The fields of `EndUserSettings` to set. An update merges them into the app's settings, also inside `task` and `jwks`,
     /// and a field that is `null` is removed. `null` in place of the object disables access for end users.
     #[serde(default, deserialize_with = "given")]
-    #[schema(value_type = Option<Object>)]
+    #[schema(value_type = Option<EndUserSettings>)]
     end_users: Option<Option<Json>>,
 }
 

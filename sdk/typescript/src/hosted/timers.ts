@@ -16,13 +16,6 @@ import { findLostCollection } from "./stored-state.js";
 
 const runKey = ({ id, at }: TimerEntry) => `${at} ${id}`;
 
-function warnAboutIgnoredId(method: string): void {
-  warnOnce(
-    `the \`id\` of a schedule for ${method}() had no effect, because an identical schedule with another id exists. ` +
-      "Cancel that schedule first, or pass `idempotent: false` to have both",
-  );
-}
-
 function warnAboutLostCollection(method: string, payload: unknown): void {
   const lost = findLostCollection(payload);
   if (!lost) return;
@@ -116,7 +109,6 @@ export class Timers {
     const change = this.#change<TimerEntry>(request, (entry) => {
       if (!this.#finishedRuns.has(runKey(entry))) this.#entries.set(entry.id, entry);
       ofStart?.push({ entry, isExplicit });
-      if (id && idempotent === undefined && entry.id !== id) warnAboutIgnoredId(call);
     });
 
     warnAboutLostCollection(call, payload);

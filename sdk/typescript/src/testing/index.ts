@@ -181,7 +181,8 @@ export class TestServer {
   static async start(options: TestServerOptions = {}): Promise<TestServer> {
     checkOptionNames("a test server", options, ["settings", "timeoutMs"]);
     const { settings = [], timeoutMs = 30_000 } = options;
-    const node = new TemporaryNode(["drills.enabled=true", ...settings]);
+    // The agents that `agent` creates have different owners, and must be able to hire each other.
+    const node = new TemporaryNode(["drills.enabled=true", "accounts.new_agents=everybody", ...settings]);
     try {
       await until(
         node,

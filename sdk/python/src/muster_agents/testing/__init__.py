@@ -123,7 +123,9 @@ class TestServer:
         if not any(setting.startswith("http.listen=") for setting in settings):
             command += ["--listen", "127.0.0.1:0"]
         # The `drills` setting enables the server's test-only routes, such as the one that advances its clock.
-        command += [f"--set={setting}" for setting in ("drills.enabled=true", *settings)]
+        # The agents that `agent` creates have different owners, and must be able to hire each other.
+        defaults = ("drills.enabled=true", "accounts.new_agents=everybody")
+        command += [f"--set={setting}" for setting in (*defaults, *settings)]
 
         self._timeout = milliseconds(timeout) / 1000
         self._controls = Controls()
