@@ -73,7 +73,8 @@ const ENDPOINTS = {
   async a2a(doors, prompt) {
     const { id, artifacts } = await (await doors.a2a()).sendMessage(a2aMessage(prompt));
     assert.equal((await doors.rpc("GetTask", { id })).result.status.state, "TASK_STATE_COMPLETED");
-    return { text: artifacts.map(artifactText).join("") };
+    const texts = artifacts.flatMap(({ parts }) => parts).filter(({ content }) => content.$case === "text");
+    return { text: artifactText({ parts: texts }) };
   },
   async mcp(doors, text) {
     const { client, call } = await doors.mcp();

@@ -150,7 +150,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
       const readAs = ({ key }) => server.ok("GET", `/api/v1/tasks/${id}`, { key });
       await becomes(async () => (await readAs(buyer)).status, "failed");
       const [own, foreign] = [await readAs(agent), await readAs(buyer)];
-      assert.equal(foreign.error.message, "The provider could not complete the task.");
+      assert.match(foreign.error.message, /The provider could not complete the task\.$/);
       assert.ok(!JSON.stringify(foreign).includes(own.error.message), own.error.message);
     }
   });

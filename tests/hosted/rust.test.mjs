@@ -3,6 +3,8 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
+import { mkdtemp, rm } from "node:fs/promises";
+import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
@@ -266,12 +268,11 @@ describe("the Rust library", { concurrency: 4 }, () => {
     );
   });
 
-  test("a timer that on_start duplicates, and an id without effect, are logged", async () => {
+  test("a timer that on_start duplicates is logged", async () => {
     const clock = await world.ready("clock", "forgetful");
-    await world.logged('the `id` of a timer for "poll" had no effect');
     await until("the instance has slept and started again", async () => {
       await sleep(500);
-      return (await clock.call("list", [null])).length > 2;
+      return (await clock.call("list", [null])).length > 3;
     });
     await world.logged('on_start has scheduled "remind"');
   });

@@ -108,7 +108,8 @@ onMcpNode("resuming", [], (world) => {
       assert.deepEqual([answer.failed, answer.reason], [true, "invalid_payload"], `${name} ${JSON.stringify(answer)}`);
       assert.match(answer.message, new RegExp(`did you mean \`${meant}\``), name);
     }
-    assert.equal((await call("get_task", { task_id: task.id, whatever: 1 })).status, "pending");
+    assert.equal((await call("get_task", { task_id: task.id, whatever: 1 })).reason, "invalid_payload");
+    assert.equal((await call("get_task", { task_id: task.id })).status, "pending");
     assert.deepEqual((await call("complete_task", { task_id: task.id, result: 1 })).output, 1);
   });
 

@@ -592,7 +592,7 @@ describe("the OpenAPI document", () => {
       };
     };
 
-    const task = await server.task(client, provider);
+    const task = await server.paidTask(client, provider);
     const asked = await both(`task:${task.id}`, "task");
     await asked(0, "input_stream", { chunk: "a", seq: 1 });
     assert.equal((await asked(0, "input_stream", { chunk: "a", seq: 1 })).duplicate, true);

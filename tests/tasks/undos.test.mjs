@@ -334,8 +334,9 @@ describe("undos and ordered cleanups", () => {
   test("a child that a retried parent continues waits for its undos, and repeats the undone step", async () => {
     const saga = await newSaga();
     const children = [{ task: { capability: saga.fleet.capability, key: "child" } }];
+    const createChildren = ({ task }) => saga.fleet.ok(saga.worker.agent, `POST /${task.id}/children`, { children });
     const parent = await saga.claimed();
-    await saga.fleet.ok(saga.worker.agent, `POST /${parent.task.id}/children`, { children });
+    await createChildren(parent);
     const child = await saga.worker.next();
     await saga.finish(child, 1, "quote");
     await saga.run(child, 2, "charge");
@@ -343,7 +344,7 @@ describe("undos and ordered cleanups", () => {
     await saga.fail(saga.worker, parent);
 
     await saga.retry(parent.task);
-    await saga.post(await saga.worker.next(), "children", { children });
+    await createChildren(await saga.worker.next());
     const refund = await saga.undoer.next();
     assert.deepEqual(saga.worker.all("task.assigned"), []);
     await act(saga.undoer, "complete", refund);

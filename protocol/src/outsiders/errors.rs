@@ -22,8 +22,6 @@ const LIBRARY_STOPS: [&str; 2] = ["replay_diverged", STRICT_STOP];
 /// The type of an error whose `field` is a part of the client's own input.
 const INVALID_INPUT: &str = "invalid_input";
 
-const GENERIC_MESSAGE_FOR_BUYER: &str = "The provider could not complete the task.";
-
 type Fields = BTreeMap<String, Json>;
 
 /// All that an outsider can read of an error.
@@ -95,6 +93,15 @@ pub fn text_for_client(error: &Json) -> Option<String> {
     detail(error, "user_message").or_else(|| field(error, "message").filter(|_| is_for_client))
 }
 
+fn generic_message_for_buyer(error_type: &str) -> &'static str {
+    match error_type {
+        "invalid_amount" => {
+            "The provider could not complete the task. If it charges for usage, `up_to` may be missing or too low."
+        }
+        _ => "The provider could not complete the task.",
+    }
+}
+
 /// Returns what a buyer gets instead of a seller's error, or `None` if the buyer may read all of it.
 #[must_use]
 pub fn error_for_buyer(error: &Json) -> Option<Json> {
@@ -109,9 +116,10 @@ pub fn error_for_buyer(error: &Json) -> Option<Json> {
         warning: detail(error, "warning").filter(|_| error_type == STRICT_STOP),
         field: detail(error, "field").filter(|_| error_type == INVALID_INPUT),
     };
+    let generic_message = generic_message_for_buyer(&error_type);
     Some(Json::from_value(&ShownError {
         r#type: error_type,
-        message: text_for_client(error).unwrap_or_else(|| GENERIC_MESSAGE_FOR_BUYER.into()),
+        message: text_for_client(error).unwrap_or_else(|| generic_message.into()),
         details,
     }))
 }

@@ -459,6 +459,10 @@ impl Chunk {
             content: String,
         }
 
+        // An empty chunk is a keep-alive, so nothing is lost if it counts as a repeat.
+        if repeat.part.is_none() && repeat.content.text.is_empty() {
+            return false;
+        }
         let Ok(Body { part, content }) = self.body.parse() else {
             return false;
         };

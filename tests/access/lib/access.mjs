@@ -787,7 +787,7 @@ export const PUSHES = {
   "task.cancel on agent:{agent_id}": ofAgent("client", ofTask()),
   "task.history on agent:{agent_id}": ofAgent("client", ofTask()),
   "conversation.send on agent:{agent_id}": ofAgent("client", ofTurn),
-  "conversation.list on agent:{agent_id}": ofAgent("client", {}),
+  "conversation.list on agent:{agent_id}": ofAgent("client", () => ({})),
   ...Object.fromEntries(
     ["stop", "get", "update", "delete"].map((event) => [
       `conversation.${event} on agent:{agent_id}`,

@@ -2,6 +2,7 @@
 //! be a secret in the wrong place.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use serde_json::Value;
 
 /// A word that no schema and no message has.
 const MARKER: &str = "zqxjvkw";
@@ -24,9 +25,7 @@ pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
             continue;
         };
 
-        let is_name = text[to..].trim_start().starts_with(':');
-        let field = refusal.field.as_deref().unwrap_or_default();
-        if is_name && field.ends_with(MARKER) {
+        if serde_json::from_str(&marked).is_ok_and(|value| has_marked_name(&value)) {
             // The error for an unknown field must name it.
             is_sound(&refusal);
         } else {
@@ -36,6 +35,16 @@ pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
 
     if let Some(refusal) = read(text) {
         is_sound(&refusal);
+    }
+}
+
+fn has_marked_name(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_marked_name),
+        Value::Object(fields) => fields.iter().any(|(name, value)| {
+            name.contains(MARKER) || name.contains(NUMBER) || has_marked_name(value)
+        }),
+        _ => false,
     }
 }
 
@@ -61,7 +70,7 @@ pub fn is_sound(refusal: &Refusal) {
     assert!(response.as_bytes().len() < 1_024, "{refusal:?}");
     assert!(!response.as_str().contains(['\n', '\r']));
 
-    let told: serde_json::Value = response.parse().unwrap();
+    let told: Value = response.parse().unwrap();
     assert_eq!(told["reason"], refusal.code.reason());
     assert_eq!(told["field"].as_str(), refusal.field.as_deref());
 }

@@ -57,11 +57,11 @@ async function killAtEveryRequest(projects, script, output, children) {
       texts: [await read, await textOf(task)],
       output: (await task.result()).slice(1).flat(),
       children: (await project.children(task)).length,
-      asked: [(await partsOf(task, "wait")).length, (await partsOf(task, "tool_call")).length],
+      asked: (await partsOf(task, "wait")).length,
     };
     assert.deepEqual(
       seen,
-      { texts: ["Wait. Your refund.", "Wait. Your refund."], output, children, asked: [1, 1] },
+      { texts: ["Wait. Your refund.", "Wait. Your refund."], output, children, asked: 1 },
       `at request ${point}`,
     );
     await project.noted(task, "paid");

@@ -119,7 +119,7 @@ export const SELLER_CASES = {
   async "a hard deadline ends an order whose seller waits for an answer, and the buyer goes on"(market) {
     const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving({ task: "edit", price: "2" })]);
     const options = { stream: true, deadline_ms: 3_000, hard_deadline: true };
-    const hire = trying(["call", negotiate(seller, "edit", "2"), doing(["approve", "In verse?", "owner"]), options]);
+    const hire = trying(["call", negotiate(seller, "edit", "2"), doing(["approve", "In verse?", "customer"]), options]);
     const task = await buyer.submit(["list", hire, ["receive", "go"]]);
     const order = await buyer.childOf(task);
     await buyer.sees(`/tasks/${order.id}`, ({ status }) => status === "failed");

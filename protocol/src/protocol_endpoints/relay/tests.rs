@@ -177,8 +177,9 @@ fn a_malformed_response_fails_the_task() {
 #[test]
 fn an_error_that_the_server_reports_fails_the_task_with_its_message() {
     for server in servers() {
-        let expected =
-            json!({ "error": { "type": "server_error", "message": "No." }, "retry": false });
+        let error =
+            json!({ "type": "server_error", "message": "No.", "details": { "traceback": null } });
+        let expected = json!({ "error": error, "retry": false });
         assert_eq!(
             server.fails_at(&sse(std::slice::from_ref(&server.error))),
             expected,

@@ -151,7 +151,7 @@ fn input_required_is_a_question_and_a_rejection_fails_the_task() {
     assert_eq!(questions[0]["prompt"], "Which city?");
     assert_eq!(
         decode(json!([]), &[status_update(status("REJECTED", "No."))]).failure(),
-        json!({ "error": { "type": "rejected", "message": "No." }, "retry": false })
+        json!({ "error": { "type": "rejected", "message": "No.", "details": { "traceback": null } }, "retry": false })
     );
 }
 

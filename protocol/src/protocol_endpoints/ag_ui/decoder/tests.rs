@@ -211,7 +211,7 @@ fn a_runs_result_is_the_output_and_its_errors_code_is_the_failures_type() {
     .failure();
     assert_eq!(
         failure,
-        json!({ "error": { "type": "quota", "message": "No." }, "retry": false })
+        json!({ "error": { "type": "quota", "message": "No.", "details": { "traceback": null } }, "retry": false })
     );
 
     assert_eq!(
