@@ -47,6 +47,7 @@ test("a wrong option in a handler fails the task before any effect, even if the 
   const effect = effects();
   for (const [call, message] of [
     [(task) => task.step({ name: "charge", undos: "refund" }, effect("charge")), /Did you mean "undo"/],
+    [(task) => task.step("charge", effect("charge"), { undo: "refund" }), /options come first/],
     [(task) => task.approve("Pay?", { too: "owner" }), /Did you mean "to"/],
     [(task) => task.call("child", null, { max_prize: 1 }), /Did you mean "max_price"/],
     [(task) => task.start("child", null, { parent_task_id: "other" }), /`parent_task_id` has no effect/],

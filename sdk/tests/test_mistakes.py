@@ -67,6 +67,7 @@ class Mistakes(HandlerTest):
 
     async def test_a_wrong_option_in_a_handler_fails_the_task_without_another_try(self):
         for call, message in [
+            (lambda task: task.step("charge", lambda **_: 1, undo="refund"), "`undo` has no effect"),
             (lambda task: task.approve("Pay?", too="owner"), "Did you mean 'to'"),
             (lambda task: task.call("child", max_prize=1), "Did you mean 'max_price'"),
             (lambda task: task.start("child", parent_task_id="other"), "`parent_task_id` has no effect"),

@@ -151,7 +151,8 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
       await becomes(async () => (await readAs(buyer)).status, "failed");
       const [own, foreign] = [await readAs(agent), await readAs(buyer)];
       assert.match(foreign.error.message, /The provider could not complete the task\.$/);
-      assert.ok(!JSON.stringify(foreign).includes(own.error.message), own.error.message);
+      const { message } = own.error.details?.last_error ?? own.error;
+      assert.ok(!JSON.stringify(foreign).includes(message), message);
     }
   });
 

@@ -603,7 +603,7 @@ describe("the OpenAPI document", () => {
     await asked(1, "progress", { percent: 50, message: "half" });
     await asked(1, "checkpoint", { seq: 1, state: {} }, null);
     await asked(1, "error", { type: "odd", message: "it is odd", details: {} }, "task_failed");
-    const other = await server.task(client, provider);
+    const other = await server.paidTask(client, provider);
     await (await both(`task:${other.id}`, "task"))(0, "cancel", { reason: "no more" });
 
     const team = await server.ok("POST", "/api/v1/teams", {

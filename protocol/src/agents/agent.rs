@@ -23,6 +23,7 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, UserId};
 use crate::base::json::{Json, has_poisoned_key};
+use crate::base::spelling::suggest_name;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
@@ -210,8 +211,16 @@ impl Agent {
             return Ok(());
         }
 
-        let message = "the agent has no handler for this capability. Check the spelling, or start the \
-            handler's worker before you send the first task";
+        let message = match suggest_name(capability, self.capabilities.iter().map(String::as_str)) {
+            Some(meant) => {
+                format!("the agent has no handler for this capability. Did you mean `{meant}`?")
+            }
+            None => {
+                "the agent has no handler for this capability. Start the handler's worker before \
+                you send the first task"
+                    .to_owned()
+            }
+        };
         let refusal = Refusal::field(ErrorCode::CapabilityMismatch, "capability", message);
         Err(refusal.with_detail("missing", &[capability]))
     }

@@ -103,7 +103,7 @@ error_codes! {
     AgreementWithdrawn = "agreement_withdrawn", "AGREEMENT_WITHDRAWN", 409, false, "The seller has withdrawn this agreement. Negotiate a new agreement.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is more than twice the provider's base price. This error's `max` field contains the most that you can offer.";
     AmountMismatch = "amount_mismatch", "INVALID_AMOUNT", 422, false, "The amount does not match the required amount. This error's `expected` field contains the required amount.";
-    InsufficientBalance = "insufficient_balance", "INSUFFICIENT_BALANCE", 422, false, "The balance is too low. Add funds, or spend at most the amount in this error's `available` field.";
+    InsufficientBalance = "insufficient_balance", "INSUFFICIENT_BALANCE", 422, false, "The balance is too low. Ask the operator to add funds with `muster money credit`, or spend at most the amount in this error's `details.available`.";
     InvalidNonce = "invalid_nonce", "INVALID_NONCE", 409, false, "The transfer has the wrong `nonce` (its sequence number in the payment channel), so no money was transferred. Use the number in this error's `expected` field.";
     TransferPending = "transfer_pending", "TRANSFER_PENDING", 409, false, "An earlier transfer is still pending. Wait until it is acknowledged or rejected.";
     NoTransferPending = "no_transfer_pending", "NO_TRANSFER_PENDING", 409, false, "The payment channel has no pending transfer. Read the channel to check whether the transfer has already ended.";

@@ -82,6 +82,8 @@ pub enum SchemaProblem {
     /// The keyword has an invalid value, as in `{"type": "bool"}`.
     Invalid(&'static str),
     Unsupported(&'static str),
+    /// The schema has a name that resembles this keyword.
+    Misspelt(&'static str),
     TooLarge,
 }
 
@@ -92,6 +94,9 @@ pub fn check_schema(schema: &Value) -> Result<(), SchemaProblem> {
         (Some(keyword), _) => Err(SchemaProblem::Invalid(keyword)),
         _ if gaps.is_cut_short => Err(SchemaProblem::TooLarge),
         (None, Some(keyword)) => Err(SchemaProblem::Unsupported(keyword)),
-        (None, None) => Ok(()),
+        (None, None) => match gaps.misspelt_keyword {
+            Some(keyword) => Err(SchemaProblem::Misspelt(keyword)),
+            None => Ok(()),
+        },
     }
 }

@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { UNKNOWN_ID } from "../../harness/ids.mjs";
 import { until } from "../../harness/server.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
-import { warningsOf } from "./project.mjs";
 
 const WRITE = { task: "write", price: "4", floor: "2.50" };
 const HOUR_S = 3_600;

@@ -11,6 +11,8 @@
 use jsonschema::{PatternOptions, Validator, draft202012};
 use serde_json::{Map, Value, json};
 
+use crate::base::spelling::suggest_name;
+
 /// The keywords that check a value without applying another schema. `pattern` has its own limits.
 const ASSERTIONS: [&str; 17] = [
     "type",
@@ -44,7 +46,20 @@ const UNSUPPORTED: [&str; 9] = [
     "$recursiveRef",
 ];
 
+/// The most common of the other keywords that restrict a value.
+const APPLICATORS: [&str; 7] = [
+    "additionalProperties",
+    "allOf",
+    "anyOf",
+    "items",
+    "oneOf",
+    "pattern",
+    "properties",
+];
+
 const DEPTH_MAX: usize = 32;
+/// How many unknown names of a schema are compared with the keywords.
+const SPELLING_CHECKS_MAX: usize = 1_000;
 /// The limit on the size of the copy in bytes, multiplied by the [`weight`] of the value.
 const WORK_MAX: usize = 8 * 1024 * 1024;
 const COPY_BYTES_MIN: usize = 256;
@@ -111,6 +126,8 @@ pub(super) struct CopyGaps {
     pub invalid_keyword: Option<&'static str>,
     /// A keyword that cannot be checked, whatever the value is.
     pub unsupported_keyword: Option<&'static str>,
+    /// A keyword of which the schema has a misspelling.
+    pub misspelt_keyword: Option<&'static str>,
     /// Whether the copy has reached a limit on its size, its depth or its patterns.
     pub is_cut_short: bool,
 }
@@ -140,6 +157,7 @@ impl BoundedSchema {
             bytes_left: bytes_max,
             patterns_left: PATTERNS_MAX,
             matched_bytes_left: MATCHED_BYTES_MAX,
+            spelling_checks_left: SPELLING_CHECKS_MAX,
             open_references: Vec::new(),
             omissions: 0,
             gaps: CopyGaps::default(),
@@ -163,6 +181,7 @@ struct SchemaCopier<'a> {
     bytes_left: usize,
     patterns_left: usize,
     matched_bytes_left: usize,
+    spelling_checks_left: usize,
     /// The references whose targets are being copied, each with its `value_depth`.
     open_references: Vec<(&'a str, usize)>,
     omissions: usize,
@@ -187,6 +206,9 @@ impl<'a> SchemaCopier<'a> {
                 self.omit_unsupported(keyword);
             }
         }
+        if self.subjects.is_none() {
+            self.check_spelling(schema);
+        }
         // `format` only annotates a value, but authors also use it to tell alternatives apart.
         self.omissions += usize::from(schema.get("format").is_some());
 
@@ -200,6 +222,23 @@ impl<'a> SchemaCopier<'a> {
             json!({ "anyOf": [{ "type": "null" }, { "allOf": parts }] })
         } else {
             json!({ "allOf": parts })
+        }
+    }
+
+    /// JSON Schema ignores unknown names, so `maximun` would restrict nothing.
+    fn check_spelling(&mut self, schema: &Value) {
+        let keywords = ASSERTIONS.into_iter().chain(APPLICATORS);
+        let names = schema.as_object().into_iter().flat_map(Map::keys);
+        for name in names.take(self.spelling_checks_left) {
+            let is_extension = name.starts_with("x-") || name.starts_with('$');
+            if is_extension || keywords.clone().any(|keyword| keyword == name) {
+                continue;
+            }
+
+            self.spelling_checks_left -= 1;
+            if let Some(keyword) = suggest_name(name, keywords.clone()) {
+                self.gaps.misspelt_keyword.get_or_insert(keyword);
+            }
         }
     }
 

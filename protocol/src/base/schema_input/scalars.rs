@@ -110,6 +110,11 @@ impl<'a> ScalarSchema<'a> {
         matching.all(|other| other == first).then(|| first.clone())
     }
 
+    #[must_use]
+    pub const fn allows_number(&self) -> bool {
+        self.allows_number
+    }
+
     /// Describes the valid values for a person, as in "yes or no".
     #[must_use]
     pub fn describe(&self) -> String {

@@ -162,3 +162,19 @@ fn hostile_schemas_are_checked_in_bounded_time() {
         assert!(fits(&schema, &json!("a".repeat(100))), "{pattern}");
     }
 }
+
+#[test]
+fn a_misspelt_keyword_is_found_but_annotations_and_field_names_are_not() {
+    let misspelt = json!({ "properties": { "sum": { "type": "integer", "maximun": 50 } } });
+    assert_eq!(
+        check_schema(&misspelt),
+        Err(SchemaProblem::Misspelt("maximum"))
+    );
+
+    let others = "title description default examples example format deprecated readOnly nullable \
+        enumNames discriminator definitions placeholder label unit x-type $id $comment";
+    for name in others.split_whitespace() {
+        let schema = json!({ name: "a", "properties": { "maximun": {} } });
+        assert_eq!(check_schema(&schema), Ok(()), "{name}");
+    }
+}

@@ -59,6 +59,9 @@ impl TaskQuestion {
 
         match typed_text(value).and_then(|text| scalar.parse(&text)) {
             Some(converted) => Ok(Json::from_value(&converted)),
+            None if value.parse::<f64>().is_ok() && scalar.allows_number() => {
+                Err(describe_valid_values(problem))
+            }
             None => Err(scalar.describe()),
         }
     }
@@ -133,6 +136,9 @@ fn describe_schema_problem(problem: &SchemaProblem) -> String {
             "Muster cannot check this use of `{keyword}` in the question's schema. Remove the \
              keyword, and check that part of the answer in the handler"
         ),
+        SchemaProblem::Misspelt(keyword) => {
+            format!("{INVALID_SCHEMA}: it has an unknown keyword. Did you mean `{keyword}`?")
+        }
         SchemaProblem::TooLarge => "the question's schema is too large for Muster to check. \
             Shorten it, and check the rest of the answer in the handler"
             .to_owned(),

@@ -67,6 +67,9 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 
     const options = optionsOf(Class);
     checkOptions(className, options);
+    if ("access" in Class || "option" in Class) {
+      throw new TypeError(`${className} has a misplaced option: write \`static options = { access: … }\``);
+    }
     checkFetchHook(Class.prototype as object);
 
     // A class that is exported under two names receives tasks under the first name.

@@ -67,7 +67,11 @@ async def _ask_and_record(
     # Clients display an approval next to a tool call. If the approval has no call, write a placeholder call
     # to the task's stream. End users and buyers read that stream, so a question for staff gets no placeholder.
     call: ToolCallPart | None = None
-    if question["kind"] == "approval" and "call" not in question and question.get("to") in (None, "client", "user"):
+    if (
+        question["kind"] == "approval"
+        and "call" not in question
+        and question.get("to") in (None, "client", "user")
+    ):
         suffix = f"-{scope.tries}" if scope.tries > 1 else ""
         question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
         arguments = as_text({"prompt": question["prompt"]})

@@ -104,7 +104,9 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
         if not registration.is_trigger
     }
     handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
-    handlers |= {registration.capability: registration.declared_options or {} for registration in registrations}
+    handlers |= {
+        registration.capability: registration.declared_options or {} for registration in registrations
+    }
     versions = {
         registration.capability: registration.version or 0
         for registration in registrations

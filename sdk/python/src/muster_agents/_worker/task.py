@@ -15,6 +15,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
 from .._attempt.attempt import Attempt, current_context
+from .._attempt.new_mistakes import fail_if_new
 from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._messages.history import History
 from .._operations import (
@@ -54,7 +55,7 @@ from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
-from .._shared.option_names import checks_option_names
+from .._shared.option_names import checks_option_names, inapplicable_option, keywords_of
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.values import Duration, Object, as_text, without_none
@@ -703,6 +704,10 @@ async def run_step(
         # Do not reword this message. A handler may pass it to a step or a call, and a replay with different
         # text would not match that record.
         raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
+
+    if "undo" in kwargs and "undo" not in keywords_of(function):
+        reason = "it would be passed to the step's function, unlike `Step(name, undo=...)`"
+        fail_if_new(attempt, inapplicable_option("undo", reason))
 
     # If `function` is itself a partial, this also merges its arguments into `call`.
     call = functools.partial(function, *args, **kwargs)

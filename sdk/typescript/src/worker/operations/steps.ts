@@ -8,9 +8,11 @@
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
 import type { TaskType } from "../../client/typed/task-type.js";
+import { RejectedOption } from "../../client/errors.js";
+import { isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { warnIfRetryingForDays } from "../attempt/endless-retries.js";
-import { checkOptions } from "../attempt/new-mistakes.js";
+import { checkOptions, failIfNew } from "../attempt/new-mistakes.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
@@ -128,6 +130,11 @@ export function handlerStep(
     return work(...args);
   }
   checkOptions(attempt, "a step", options, STEP_OPTIONS);
+  const surplus = args.length > work.length ? args.at(-1) : undefined;
+  if (isFields(surplus) && surplus.undo) {
+    const message = "A step's options come first, as in task.step({ name, undo }, work). Later values are arguments.";
+    failIfNew(attempt, new RejectedOption(message, "invalid_payload", { field: "undo" }));
+  }
   logIfStepIsTooLate(attempt, options.name);
   return step(attempt, options, watchedWork, args, true);
 }
