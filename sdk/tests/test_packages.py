@@ -23,6 +23,7 @@ TYPE_ONLY_EXCEPTION = ROOT / "_typed" / "task_type.py"
 # Stored data has these paths. Exceptions are all in `_errors`.
 STORED_MODULES = {
     "BulkResult": "_selection",
+    "ClientUser": "_worker.task_fields",
     "Deal": "_marketplace",
     "Event": "_events",
     "History": "_history",
