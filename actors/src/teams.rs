@@ -216,16 +216,16 @@ impl Teams {
             .map(drop)
     }
 
-    /// Stops a vote from waiting for a member, which may still cast a ballot while the vote is open.
-    pub(crate) async fn excuse_voter(
+    /// Stops a vote from waiting for a member whose vote handler has failed. The member may still cast
+    /// a ballot while the vote is open.
+    pub(crate) async fn fail_voter(
         &self,
         team: TeamId,
         vote: VoteId,
         member: AgentId,
     ) -> Result<(), Refusal> {
-        let members = vec![member];
         self.sessions
-            .execute(team, TeamCommand::ExcuseVoters { vote, members })
+            .execute(team, TeamCommand::FailVoter { vote, member })
             .await
             .map(drop)
     }

@@ -17,6 +17,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 use crate::money::negotiation::Negotiation;
 use crate::tasks::agreements::agreed_capability;
+use crate::tasks::record::queue_record::QueueAudience;
 use crate::tasks::record::{Task, TaskOutcome};
 
 /// The reasons with which the server rejects a negotiation on behalf of a departed agent.
@@ -85,6 +86,14 @@ pub fn order_outcome(provider: &Agent, task: &Task) -> Option<TaskOutcome> {
         return Some(TaskOutcome::cancelled_because(HANDLER_REMOVED, message));
     }
     None
+}
+
+/// Returns whether a task stays open when its client is banned. A cleanup does if the other agents of
+/// the client's owner may run it, because it releases or reverses what the banned agent has left.
+#[must_use]
+pub fn outlives_banned_client(task: &Task) -> bool {
+    let audience = task.queue.as_ref().map(|record| record.options.audience);
+    task.cleanup().is_some() && matches!(audience, Some(QueueAudience::Owner(_)))
 }
 
 /// Returns how to end an open task that `agent` has submitted, if the task was created for a

@@ -29,5 +29,9 @@ export const BREAKS = {
   "`removed_settings`": ["PATCH /api/v1/apps/{id} has no data.removed_settings* any more"],
   "`has_older_lists`": ["the Python library has no History.of(has_older_lists) any more"],
   "`locations`": ["* /api/v1/admin/agent-classes/{class}* has no *locations* any more"],
+  "a schedule has no `warnings`": [
+    "*schedule* has no *warnings* any more",
+    "the TypeScript library has no *ScheduleView.warnings any more",
+  ],
   "`TaskLogger`": ["the Rust library has no worker::TaskLogger any more"],
 };

@@ -296,7 +296,8 @@ describe("conversations", () => {
         assert.doesNotMatch((await fleet.ask(who, `GET ${route}`)).text, /secret/, route);
     }
     assert.deepEqual([(await chat.ask("GET /turns")).status, (await list(fleet)).data], [404, []]);
-    assert.equal((await chat.send("anew", { key: "k" })).previous_task_id, null);
+    assert.equal((await chat.trySend("anew", { key: "k" })).error.code, "IDEMPOTENCY_ANSWER_NOT_KEPT");
+    assert.equal((await chat.send("anew", { key: "other" })).previous_task_id, null);
   });
 
   test("a response that was stored for a retry is not replayed after a deletion", async () => {

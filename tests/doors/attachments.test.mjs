@@ -122,12 +122,18 @@ describe("attachments", () => {
     assert.equal(refused.json.errors[0].details.file_id, adas.id);
   });
 
-  test("that are too large to import leave a warning on the conversation's first turn", async () => {
-    const { fleet, doors, worker } = await withWorker(await world.fleet());
+  test("that are too large to import are rejected, also in an edit of the first turn", async () => {
+    const { doors, worker } = await withWorker(await world.fleet());
     const said = (id, text) => ({ id, role: "user", parts: [{ type: "text", text }] });
     const messages = [said("a", "x".repeat(sized(1_300_000, 10_000_000))), said("b", "hi")];
-    await doors.fetch(`/ai-sdk/${doors.target}`, { id: "chat", messages });
-    assert.match((await fleet.show(worker.claims[0].task)).warnings[0].message, /larger than a request may be/);
+    const post = (body) => doors.fetch(`/ai-sdk/${doors.target}`, { id: "chat", ...body });
+    const refused = await post({ messages });
+    assert.deepEqual([refused.status, worker.claims.length], [413, 0]);
+    assert.match(refused.text, /imports all earlier messages/);
+
+    assert.equal((await post({ messages: messages.slice(1) })).status, 200);
+    assert.equal((await post({ messages, messageId: "b" })).status, 413);
+    assert.equal((await post({ messages: [...messages, said("c", "more")] })).status, 200);
   });
 
   test("of a worker reach a page as addresses", async () => {

@@ -166,15 +166,18 @@ test("an MCP client is told of a late answer, and a repeated answer does not rea
   await assert.rejects(tasks.update(id, { small: { action: "decline" } }), /already has a different answer/);
 });
 
-test("a turn that inherits its target has a warning if it does not repeat the previous budget", async () => {
+test("a turn gets the previous turn's budget, unless it has its own", async () => {
   const { fleet } = await setUp();
   const chat = new Chat(fleet);
-  const budget = { tokens: 100 };
-  await chat.exchange("hi", { budget });
-  const warningsAfter = async (fields) => warningsOf(fleet, await chat.exchange("hi", { capability: null, ...fields }));
-  assert.deepEqual(await warningsAfter({ budget }), []);
-  assert.deepEqual(await warningsAfter(), ["budget_not_inherited"]);
-  assert.deepEqual(await warningsAfter(), []);
+  async function budgetOf(fields) {
+    const { id } = await chat.exchange("hi", fields);
+    return (await fleet.ok(fleet.client, `GET /${id}/usage`)).budget;
+  }
+
+  assert.equal(await budgetOf({}), null);
+  for (const fields of [{ budget: { tokens: 100 } }, {}, { capability: null }])
+    assert.deepEqual(await budgetOf(fields), { tokens: "100" });
+  for (const fields of [{ budget: { cost: 1 } }, {}]) assert.deepEqual(await budgetOf(fields), { cost: "1" });
 });
 
 test("an end user's later system message is ignored with a warning", async () => {

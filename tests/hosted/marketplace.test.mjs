@@ -103,7 +103,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.equal(task.chunks().length, count + 1);
   });
 
-  test("a strict agent does not repeat the steps of a reassigned task, unless the task is retried", async (t) => {
+  test("a strict agent runs a task that was reassigned from the start", async (t) => {
     const own = await World.ofTest(t);
     await own.host("strict-provider.mjs");
     const client = await customerOf(own);
@@ -113,11 +113,8 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     const task = await client.ask("POST", "/tasks", { capability: "pay", input: {} });
     const [{ attempt }] = await asFormer("/claim", {});
     await asFormer(`/${task.id}/release`, { attempt, checkpoint: { paid: true } });
-    await client.ask("POST", `/tasks/${task.id}/reassign`, { provider_agent_id: own.agent.id });
-
-    const { error } = await client.outcome(task, "failed");
-    assert.deepEqual([error.details.warning, runsOf(task, [own.hosting])], ["handler_restarted", 0]);
-    await client.outcome(await client.ask("POST", `/tasks/${task.id}/retry`, {}), "completed");
+    await client.ask("POST", `/tasks/${task.id}/reassign`, { provider_agent_id: own.agent.id, from: "start" });
+    await client.outcome(task, "completed");
   });
 
   test("a hiring is a notice and a task", async () => {

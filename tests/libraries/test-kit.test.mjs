@@ -255,7 +255,7 @@ test("a crash finds a payment that differs, and money that stays in escrow", asy
 
 test("it skips to the end of a vote or a negotiation, and checks a parked handler of messages", async (t) => {
   const muster = await serving(t, async (task) => {
-    const winner = await task.vote("desk", "Publish?", ["yes", "no"], { timeoutMs: DAY_MS });
+    const winner = await task.vote("desk", "Publish?", ["yes", "no"], { timeoutMs: DAY_MS, quorum: 1 });
     const error = await task.negotiate("did:web:silent", { offer: "1" }).catch((error) => error);
     await task.send("did:test:voter", "Note", winner);
     return [winner, error instanceof NoDeal && error.message];

@@ -312,7 +312,7 @@ describe("schedules", () => {
 
   const warningsOf = async (fleet, task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code);
 
-  test("a worker is warned if it replaces another conversation's schedule, or leaves its budget behind", async () => {
+  test("the runs of a worker's schedule get its budget", async () => {
     const { fleet, schedules } = await chatting();
     const worker = await fleet.worker({ slots: 3 });
     const remind = ({ id }, task) =>
@@ -328,66 +328,51 @@ describe("schedules", () => {
     const budget = { tokens: 10 };
 
     const first = await running("first", { budget });
-    await remind(first, { budget });
-    await remind(first, { budget });
-    await fleet.ok(worker.agent, `POST /${first.id}/turns`, { instruction: "limited", budget });
+    assert.deepEqual((await remind(first, { budget: { cost: 1 } })).task.budget, { cost: 1 });
+    assert.deepEqual((await remind(first)).task.budget, { tokens: "10" });
     assert.deepEqual(await warningsOf(fleet, first), []);
-    await remind(first);
-    assert.deepEqual(await warningsOf(fleet, first), ["budget_not_inherited"]);
-
-    const second = await running("second");
-    await remind(second);
-    assert.deepEqual(await warningsOf(fleet, second), ["schedule_replaced"]);
-
-    const third = await running("third", { budget });
-    await fleet.ok(worker.agent, `POST /${third.id}/turns`, { instruction: "unlimited" });
-    assert.deepEqual(await warningsOf(fleet, third), ["budget_not_inherited"]);
   });
 
-  test("a backend is warned if it replaces the schedule of another conversation", async () => {
+  test("a turn's schedule is named within its conversation", async () => {
+    const { fleet, schedules } = await chatting();
+    const worker = await fleet.worker({ slots: 2 });
+    async function running(conversation) {
+      await new Chat(fleet, conversation).send("hi", { external_client: "ada" });
+      return (await worker.next()).task;
+    }
+    const reminder = (input) => ({ after_ms: DAY_MS, task: { input } });
+    const remind = ({ id }, input) =>
+      fleet.ok(worker.agent, `PUT /${id}/schedules/reminder`, schedules.body(reminder(input)));
+    const remove = async ({ id }, name) => (await fleet.ask(worker.agent, `DELETE /${id}/schedules/${name}`)).status;
+    const stored = async () =>
+      (await schedules.ok("GET", "")).map(({ conversation, task }) => `${conversation} ${task.input}`).sort();
+
+    const [first, second] = [await running("first"), await running("second")];
+    const { id } = await remind(first, "invoice");
+    await remind(second, "dentist");
+    await remind(second, "doctor");
+    assert.deepEqual(await stored(), ["first invoice", "second doctor"]);
+    await schedules.set("reminder", { conversation: "first", ...reminder("tax") });
+    assert.deepEqual(await stored(), ["first tax", "second doctor"]);
+
+    assert.equal((await schedules.ask("DELETE", "/reminder")).status, 422);
+    assert.equal((await schedules.show(id)).conversation, "first");
+    assert.equal((await new Schedules(fleet, "ben").ask("GET", `/${id}`)).status, 404);
+
+    assert.deepEqual([await remove(second, "reminder"), await remove(second, "reminder")], [200, 404]);
+    assert.equal((await schedules.show("reminder")).id, id);
+    assert.equal(await remove(second, id), 200);
+    assert.deepEqual(await stored(), []);
+  });
+
+  test("a backend cannot replace the schedule of another conversation", async () => {
     const { schedules } = await chatting();
-    const remind = async (conversation, text) =>
-      (await schedules.set("reminder", { conversation, after_ms: DAY_MS, task: { input: { text } } })).warnings;
+    const remind = (conversation, input) =>
+      schedules.ask("PUT", "/reminder", schedules.body({ conversation, after_ms: DAY_MS, task: { input } }));
 
-    assert.deepEqual([await remind("first", "a"), await remind("first", "b")], [undefined, undefined]);
-    assert.match((await remind("second", "b"))[0], /another conversation/);
-  });
-
-  test("a worker is warned if it replaces a pending reminder with another one, except in a debounce", async () => {
-    const { fleet, schedules } = await chatting();
-    const worker = await fleet.worker();
-    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
-    const { task } = await worker.next();
-    const remind = (name, input, timing) =>
-      fleet.ok(
-        worker.agent,
-        `PUT /${task.id}/schedules/${name}`,
-        schedules.body({ after_ms: DAY_MS, ...timing, task: { input } }),
-      );
-
-    for (const input of ["a", "b"]) await remind("debounce", input, { latest_ms: 2 * DAY_MS });
-    for (const after_ms of [DAY_MS, 2 * DAY_MS]) await remind("reminder", "invoice", { after_ms });
-    assert.deepEqual(await warningsOf(fleet, task), []);
-    await remind("reminder", "dentist");
-    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced"]);
-  });
-
-  test("a worker is warned if it reuses the name of a repeating schedule for other work", async () => {
-    const { fleet, schedules } = await chatting();
-    const worker = await fleet.worker();
-    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
-    const { task } = await worker.next();
-    const declare = (name, fields) =>
-      fleet.ok(worker.agent, `PUT /${task.id}/schedules/${name}`, schedules.body(fields));
-
-    for (const input of ["a", "b"]) await declare("digest", { every_ms: DAY_MS, task: { input } });
-    await declare("report", { every_ms: DAY_MS, task: { input: "a" } });
-    assert.deepEqual(await warningsOf(fleet, task), []);
-
-    await declare("digest", { after_ms: DAY_MS, task: { input: "dentist" } });
-    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced"]);
-    await declare("report", { every_ms: DAY_MS, task: { capability: "other", input: "a" } });
-    assert.deepEqual(await warningsOf(fleet, task), ["schedule_replaced", "schedule_replaced"]);
+    for (const input of ["a", "b"]) assert.equal((await remind("first", input)).status, 200);
+    for (const other of ["second", null]) assertRefused(await remind(other, "c"), 409, "ALREADY_EXISTS");
+    assert.equal((await schedules.show("reminder")).task.input, "b");
   });
 
   test("a task that bypasses the queues is warned too, and can still complete", async () => {

@@ -437,13 +437,15 @@ describe("usage", () => {
     assert.deepEqual(await warningsAfter(await claimed(), { tokens: 9 }), ["usage_missing cost"]);
   });
 
-  test("of posted work is outside a child's own budget, and the child is warned", async () => {
-    const { fleet, worker } = await working();
-    await new Chat(fleet, "chat").send("hi", { external_client: "ada" });
+  test("of posted work has a fresh copy of the poster's budget, with an ancestor's limit on payments", async () => {
+    const { fleet, worker, use, usage } = await working();
+    await new Chat(fleet, "chat").send("hi", { external_client: "ada", budget: { tokens: 50, "@paid": 2 } });
     const child = await delegate(worker, await worker.next(), { budget: { tokens: 10 } });
-    await worker.next();
-    await fleet.ok(worker.agent, `POST /${child.id}/turns`, { instruction: "unlimited" });
-    const { warnings } = await fleet.ok(worker.agent, `GET /${child.id}`);
-    assert.equal(warnings[0].code, "budget_not_inherited");
+    await use(await worker.next(), { tokens: 10 });
+    const post = async (fields) =>
+      usage({ task: await fleet.ok(worker.agent, `POST /${child.id}/turns`, { instruction: "tell", ...fields }) });
+
+    assert.deepEqual((await post()).budget, { tokens: "10", "@paid": "2" });
+    assert.deepEqual((await post({ budget: { cost: 1 } })).budget, { cost: "1" });
   });
 });

@@ -269,7 +269,7 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.notEqual(next.data.id, first.data.id);
   });
 
-  test("queued and addressed tasks and hirings are warned that their key has expired, with or without a price", async () => {
+  test("queued and addressed tasks and hirings can reuse an expired key, with or without a price", async () => {
     const { server, client, provider } = world;
     const post = (path, name, body) =>
       server.ok("POST", `/api/v1${path}`, { key: client.key, body, headers: key(name) });
@@ -291,7 +291,11 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await orderAll(), later);
     for (const [index, id] of later.entries()) {
       const { warnings } = await server.ok("GET", `/api/v1/tasks/${id}`, { key: client.key });
-      assert.ok(warnings.find(({ code }) => code === "key_expired").message.includes(earlier[index]));
+      assert.notEqual(id, earlier[index]);
+      assert.deepEqual(
+        (warnings ?? []).filter(({ code }) => !code.startsWith("no_worker")),
+        [],
+      );
     }
   });
 });

@@ -74,29 +74,35 @@ describe("erasure", () => {
     assert.deepEqual(await ok("GET", "/tasks", fleet.client), []);
   });
 
-  test("a task that reuses the key of a deleted task is warned", async () => {
+  test("the key of a deleted task is rejected", async () => {
     const fleet = await world.fleet();
     const provider = await world.server.agent({ capabilities: [fleet.capability] });
     const variants = { queued: {}, large: { input: "x".repeat(70_000) }, direct: { provider_agent_id: provider.id } };
-    const submitAll = (prefix) =>
-      Promise.all(
-        Object.entries(variants).flatMap(([name, fields]) =>
-          [1, 2, 3].map((number) => fleet.give({ ...fields, key: `${prefix}-${name}-${number}` })),
-        ),
-      );
-    const isWarned = async (task) =>
-      ((await fleet.show(task)).warnings ?? []).some(({ code }) => code === "key_expired");
+    const bodies = Object.entries(variants).flatMap(([name, fields]) =>
+      [1, 2, 3].map((number) => ({ capability: fleet.capability, ...fields, key: `${name}-${number}` })),
+    );
+    const submitAll = () => Promise.all(bodies.map((body) => ask("POST", "/tasks", fleet.client, body)));
 
-    for (const isRepeated of [false, true, true]) {
-      const tasks = await submitAll("order");
-      assert.deepEqual(idsOf(await submitAll("order")), idsOf(tasks));
-      for (const task of tasks) {
-        assert.equal(await isWarned(task), isRepeated);
-        await ok("POST", `/tasks/${task.id}/cancel`, fleet.client, {});
-        await ok("DELETE", `/tasks/${task.id}`, fleet.client);
-      }
+    const tasks = (await submitAll()).map(({ data }) => data);
+    assert.deepEqual(idsOf((await submitAll()).map(({ data }) => data)), idsOf(tasks));
+    for (const task of tasks) {
+      await ok("POST", `/tasks/${task.id}/cancel`, fleet.client, {});
+      await ok("DELETE", `/tasks/${task.id}`, fleet.client);
     }
-    for (const task of await submitAll("other")) assert.equal(await isWarned(task), false);
+    for (const answer of await submitAll()) assertRefused(answer, 409, "IDEMPOTENCY_ANSWER_NOT_KEPT");
+    assert.deepEqual(await ok("GET", "/tasks", fleet.client), []);
+  });
+
+  test("the key of a deleted turn is rejected, also after its conversation is gone", async () => {
+    const fleet = await world.fleet();
+    const chat = new Chat(fleet);
+    const turns = [await chat.send("hello", { key: "a" }), await chat.send("hello", { key: "b" })];
+    for (const { id } of turns.toReversed()) await ask("POST", `/tasks/${id}/cancel`, fleet.client, {});
+    for (const [index, key] of ["a", "b"].entries()) {
+      await ok("DELETE", `/tasks/${turns[index].id}`, fleet.client);
+      assertRefused(await chat.trySend("hello", { key }), 409, "IDEMPOTENCY_ANSWER_NOT_KEPT");
+    }
+    await chat.send("hello", { key: "c" });
   });
 
   test("an open task, or an open parent, is named; an ended one takes its children along", async () => {

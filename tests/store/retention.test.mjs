@@ -29,15 +29,16 @@ describe("with a retention of an hour", () => {
   const world = onQueues([`tasks.retention_ms=${HOUR_MS}`, WEBHOOKS_HERE]);
   const later = (hours) => world.server.advanceClock(Math.round(hours * HOUR_MS), { purge: true });
 
-  test("a task that reuses the key of an expired task is warned", async () => {
+  test("the key of an expired task is rejected for the rest of its day", async () => {
     const fleet = await world.fleet();
     const give = () => fleet.give({ key: "order-7" });
     const first = await fleet.ok(fleet.client, `POST /${(await give()).id}/cancel`);
     await later(1.1);
     await becomes(() => statuses(fleet, [first]), [404]);
 
+    await assert.rejects(give, /IDEMPOTENCY_ANSWER_NOT_KEPT/);
+    await later(23);
     const second = await fleet.ok(fleet.client, `POST /${(await give()).id}/cancel`);
-    assert.equal(second.warnings[0].code, "key_expired");
     await later(1.1);
     await becomes(() => statuses(fleet, [second]), [404]);
   });

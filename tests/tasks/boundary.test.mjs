@@ -479,8 +479,9 @@ describe("between a buyer and a seller", () => {
     assert.equal(asOwner.error.message, message);
 
     const inheritedSteps = async () => (await worker.next()).records?.records.map(({ name }) => name) ?? [];
-    assert.equal((await retry("start")).status, 201);
+    const { data: restarted } = await retry("start");
     assert.deepEqual(await inheritedSteps(), []);
+    await buyer.ok(buyer.client, `POST /${restarted.id}/cancel`);
     await rest.ok("POST", `/admin/tasks/${task.id}/retry`, { token: world.server.adminToken }, { from: 2 });
     assert.deepEqual(await inheritedSteps(), ["draft"]);
   });

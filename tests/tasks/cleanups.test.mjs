@@ -222,25 +222,42 @@ describe("cleanups", () => {
     assert.deepEqual((await erase("external-clients/visitor")).remaining_cleanups, [failed.task.id]);
   });
 
-  test("erasing the agent that deferred a cleanup drops it with a warning", async () => {
-    const { fleet, agent, claimed, defer, list } = await setUp();
-    const claim = await claimed({ provider_agent_id: agent.id });
-    await defer(claim, "a");
-    const erased = await fleet.node.request("DELETE", `/api/v1/agents/${agent.id}`, credentialOf(fleet.owner));
-    assert.equal(erased.status, 200, erased.text);
-    await fleet.reaches(claim.task, "cancelled");
-    assert.deepEqual(await list(claim.task), []);
-    assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
-  });
+  test("an agent or its user cannot be erased until the agent's cleanups have ended", async () => {
+    const { fleet, agent, worker, claimed, defer, list, cleanUp } = await setUp();
+    const erase = (path) => fleet.node.request("DELETE", `/api/v1/${path}`, { token: fleet.node.adminToken });
+    async function assertBlockedBy(id) {
+      for (const path of [`agents/${agent.id}`, `admin/users/${fleet.owner.id}`]) {
+        const { error } = await erase(path);
+        assert.deepEqual([error.code, error.details.open_tasks], ["ERASURE_BLOCKED", [id]]);
+      }
+    }
 
-  test("a task that ends after the agent of its cleanup was erased is warned", async () => {
-    const { fleet, agent, worker, claimed, defer } = await setUp();
     const claim = await claimed();
     await defer(claim, "a");
-    await act(worker, "release", claim, { sleep_ms: 3_600_000 });
-    await fleet.node.ok("DELETE", `/api/v1/agents/${agent.id}`, credentialOf(fleet.owner));
-    await fleet.ok(fleet.client, `POST /${claim.task.id}/cancel`, {});
-    assert.deepEqual(await warningsOf(fleet, claim.task), ["cleanup_skipped"]);
+    await assertBlockedBy(claim.task.id);
+    await act(worker, "complete", claim);
+    await assertBlockedBy((await list(claim.task))[0].task_id);
+    await cleanUp();
+    assert.equal((await erase(`agents/${agent.id}`)).status, 200);
+    assert.deepEqual(await warningsOf(fleet, claim.task), []);
+  });
+
+  test("another agent of the owner runs the cleanups of a banned agent", async () => {
+    const { fleet, agent, worker, claimed, defer } = await setUp();
+    const [ended, parked] = [await claimed(), await claimed()];
+    await defer(ended, "before", { capability: "spare" });
+    await defer(parked, "after", { capability: "spare" });
+    await act(worker, "complete", ended);
+    await act(worker, "release", parked, { sleep_ms: 3_600_000 });
+    await fleet.node.setStatus(agent, "banned");
+    await fleet.ok(fleet.client, `POST /${parked.task.id}/cancel`, {});
+
+    const sibling = await fleet.agent({ capabilities: ["spare"] });
+    const spare = await fleet.worker({ agent: sibling, capabilities: ["spare"], slots: 2 });
+    await world.advance(31_000);
+    const inputs = [(await spare.next()).task.input, (await spare.next()).task.input];
+    assert.deepEqual(inputs.sort(), ["after", "before"]);
+    for (const { task } of [ended, parked]) assert.deepEqual(await warningsOf(fleet, task), []);
   });
 
   test("a cleanup without a worker says so, and cancelling it warns the task and lets the next one run", async () => {

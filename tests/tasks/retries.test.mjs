@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { act, delegate } from "../harness/conversations.mjs";
+import { act, delegate, write } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { commit, record } from "../harness/step-records.mjs";
@@ -85,13 +85,15 @@ describe("retries", () => {
     }
   });
 
-  test("a second retry with `from` is warned that the first is still open", async () => {
-    const { cancel, retry } = await claimed();
+  test("a second retry with `from` is rejected until the first has ended", async () => {
+    const { fleet, cancel, retry } = await claimed();
     await cancel();
     const { data: first } = await retry({ from: 0 });
-    const { data: second } = await retry({ from: 0 });
-    assert.deepEqual([first.warnings ?? [], second.warnings.map(({ code }) => code)], [[], ["retry_overlaps"]]);
-    assert.ok(second.warnings[0].message.includes(first.id));
+    const { status, error } = await retry({ from: 0 });
+    assert.deepEqual([status, error.code, error.details.task_id], [409, "TASK_NOT_ACTIVE", first.id]);
+
+    await fleet.ok(fleet.client, `POST /${first.id}/cancel`);
+    assert.equal((await retry({ from: 0 })).status, 201);
   });
 
   test("a parent and its child cannot be retried at once, in either order", async () => {
@@ -108,7 +110,7 @@ describe("retries", () => {
     }
   });
 
-  test("of two retries that arrive together and overlap, one is rejected or warned", async () => {
+  test("of two retries that arrive together and overlap, exactly one is accepted", async () => {
     for (const isSameTask of [true, false, false, false]) {
       const { fleet, worker, task, claim } = await claimed();
       const child = await call(worker, claim, 1);
@@ -116,27 +118,42 @@ describe("retries", () => {
 
       const retry = ({ id }) => fleet.ask(fleet.owner, `POST /${id}/retry`, isSameTask ? { from: 0 } : undefined);
       const answers = await Promise.all([retry(task), retry(isSameTask ? task : child.task)]);
-      const isReported = ({ status, data }) => status === 409 || data.warnings?.[0].code === "retry_overlaps";
-      assert.ok(answers.some(isReported), JSON.stringify(answers));
+      assert.deepEqual(answers.map(({ status }) => status).sort(), [201, 409], JSON.stringify(answers));
     }
   });
 
-  test("a retry is warned that it starts without the checkpoint, unless it asks for that", async () => {
-    for (const [body, codes] of [
-      [undefined, ["checkpoint_not_inherited"]],
-      [{ from: 0 }, []],
-    ]) {
-      const fleet = await world.fleet();
-      const worker = await fleet.worker();
-      const task = await fleet.give();
-      assert.equal((await worker.say("renew", await worker.next(), { checkpoint: { sent: 3 } })).reason, undefined);
-      await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
-      // The checkpoint's content expires with the stream.
-      await world.server.advanceClock(25 * 3_600_000, { purge: true });
+  async function cancelledWithCheckpoint() {
+    const { worker, claim, cancel, retry } = await claimed();
+    await act(worker, "renew", claim, { checkpoint: { sent: 3 } });
+    await cancel();
+    return { worker, retry };
+  }
 
-      const { data: retry } = await fleet.ask(fleet.client, `POST /${task.id}/retry`, body);
-      assert.deepEqual(retry.warnings?.map(({ code }) => code) ?? [], codes);
+  test("a retry inherits the checkpoint, unless it has `from`", async () => {
+    for (const [body, state] of [
+      [undefined, { sent: 3 }],
+      [{ from: "start" }, undefined],
+    ]) {
+      const { worker, retry } = await cancelledWithCheckpoint();
+      assert.equal((await retry(body)).status, 201);
+      assert.deepEqual((await worker.next()).checkpoint?.state, state);
     }
+  });
+
+  test("a retry needs `from` if the checkpoint has expired", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const task = await fleet.give();
+    const claim = await worker.next();
+    await write(worker, claim, "three are sent");
+    await act(worker, "renew", claim, { checkpoint: { sent: 3 } });
+    await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+    // The checkpoint's content expires with the stream.
+    await world.server.advanceClock(25 * 3_600_000, { purge: true });
+
+    const retry = (body) => fleet.ask(fleet.client, `POST /${task.id}/retry`, body);
+    assert.match((await retry()).error.message, /checkpoint that has expired/);
+    assert.equal((await retry({ from: "start" })).status, 201);
   });
 
   test("an approval inside a finished step or race needs `from`, and the number in the error asks again", async () => {

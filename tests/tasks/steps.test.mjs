@@ -210,42 +210,38 @@ describe("step records", () => {
     });
   }
 
-  test("reassigning keeps the records for their own worker, and drops them for another", async () => {
+  test("reassigning keeps the progress for its own worker", async () => {
     const { fleet, worker, task, claim } = await claimed();
-    await act(worker, "release", claim, { records: [record(1, "pay")], questions: [approval("q")] });
-    const stepsAfter = async ({ id }) => {
-      await fleet.ok(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: id });
-      return (await fleet.ok(fleet.client, `GET /${task.id}/steps`)).length;
-    };
-    assert.deepEqual([await stepsAfter(worker.agent), await stepsAfter(await fleet.agent())], [1, 0]);
+    const progress = { records: [record(1, "pay")], checkpoint: "paid" };
+    await act(worker, "release", claim, { ...progress, questions: [approval("q")] });
+    await fleet.ok(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: worker.agent.id });
+    await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("q", true));
+
+    const { records, checkpoint } = await worker.next();
+    assert.deepEqual([records.records[0].name, checkpoint.state], ["pay", "paid"]);
   });
 
-  test("reassigning warns of deleted progress, and a strict worker stops until the task is retried", async () => {
-    async function reassigned(progress, records) {
+  test("reassigning to another agent needs `from` if that agent would repeat work", async () => {
+    for (const [progress, from] of [
+      [{ records: [record(1, "pay")] }, "start"],
+      [{ checkpoint: { paid: true } }, "start"],
+      [{ records: [record(1, "q", { kind: "approval", status: "waiting" })] }, undefined],
+    ]) {
       const { fleet, worker, task, claim } = await claimed();
       await act(worker, "release", claim, { ...progress, questions: [approval("q")] });
-      const successor = await fleet.worker({ records });
-      const moved = await fleet.ok(fleet.client, `POST /${task.id}/reassign`, {
-        provider_agent_id: successor.agent.id,
-      });
-      await fleet.ok(fleet.client, `POST /${task.id}/answers`, { answers: [{ question: "q", value: true }] });
-      return { fleet, task, successor, codes: codesOf(moved) };
-    }
+      const successor = await fleet.worker({ records: { strict: true } });
+      const reassign = (more) =>
+        fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: successor.agent.id, ...more });
 
-    for (const [progress, strict, expected] of [
-      [{ records: [record(1, "pay")] }, false, ["handler_restarted"]],
-      [{ checkpoint: { paid: true } }, false, ["handler_restarted"]],
-      [{ records: [record(1, "q", { kind: "approval", status: "waiting" })] }, true, []],
-    ]) {
-      const { task, successor, codes } = await reassigned(progress, { strict });
-      assert.deepEqual([codes, (await successor.next()).task.id], [expected, task.id]);
-    }
+      assert.equal((await reassign({ from: "pay" })).error.field, "from");
+      if (from) assert.match((await reassign()).error.message, /Set `from` to "start"/);
+      assert.deepEqual(codesOf((await reassign({ from })).data), []);
+      assert.deepEqual(await fleet.ok(fleet.client, `GET /${task.id}/steps`), []);
 
-    const { fleet, task, successor } = await reassigned({ records: [record(1, "pay")] }, { strict: true });
-    const error = await until("the stop", async () => (await fleet.show(task)).error);
-    assert.deepEqual([error.type, error.details.warning], ["strict_stop", "handler_restarted"]);
-    const retry = await fleet.ok(fleet.client, `POST /${task.id}/retry`);
-    assert.equal((await successor.next()).task.id, retry.id);
+      await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("q", true));
+      const again = await successor.next();
+      assert.deepEqual([again.task.id, again.checkpoint], [task.id, null]);
+    }
   });
 
   test("a plain cancellation warns only of a descendant that it does not reach", async () => {

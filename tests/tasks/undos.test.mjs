@@ -59,6 +59,23 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual(listed, ["charge completed", "ship completed"]);
   });
 
+  test("a task with an undo cannot be reassigned, and its cancellation still runs the undo", async () => {
+    const saga = await newSaga();
+    const { fleet } = saga;
+    const claim = await saga.claimed();
+    await saga.run(claim, 1, "charge");
+    await act(saga.worker, "release", claim, { sleep_ms: HOUR_MS });
+
+    const provider_agent_id = (await fleet.agent()).id;
+    for (const from of [undefined, "start"]) {
+      const refused = await fleet.ask(fleet.client, `POST /${claim.task.id}/reassign`, { provider_agent_id, from });
+      assert.equal(refused.status, 409);
+      assert.match(refused.error.message, /Cancel the task, which runs its undos/);
+    }
+    await saga.cancel(claim.task);
+    assert.equal((await saga.undo()).result, "charge");
+  });
+
   test("an undo needs its step's record and the current claim", async () => {
     const { fleet, agent, worker, claimed, finish } = await newSaga();
     const claim = await claimed();
@@ -414,15 +431,58 @@ describe("undos and ordered cleanups", () => {
     }
   });
 
-  test("after its conversation is deleted, an undo receives the key but no result", async () => {
+  function assertNeeded(answer, task) {
+    assert.equal(answer.error?.code, "ERASURE_BLOCKED", answer.text);
+    assert.deepEqual(answer.error.details.tasks_with_undos, [task.id]);
+  }
+  const remove = ({ fleet }, path) => fleet.node.request("DELETE", `/api/v1/${path}`, { key: fleet.client.key });
+
+  test("a conversation or an end user cannot be deleted until the undos have run", async () => {
     const saga = await newSaga();
     const chat = new Chat(saga.fleet);
-    await chat.send("secret");
-    const claim = await saga.worker.next();
-    await saga.run(claim, 1, "charge");
-    await chat.ok("DELETE");
-    await saga.post(claim, "stopped");
-    assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: false });
+    for (const [terms, erase] of [
+      [{}, () => chat.ask("DELETE")],
+      [{ external_client: "visitor" }, () => remove(saga, "external-clients/visitor")],
+    ]) {
+      await chat.send("secret", terms);
+      const claim = await saga.worker.next();
+      await saga.run(claim, 1, "charge");
+      assertNeeded(await erase(), claim.task);
+      await saga.fail(saga.worker, claim);
+      assertNeeded(await erase(), claim.task);
+      assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: "charge" });
+      assert.equal((await erase()).status, 200);
+    }
+  });
+
+  test("a task cannot be deleted while its retry waits, or while its failed undo can be retried", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    const retry = (await saga.retry(order, { from: 2 })).data;
+    assertNeeded(await remove(saga, `tasks/${order.id}`), order);
+    assert.ok(await saga.isHeld(retry.id));
+    await saga.cancel(retry);
+
+    await saga.undo();
+    const refund = await saga.undoer.next();
+    await saga.fail(saga.undoer, refund);
+    assertNeeded(await remove(saga, `tasks/${order.id}`), order);
+    await saga.fleet.ok(saga.agent, `POST /${refund.task.id}/retry`, {});
+    assert.equal(await saga.fleet.refusal(saga.agent, `DELETE /${refund.task.id}`), "ERASURE_BLOCKED");
+    assert.equal((await saga.undo()).result, "charge");
+    assert.equal((await remove(saga, `tasks/${order.id}`)).status, 200);
+  });
+
+  test("the erasure of a client waits for the undos of its tasks", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    const { node, client, owner } = saga.fleet;
+    const erase = () => node.request("DELETE", `/api/v1/agents/${client.id}`, { token: owner.token });
+    assert.equal((await erase()).status, 202);
+    await saga.undo();
+    assert.equal((await saga.undo()).result, "charge");
+    await until("the erasure has finished", async () => (await erase()).status !== 202);
+    assert.equal((await saga.fleet.ask(owner, `GET /${order.id}`)).status, 404);
   });
 
   test("a client learns that another owner's undo has failed, but nothing about that owner's cleanups", async () => {

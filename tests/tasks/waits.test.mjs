@@ -324,7 +324,7 @@ describe("waiting", () => {
     const { fleet, worker, task, claim, answer } = await claimed();
     const own = await fleet.worker();
     const reassign = ({ agent }) =>
-      fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: agent.id });
+      fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: agent.id, from: "start" });
     await act(worker, "release", claim, { questions: [approval("q")], checkpoint: "secret" });
     await reassign(own);
     await answer(answers("q", true));

@@ -255,7 +255,7 @@ describe("warnings about work that changes hands or never ends", () => {
     assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back");
   });
 
-  test("a message's new task is warned of a removed handler's steps, and a strict worker stops", async () => {
+  test("a message's new task fails instead of repeating a removed handler's steps", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
     const call = (caller, method, path, body) => world.server.ok(method, `/api/v1${path}`, { key: caller.key, body });
@@ -279,20 +279,13 @@ describe("warnings about work that changes hands or never ends", () => {
 
     await setHandler({});
     const second = await serve({});
-    const tasks = [(await second.next()).task, (await second.next()).task];
-    const taskOf = ({ id }) => tasks.find(({ trigger }) => trigger.message_id === id);
-    assert.deepEqual([codesOf(taskOf(paid)), codesOf(taskOf(begun))], ["handler_restarted", ""]);
-    await restart(second, [paid, begun]);
-
-    await setHandler({});
-    const strict = await serve({ strict: true });
-    assert.equal((await strict.next()).task.trigger.message_id, begun.id);
+    assert.equal((await second.next()).task.trigger.message_id, begun.id);
     await until("the stop", async () => (await statusOf(paid)) === "rejected");
 
     await fleet.ok(agent, `POST /${paid.id}/retry`);
-    const resumed = await strict.next();
+    const resumed = await second.next();
     assert.equal(resumed.records.records[0].name, "pay");
-    await act(strict, "complete", resumed);
+    await act(second, "complete", resumed);
     assert.equal(await statusOf(paid), "acknowledged");
   });
 

@@ -41,6 +41,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId};
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::request::ConversationPatch;
+use muster_protocol::tasks::cleanups::progress::check_none_needed_by_undos;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::tasks::refunds::check_none_disputed;
@@ -206,12 +207,13 @@ impl Conversations {
     }
 
     /// Stops a conversation, and erases its schedules and the content of its turns and their
-    /// descendants. Fails with `erasure_blocked` if the payment for one of those tasks is disputed.
-    /// Returns the number of deleted schedules.
+    /// descendants. Fails with `erasure_blocked` if the payment for one of those tasks is disputed,
+    /// or if one of them has an unfinished undo. Returns the number of deleted schedules.
     pub async fn delete(&self, id: ConversationId) -> Result<usize, Refusal> {
         // The store checks this again, but only after the schedules are gone.
         let disputed = self.store().disputed_tasks_of_conversation(id).await?;
         check_none_disputed(&disputed)?;
+        check_none_needed_by_undos(&self.store().turns_needed_by_undos(id).await?)?;
 
         let delete_schedules = || {
             self.store().delete_schedules(

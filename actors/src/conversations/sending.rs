@@ -33,14 +33,15 @@ use muster_protocol::outsiders::end_user::task_for_end_user;
 use muster_protocol::protocol_endpoints::context::restored_context;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::budget::Budget;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Conversations;
-use crate::ports::store::StoreError;
 use crate::ports::store::storage::RECORD_BYTES;
+use crate::ports::store::{StoreError, if_found};
 use crate::tasks::access::{TaskRequester, TurnSender};
 use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;
@@ -375,15 +376,9 @@ impl Conversations {
             request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
 
-        let mut follows_budgeted_turn = false;
+        let previous = request.previous_task_id.flatten();
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
-            follows_budgeted_turn = self
-                .inherit_target(
-                    id,
-                    request.previous_task_id.flatten(),
-                    sender.end_user(),
-                    &mut task,
-                )
+            self.inherit_target(id, previous, sender.end_user(), &mut task)
                 .await?;
         }
 
@@ -393,6 +388,13 @@ impl Conversations {
         } else {
             None
         };
+        // A turn that replaces another one gets that turn's budget, further below.
+        let has_budget =
+            task.budget.is_some() || replaced.as_ref().and_then(Task::budget).is_some();
+        if !has_budget && let Some(budget) = Box::pin(self.previous_budget(id, previous)).await? {
+            budget.pass_on_to(&mut task);
+        }
+
         let has_restored_context =
             Box::pin(self.restore_context(&mut input, &request, replaced.as_ref())).await?;
         let has_backend_options = match &replaced {
@@ -449,11 +451,6 @@ impl Conversations {
         }
         if !has_restored_context {
             self.warn_if_context_shortened(&mut task, sender, &request);
-        }
-        // An end user cannot set a budget, and an instruction is not part of the user's chat.
-        let should_repeat_budget = follows_budgeted_turn && !is_from_page && !is_instruction;
-        if should_repeat_budget && task.budget().is_none() {
-            self.add_warning(&mut task, TurnWarning::BudgetOmitted);
         }
 
         let mut job = Job::new_task(Arc::new(task));
@@ -529,32 +526,55 @@ impl Conversations {
         }
     }
 
+    async fn named_turn_or_head(
+        &self,
+        id: ConversationId,
+        named: Option<TaskId>,
+    ) -> Result<Option<TaskId>, Refusal> {
+        if named.is_some() {
+            return Ok(named);
+        }
+        let conversation = self.store().conversation(id).await?;
+        Ok(conversation.and_then(|conversation| Some(conversation.head?.task)))
+    }
+
+    /// Returns the budget of the turn `previous`, or else of the conversation's last turn.
+    /// Instructions are skipped, because their budgets were not chosen for the user's chat.
+    async fn previous_budget(
+        &self,
+        id: ConversationId,
+        previous: Option<TaskId>,
+    ) -> Result<Option<Budget>, Refusal> {
+        let Some(previous) = self.named_turn_or_head(id, previous).await? else {
+            return Ok(None);
+        };
+
+        // The store rejects an unknown previous turn when the new turn is added.
+        let mut turn = if_found(self.context.store.task_without_input(previous).await)?
+            .filter(|turn| turn.conversation_if_turn() == Some(id));
+        if turn.as_ref().is_some_and(Task::is_instruction) {
+            turn = self.store().last_user_turn(previous).await?;
+        }
+        Ok(turn.as_ref().and_then(Task::original_budget))
+    }
+
     /// Copies the target (the capability or agent) of the turn `previous` into `task`. If
-    /// `previous` is `None`, copies the target of the conversation's last turn. Returns whether
-    /// the user's previous turn has a budget, which is not copied.
+    /// `previous` is `None`, copies the target of the conversation's last turn.
     async fn inherit_target(
         &self,
         id: ConversationId,
         previous: Option<TaskId>,
         user: Option<&EndUser>,
         task: &mut TaskRequest,
-    ) -> Result<bool, Refusal> {
-        let previous = match previous {
-            None => self
-                .store()
-                .conversation(id)
-                .await?
-                .and_then(|conversation| Some(conversation.head?.task)),
-            named => named,
-        };
-        let Some(previous) = previous else {
+    ) -> Result<(), Refusal> {
+        let Some(previous) = self.named_turn_or_head(id, previous).await? else {
             let message = "is missing. The first turn of a conversation must specify `capability` or `provider_agent_id`";
             let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
             let (capability, provider) =
                 user.and_then(EndUser::default_target).ok_or_else(missing)?;
             task.capability = capability;
             task.provider_agent_id = provider;
-            return Ok(false);
+            return Ok(());
         };
 
         match self.context.store.task_without_input(previous).await {
@@ -566,7 +586,6 @@ impl Conversations {
                 } else {
                     Some(previous.clone())
                 };
-                let has_budget = last_user_turn.as_ref().and_then(Task::budget).is_some();
                 match (last_user_turn, user.and_then(EndUser::default_target)) {
                     (None, Some((capability, provider))) => {
                         task.capability = capability;
@@ -576,7 +595,7 @@ impl Conversations {
                         task.copy_target_from(last_user_turn.unwrap_or(previous))
                     }
                 }
-                Ok(has_budget)
+                Ok(())
             }
             Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),
             Err(error) => Err(error.into()),

@@ -69,9 +69,15 @@ impl Erasure {
                 let agent = AgentId::from_bytes(*id);
                 self.core.messages.expire_mailbox(agent).await;
             }
+        }
 
+        // All of the accounts' own undos are cancelled by now, so only other agents' undos are awaited.
+        for accounts in account_ids.chunks(ACCOUNTS_MAX) {
             self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased)
                 .await?;
+            if !erased.tasks_with_open_undos.is_empty() {
+                return Ok(());
+            }
         }
 
         if !self.core.cluster.is_alone() {

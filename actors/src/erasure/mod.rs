@@ -25,6 +25,7 @@ use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::tasks::cleanups::progress::check_no_pending_cleanups;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -67,7 +68,8 @@ pub struct ErasedCounts {
 /// What is known about an erasure when its request returns.
 #[derive(Default)]
 pub struct ErasureReport {
-    /// This is `None` if the erasure takes too long, in which case it continues in the background.
+    /// This is `None` if the erasure takes too long or waits for an undo. It then continues in the
+    /// background.
     pub counts: Option<ErasedCounts>,
     /// Some agents of other owners that have created children of the tasks, and some agents that have
     /// handled an erased agent's messages. This is `None` if the search did not finish.
@@ -91,7 +93,8 @@ pub struct ErasureRemainders {
     pub schedules_deleted: usize,
 }
 
-type RunningErasure = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
+/// Yields `None` if the erasure waits for an undo, and so stays pending.
+type RunningErasure = Shared<BoxFuture<'static, Result<Option<ErasedCounts>, Refusal>>>;
 
 pub struct Erasure {
     core: Arc<Core>,
@@ -175,8 +178,9 @@ impl Erasure {
     ) -> Result<ErasureReport, Refusal> {
         // Much of the report is found through the tasks, so read it first.
         let report = if let ErasureSubject::EndUser(client, name) = &subject {
-            self.require_settled(TaskSelection::OfEndUser(*client, name.clone()))
-                .await?;
+            let selection = TaskSelection::OfEndUser(*client, name.clone());
+            self.require_settled(selection.clone()).await?;
+            self.require_undos_finished(selection).await?;
             Box::pin(self.report_on_end_user(*client, name)).await?
         } else {
             Box::pin(self.report_on_account(&subject)).await?
@@ -202,7 +206,8 @@ impl Erasure {
         let counts = tokio::time::timeout(WAIT_MAX, self.start(subject))
             .await
             .ok()
-            .transpose()?;
+            .transpose()?
+            .flatten();
 
         Ok(ErasureReport { counts, ..report })
     }
@@ -238,6 +243,7 @@ impl Erasure {
         if let Some(unsettled) = store.unsettled_money(accounts.clone()).await? {
             return Err(unsettled_money_error(MUST_SETTLE_FIRST, &unsettled));
         }
+        check_no_pending_cleanups(&store.pending_cleanups_of(accounts.clone()).await?)?;
 
         let search = store.sellers_with_children(TaskSelection::OfClients(accounts));
         let result = tokio::time::timeout(SELLER_SEARCH_MAX, search).await;
@@ -265,7 +271,7 @@ impl Erasure {
             .await?)
     }
 
-    /// Finishes the erasures that were interrupted by an error or by the loss of a node.
+    /// Finishes the erasures that were interrupted by an error, an open undo or the loss of a node.
     pub async fn resume(self: &Arc<Self>) -> Result<(), Refusal> {
         let pending = self.core.store.pending_erasures().await?;
         futures_util::future::join_all(pending.into_iter().map(|subject| self.start(subject)))
@@ -298,7 +304,7 @@ impl Erasure {
         started.clone()
     }
 
-    async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
+    async fn run(&self, subject: &ErasureSubject) -> Result<Option<ErasedCounts>, Refusal> {
         let _permit = self.permits.acquire().await;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;
@@ -322,6 +328,9 @@ impl Erasure {
                 let selection = TaskSelection::OfEndUser(*client, name.clone());
                 loop {
                     self.erase_tasks(selection.clone(), &mut erased).await?;
+                    if !erased.tasks_with_open_undos.is_empty() {
+                        return Ok(None);
+                    }
                     if delete_schedules().await? == 0 {
                         break;
                     }
@@ -335,17 +344,20 @@ impl Erasure {
                 remaining_cleanups = self.unfinished_cleanups(*client, &erased).await?;
             }
             ErasureSubject::User(_) | ErasureSubject::Agent(_) => {
-                Box::pin(self.erase_accounts(subject, &mut erased)).await?
+                Box::pin(self.erase_accounts(subject, &mut erased)).await?;
+                if !erased.tasks_with_open_undos.is_empty() {
+                    return Ok(None);
+                }
             }
         }
 
         self.core.store.end_erasure(subject.clone()).await?;
         self.core.journals.clear().await?;
-        Ok(ErasedCounts {
+        Ok(Some(ErasedCounts {
             tasks: erased.tasks,
             files: erased.files,
             schedules,
             remaining_cleanups,
-        })
+        }))
     }
 }

@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, HashSet};
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::tasks::cleanups::progress::check_none_needed_by_undos;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::tasks::refunds::{check_none_disputed, in_review_error};
 use smol_str::SmolStr;
@@ -37,6 +38,9 @@ pub(super) struct ErasureProgress {
     /// The deleted tasks that may have had cleanups. They are not collected for an account, which may
     /// have millions of tasks.
     pub tasks_with_cleanups: HashSet<TaskId>,
+    /// If this is not empty, the erasure has stopped, and must be resumed once the undos of these
+    /// tasks have ended.
+    pub tasks_with_open_undos: Vec<TaskId>,
 }
 
 fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
@@ -69,13 +73,21 @@ impl Erasure {
     ///
     /// # Errors
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
-    /// open, or if the payment for the task or a descendant is in review or disputed.
+    /// open, if the payment for the task or a descendant is in review or disputed, or if an undo or
+    /// a retry still needs one of them.
     pub async fn erase_task(&self, task: &Task) -> Result<ErasureRemainders, Refusal> {
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
         self.require_settled(TaskSelection::One(task.id)).await?;
+        self.require_undos_finished(TaskSelection::One(task.id))
+            .await?;
 
         // The links are deleted with the task, so read them first.
         let linked_tasks = self.core.store.tasks_linked_by_retries(task.id).await?;
+        if task.cleanup().is_some() {
+            // The retry of a cleanup is found only through the cleanup's first task.
+            require_no_open_tasks(&Box::pin(self.open_tasks_among(&linked_tasks)).await?)?;
+        }
+
         let selection = TaskSelection::One(task.id);
         let store = &self.core.store;
         let sellers = store.sellers_with_children(selection.clone()).await?;
@@ -93,6 +105,8 @@ impl Erasure {
 
         let mut erased = ErasureProgress::default();
         self.erase_tasks(selection, &mut erased).await?;
+        check_none_needed_by_undos(&erased.tasks_with_open_undos)?;
+
         // Delete the files that were attached only to the erased tasks.
         self.core.files.delete_released(vec![task.client]).await?;
         self.core.journals.clear().await?;
@@ -134,6 +148,17 @@ impl Erasure {
         Ok(ids)
     }
 
+    async fn open_tasks_among(&self, ids: &[TaskId]) -> Result<Vec<TaskId>, Refusal> {
+        let mut open_ids = Vec::new();
+        for id in ids {
+            let task = if_found(self.core.store.task_without_input(*id).await)?;
+            if task.is_some_and(|task| !task.status.is_final()) {
+                open_ids.push(*id);
+            }
+        }
+        Ok(open_ids)
+    }
+
     /// Leaves out the tasks that were deleted, or whose content was erased with their conversation.
     async fn tasks_with_content(&self, ids: Vec<TaskId>) -> Result<Vec<TaskId>, Refusal> {
         let mut remaining = Vec::new();
@@ -149,7 +174,8 @@ impl Erasure {
         Ok(remaining)
     }
 
-    /// Erases the selected tasks. Open tasks are cancelled first.
+    /// Erases the selected tasks. Open tasks are cancelled first. Stops at a task with an open undo,
+    /// and names that task in `erased`.
     pub(super) async fn erase_tasks(
         &self,
         selection: TaskSelection,
@@ -190,6 +216,10 @@ impl Erasure {
                 // A task has completed just before it could be cancelled. The erasure stays pending,
                 // and is resumed until the review has ended.
                 TaskErasureStep::Unsettled(in_review) => return Err(in_review_error(&in_review)),
+                TaskErasureStep::Undoing(awaited) => {
+                    erased.tasks_with_open_undos = awaited;
+                    break;
+                }
                 TaskErasureStep::InConversation(id) => {
                     ignore_if_gone(self.core.conversations.delete_rows(id).await)?
                 }
@@ -210,6 +240,14 @@ impl Erasure {
 
         check_none_disputed(&store.disputed_tasks_in(selection).await?)?;
         Err(in_review_error(&in_review))
+    }
+
+    /// Fails if erasing the selection would delete a task that an undo or a retry still needs.
+    pub(super) async fn require_undos_finished(
+        &self,
+        selection: TaskSelection,
+    ) -> Result<(), Refusal> {
+        check_none_needed_by_undos(&self.core.store.tasks_needed_by_undos(selection).await?)
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {

@@ -1,8 +1,7 @@
 //! Wakes the tasks that wait for a deal, which is a negotiation or a team vote. A task receives an
 //! event when its deal changes. If the task ends first, the deal is ended too. So is a
-//! negotiation whose latest offer was given to a handler that then failed. A member whose vote
-//! handler has failed counts as abstaining. The waiting task is warned of that, and of a vote that
-//! times out without ballots that could have changed its winner.
+//! negotiation whose latest offer was given to a handler that then failed. A vote stops waiting for a
+//! member whose vote handler has failed, and counts that ballot as missing.
 //!
 //! A waiting task has a row in the table `deal_waits`. The transaction that changes the task or the
 //! deal marks that row as due, and a periodic job processes the due rows. Every step can safely be
@@ -16,13 +15,11 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, NegotiationId, TaskId, TeamId, VoteId};
+use muster_protocol::base::ids::{NegotiationId, TaskId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
-use muster_protocol::tasks::record::warnings::TaskWarning;
-use muster_protocol::teams::vote_warnings;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -31,8 +28,6 @@ use crate::money::deal_effects::DealEffects;
 use crate::money::negotiations::Negotiations;
 use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
 use crate::ports::store::if_found;
-use crate::queues::Queues;
-use crate::streams::queued::WorkClaims;
 use crate::tasks::events::TaskEvents;
 use crate::teams::Teams;
 
@@ -66,7 +61,6 @@ pub struct DealWaits {
     pub(crate) effects: Arc<DealEffects>,
     pub(crate) events: Arc<TaskEvents>,
     pub(crate) negotiations: Arc<Negotiations>,
-    pub(crate) queues: Arc<Queues>,
     pub(crate) teams: Arc<Teams>,
 }
 
@@ -166,48 +160,9 @@ impl DealWaits {
             return Ok(());
         };
         // The client of a handler's task is the agent that has the handler.
-        self.warn_of_failed_voter(&vote, task.client).await?;
         self.teams
-            .excuse_voter(vote.team_id, vote.vote_id, task.client)
+            .fail_voter(vote.team_id, vote.vote_id, task.client)
             .await
-    }
-
-    /// Warns the task that waits for a vote. Call this before the member is excused, because the vote
-    /// may close then.
-    async fn warn_of_failed_voter(
-        &self,
-        handled: &HandledVote,
-        member: AgentId,
-    ) -> Result<(), Refusal> {
-        let team = self.teams.stored(handled.team_id).await?;
-        let Some(vote) = team.votes.iter().find(|vote| vote.id == handled.vote_id) else {
-            return Ok(());
-        };
-
-        if let Some(task) = vote.waiting_task
-            && team.has_member(member)
-            && vote.waits_for(member)
-        {
-            let now = self.context.environment.now();
-            let warning = vote_warnings::for_failed_handler(vote.id, member, now);
-            self.warn(task, vote.opened_by, warning).await?;
-        }
-        Ok(())
-    }
-
-    /// Gives a waiting task a warning whose text only the side of the deal's opener can read. If the
-    /// task rejects the warning, the deal must still go on.
-    async fn warn(
-        &self,
-        task: TaskId,
-        opener: AgentId,
-        warning: TaskWarning,
-    ) -> Result<(), Refusal> {
-        let warning = warning.private_to(self.context.side_of(opener).await?);
-        match self.queues.calls.warn(task, warning).await {
-            Err(refusal) if refusal.code.retryable() => Err(refusal),
-            _ => Ok(()),
-        }
     }
 
     /// Rejects the negotiation whose offer a handler was given, unless another offer has followed.
@@ -253,14 +208,6 @@ impl DealWaits {
     async fn wake(&self, due: &DueDealWait) -> Result<(), Refusal> {
         if due.result.is_some() && self.has_changed_sides(due.wait).await? {
             return Ok(());
-        }
-
-        if let (Deal::Vote(..), Some(result)) = (due.wait.deal, &due.result)
-            && !due.has_task_ended
-            && let Some(warning) =
-                vote_warnings::for_timeout(result, self.context.environment.now())
-        {
-            self.warn(due.wait.task, due.wait.agent, warning).await?;
         }
 
         let event =

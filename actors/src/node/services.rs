@@ -213,7 +213,6 @@ pub(super) fn build(parts: NodeParts) -> Core {
             effects: deal_effects,
             events: tasks.events.clone(),
             negotiations: negotiations.clone(),
-            queues: queues.clone(),
             teams: teams.clone(),
         },
         negotiations,

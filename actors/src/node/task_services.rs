@@ -129,7 +129,7 @@ pub(super) fn build(
     let children = service!(ChildTasks: context, submissions, access, traces, admission, factory, continuation, usage);
     let submitter =
         service!(Submitter: context, submissions, announcer, admission, factory, children);
-    let checks = service!(RetryChecks: context, queues);
+    let checks = service!(RetryChecks: context);
     let retries = service!(TaskRetries: context, access, submissions, admission, factory, continuation, submitter, checks);
     let hirings =
         service!(Hirings: context, online, announcer, admission, factory, submitter, children);

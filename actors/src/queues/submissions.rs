@@ -54,12 +54,15 @@ pub(crate) struct Submission {
     /// For a retried turn, the steering messages (a user's corrections) that were sent to the
     /// earlier task. If the handler does not read these messages, they become a new turn.
     pub steering: Vec<MessageId>,
+    /// See [`Job::is_requested_retry`].
+    pub is_requested_retry: bool,
 }
 
 impl Submission {
     pub fn job(&self) -> Job {
         let mut job = Job {
             inheritance: self.inheritance.clone(),
+            is_requested_retry: self.is_requested_retry,
             ..Job::new_task(self.task.clone())
         };
         job.state.steering_messages.clone_from(&self.steering);
@@ -97,9 +100,8 @@ impl Submission {
     /// Like [`Self::store_with`], where `store` returns the earlier task that has the same idempotency
     /// key, if there is one.
     ///
-    /// The store lets a task reuse an expired key, or the key of an erased task, only if the task has
-    /// a queue record, because only that record can hold the warning `key_expired`. Any other task
-    /// gets a record here, and is stored again.
+    /// The store releases an expired key only for a task that has a queue record, which saves every
+    /// other task a query. Such a task gets a record here, and is stored again.
     pub async fn store_or_find_earlier<F>(
         &mut self,
         store: impl Fn(Self) -> F,
@@ -112,9 +114,8 @@ impl Submission {
 
             let now = self.task.created_at;
             let is_key_reusable = match &stored {
-                Ok(None) => false,
                 Ok(Some(earlier)) => now.ms_since(earlier.created_at) > KEY_RETENTION_MS,
-                Err(refusal) => refusal.code == ErrorCode::AnswerNotKept,
+                Ok(None) | Err(_) => false,
             };
             if !is_key_reusable || self.task.queue.is_some() {
                 return stored;
@@ -138,6 +139,7 @@ impl From<Arc<Task>> for Submission {
             task,
             inheritance: None,
             steering: Vec::new(),
+            is_requested_retry: false,
         }
     }
 }
@@ -468,5 +470,5 @@ fn may_join_batch(job: &Job) -> bool {
     // A retry counts as large if it copies the earlier task's step records (`inheritance`), because
     // there can be many of them.
     let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
-    !job.task().is_some_and(may_be_refused) && !is_large
+    !job.task().is_some_and(may_be_refused) && !job.is_requested_retry && !is_large
 }

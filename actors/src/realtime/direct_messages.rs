@@ -409,7 +409,11 @@ async fn store_message(
     let submission = Submission::from(task);
     let stored = submitter.submissions.submit(&submission, || {}).await;
     let earlier = submitter.existing_task_on_conflict(&submission.task, stored);
-    earlier.await.map(drop)
+    match earlier.await {
+        // The message has arrived before, and its task has been deleted since.
+        Err(refusal) if refusal.code == ErrorCode::AnswerNotKept => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 async fn send_to_mailbox(

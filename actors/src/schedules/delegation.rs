@@ -10,22 +10,18 @@
 //! * A task's *client* is the agent that submitted it.
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::handlers::canonical_name;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::schedules::request::ScheduleRequest;
-use muster_protocol::schedules::schedule::{Schedule, schedule_id};
 use muster_protocol::schedules::view::ScheduleView;
-use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
-use muster_protocol::tasks::record::TaskRequest;
+use muster_protocol::tasks::position::{owner_of, owner_of_client};
 use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::tasks::record::budget::Budget;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::worker_check::check_worker;
 
 use super::{Declarer, DeclaringTask, Schedules};
@@ -39,7 +35,6 @@ pub struct Delegation {
     pub conversation: Option<String>,
     task_id: TaskId,
     tags: Tags,
-    has_budget: bool,
     purchase_max: Option<Amount>,
 }
 
@@ -57,8 +52,12 @@ impl Delegation {
     }
 
     /// Validates a worker's request to post a turn, and fills in the end user and the inherited
-    /// tags.
-    pub fn turn_request(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
+    /// tags and budget.
+    pub fn turn_request(
+        &self,
+        mut request: TurnRequest,
+        budget: Option<Budget>,
+    ) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
             let message = "is missing. To add a conversation turn from a worker, put the text in \
                 `instruction` instead of `message`";
@@ -84,46 +83,16 @@ impl Delegation {
             .external_client
             .clone_from(&self.owner.external_client);
         request.tags = Some(request.tags.unwrap_or_default().inherit_from(&self.tags)?);
+
+        if let Some(budget) = budget {
+            let mut task = request.task();
+            budget.pass_on_to(&mut task);
+            request.budget = task.budget;
+            request.if_spent = task.if_spent;
+            request.user_budget_max = task.user_budget_max;
+        }
         Ok(request)
     }
-}
-
-/// Describes the runs that a declaration has removed, if a handler that uses a fixed name for its
-/// schedules may not expect that.
-fn describe_lost_runs(replaced: &Schedule, declared: &ScheduleView) -> Option<&'static str> {
-    replaced.next_time?;
-    let earlier = &replaced.definition;
-
-    // An end user's conversations share the names of schedules.
-    if earlier.conversation != declared.conversation {
-        return Some("a schedule of another conversation, whose remaining runs will not happen");
-    }
-
-    // A schedule that keeps its input is only moved, and a debounce is meant to drop earlier inputs.
-    let is_debounce = earlier.latest_at.is_some() || declared.latest_at.is_some();
-    let has_other_input = input_of(&earlier.task) != input_of(&declared.task);
-    if !earlier.timing.repeats() && !is_debounce && has_other_input {
-        return Some("a one-time schedule with another input, whose run will not happen");
-    }
-
-    // A repeating schedule with a new input is only updated, unless it stops repeating.
-    if earlier.timing.repeats() && declared.at.is_some() && has_other_input {
-        return Some("a repeating schedule with another input, which will not run again");
-    }
-
-    if capability_of(&earlier.task) != capability_of(&declared.task) {
-        return Some("a schedule for another capability, whose remaining runs will not happen");
-    }
-    None
-}
-
-fn capability_of(task: &Json) -> Option<String> {
-    let request = task.parse::<TaskRequest>().ok()?;
-    Some(canonical_name(&request.capability))
-}
-
-fn input_of(task: &Json) -> Option<serde_json::Value> {
-    task.parse::<TaskRequest>().ok()?.input?.parse().ok()
 }
 
 impl Schedules {
@@ -138,53 +107,51 @@ impl Schedules {
         request
             .conversation
             .get_or_insert_with(|| delegation.conversation.clone());
-        let id = schedule_id(&delegation.owner, &name)?;
-        let replaced = if_found(self.get(id).await)?;
-        let declared = Box::pin(self.declare(delegation.declarer(), name, request)).await?;
-
-        if let Some(replaced) = replaced
-            && let Some(lost_runs) = describe_lost_runs(&replaced, &declared)
+        let budget = Box::pin(self.budget_to_inherit(delegation)).await?;
+        if let Some(budget) = budget
+            && let Some(task) = &mut request.task
+            && let Some(limited_task) = budget.added_to_json(task)
         {
-            let message = format!("The schedule '{}' has replaced {lost_runs}.", declared.name);
-            let remedy = "To keep both, give each schedule its own name. To replace a schedule on \
-                 purpose, delete it first. For a debounce, pass `latest`.";
-            self.warn(delegation, "schedule_replaced", message, remedy)
-                .await?;
+            *task = limited_task;
         }
 
-        let task = declared.task.parse::<TaskRequest>();
-        if task.is_ok_and(|task| task.budget.is_none()) {
-            self.warn_of_missing_budget(delegation).await?;
-        }
-        Ok(declared)
+        Box::pin(self.declare(delegation.declarer(), name, request)).await
     }
 
-    /// Call this when a worker posts or schedules work that has no budget. If the task or an
-    /// ancestor has one, its client probably expects the work to be limited too.
-    pub async fn warn_of_missing_budget(&self, delegation: &Delegation) -> Result<(), Refusal> {
-        if !delegation.has_budget {
-            return Ok(());
-        }
-
-        let message = "The task has posted or scheduled work without a budget. The budget of the task or of \
-             its ancestor does not cover that work.";
-        let remedy = "Pass `budget` to task.post and task.schedule.";
-        self.warn(delegation, "budget_not_inherited", message.into(), remedy)
-            .await
-    }
-
-    async fn warn(
+    /// Returns the budget for the work that a worker posts or schedules without one. Budgets that
+    /// other owners have set are ignored, because the new work is not theirs.
+    pub async fn budget_to_inherit(
         &self,
         delegation: &Delegation,
-        code: &'static str,
-        message: String,
-        remedy: &str,
-    ) -> Result<(), Refusal> {
-        let now = self.context.environment.now();
-        let warning = TaskWarning::from_server(code, message, remedy, now);
-        let event = JobEvent::Signal(Signal::Warn(Box::new(warning)));
-        let applied = self.queues.calls.apply(delegation.task_id, event).await;
-        applied.map(drop)
+    ) -> Result<Option<Budget>, Refusal> {
+        let owner = owner_of_client(delegation.client.id, delegation.client.owner);
+        let mut budgets = Vec::new();
+        let mut next_id = Some(delegation.task_id);
+        while let Some(id) = next_id {
+            let Some(task) = if_found(self.context.store.task_without_input(id).await)? else {
+                break;
+            };
+            if owner_of(&task) == owner {
+                budgets.extend(task.original_budget());
+            }
+            next_id = task.parent();
+        }
+
+        let may_pay = delegation.purchase_max.is_none();
+        Ok(Budget::combined(&budgets, may_pay))
+    }
+
+    /// Deletes a schedule for the end user of a worker's task. `name` may also be a schedule's id.
+    pub async fn delete_for(&self, delegation: &Delegation, name: &str) -> Result<(), Refusal> {
+        let owner = &delegation.owner;
+        let id = match &delegation.conversation {
+            Some(conversation) => {
+                self.resolve_in_conversation(owner, conversation, name)
+                    .await?
+            }
+            None => self.resolve(owner, name).await?,
+        };
+        Ok(self.delete(id).await?)
     }
 
     /// A posted turn can itself post a turn, and so on. Such a series is called a post chain. Its
@@ -222,7 +189,6 @@ impl Schedules {
         let task = self.context.store.task_without_input(task_id).await?;
         check_worker(&task, worker.id, None)?;
 
-        let is_covered_by_budget = task.budget_task_id().is_some();
         let purchase_max = task.purchase_max();
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
@@ -250,7 +216,6 @@ impl Schedules {
             None => None,
         };
 
-        let has_budget = is_covered_by_budget || root.budget().is_some();
         let owner = ConversationOwner {
             client: client.id,
             external_client: root.external_client,
@@ -261,7 +226,6 @@ impl Schedules {
             conversation,
             task_id,
             tags: root.tags,
-            has_budget,
             purchase_max,
         })
     }

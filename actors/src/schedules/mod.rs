@@ -2,6 +2,7 @@
 //! to no node. The periodic job for deadlines *fires* (runs) the schedules that are due.
 //!
 //! * `firing` starts the tasks of due schedules.
+//! * `names` finds the schedule that a name refers to.
 //! * `delegation` lets a worker act for the end user and the conversation of its task.
 //!
 //! Firing a schedule stores its task and advances the schedule to its next run, in one transaction.
@@ -25,6 +26,7 @@
 
 pub mod delegation;
 mod firing;
+mod names;
 
 use std::sync::Arc;
 
@@ -36,7 +38,7 @@ use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::schedules::request::ScheduleRequest;
-use muster_protocol::schedules::schedule::{Schedule, schedule_id};
+use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::tags::Tags;
@@ -82,18 +84,6 @@ pub struct DeclaringTask {
     purchase_max: Option<Amount>,
 }
 
-/// Returns a warning if a declaration removes the remaining runs of another conversation. An end
-/// user's conversations share the names of schedules, which the caller may not expect.
-fn other_conversation_warning(replaced: &Schedule, declared: &Schedule) -> Option<String> {
-    replaced.next_time?;
-    let earlier = replaced.definition.conversation.as_ref()?;
-    (declared.definition.conversation.as_ref() != Some(earlier)).then(|| {
-        "This schedule has replaced a schedule of another conversation, whose remaining runs will not \
-         happen. To keep both, give each schedule its own name."
-            .to_owned()
-    })
-}
-
 impl Schedules {
     fn store(&self) -> &dyn Store {
         self.context.store.as_ref()
@@ -113,13 +103,12 @@ impl Schedules {
         let now = context.environment.now();
         let purchase_max = declaring_task.as_ref().and_then(|task| task.purchase_max);
         let (declaring_task, tags) = declaring_task.map(|task| (task.id, task.tags)).unzip();
-        let id = schedule_id(&owner, &name)?;
-        let stored = match self.get(id).await {
-            Err(StoreError::NotFound) => None,
-            found => Some(found?),
-        };
+        let conversation = request.conversation.clone().flatten();
+        let is_from_worker = declaring_task.is_some();
+        let placing =
+            self.place_declaration(&owner, conversation.as_deref(), &name, is_from_worker);
+        let (id, stored) = Box::pin(placing).await?;
 
-        let mut warnings = Vec::new();
         let (mut definition, task) =
             request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
         definition.purchase_max = purchase_max;
@@ -144,14 +133,7 @@ impl Schedules {
             return Err(refusal.nested_under("task"));
         }
 
-        let schedule = Schedule::new(owner, name, definition, now)?;
-        // A worker's task gets the warning `schedule_replaced` instead.
-        if declaring_task.is_none()
-            && let Some(stored) = &stored
-        {
-            warnings.extend(other_conversation_warning(stored, &schedule));
-        }
-
+        let schedule = Schedule::new(id, owner, name, definition, now)?;
         let files = FilesToHold {
             files: MentionedFiles::in_documents([&schedule.definition.task]),
             author: Some(FileParty::Agent(client.id).into()),
@@ -162,10 +144,7 @@ impl Schedules {
             // Programs declare their schedules at every start, and must be able to start even if
             // the quota is full.
             Some(stored) if stored.definition == schedule.definition => {
-                return Ok(ScheduleView {
-                    warnings,
-                    ..stored.view()
-                });
+                return Ok(stored.view());
             }
             Some(stored) if stored.is_overdue(now) => Box::pin(self.fire_overdue(id)).await?,
             _ => {}
@@ -192,10 +171,7 @@ impl Schedules {
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };
         let declared = self.store().declare_schedule(declaration).await??;
-        Ok(ScheduleView {
-            warnings,
-            ..declared.view()
-        })
+        Ok(declared.view())
     }
 
     pub async fn get(&self, id: ScheduleId) -> StoreResult<Schedule> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::departures::outlives_banned_client;
 use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::warnings::TaskWarning;
@@ -45,7 +46,8 @@ pub struct TaskCancellation {
 }
 
 impl TaskCancellation {
-    /// Cancels the open tasks of a banned client, so that no worker spends time on them.
+    /// Cancels the open tasks of a banned client, so that no worker spends time on them. The cleanups
+    /// that another agent can run stay open.
     ///
     /// # Errors
     /// Fails if the store is unavailable. Calling this again cancels the remaining tasks.
@@ -73,6 +75,7 @@ impl TaskCancellation {
                 let cancellations = page
                     .items
                     .iter()
+                    .filter(|task| !outlives_banned_client(task))
                     .map(|task| self.completion.finish(task.id, outcome.clone(), None, None));
                 let mut refusals = join_all(cancellations)
                     .await

@@ -372,43 +372,75 @@ impl ChildTasks {
                     self.context.warn_new_task(&mut child, warning);
                 }
 
-                let continued = Box::pin(self.continuation.prepare(
-                    child.clone(),
-                    &previous,
-                    &RetryRequest::default(),
-                ))
-                .await;
-                let (new, copied_bytes) = match continued {
-                    Err(refusal) if refusal.field.as_deref() == Some("from") => {
-                        let is_cancelled_by_handler = previous.parent() == Some(parent.id)
-                            || match step_number {
-                                Some(record) => {
-                                    self.withdrawn_child(parent, record).await?.is_some()
-                                }
-                                None => false,
-                            };
-                        if !is_cancelled_by_handler {
-                            let reason = if previous.has_cleanups() {
-                                "has already run a cleanup"
-                            } else {
-                                "ran a step while handling its error"
-                            };
-                            return Err(cannot_resume_error(previous.id, reason));
-                        }
-
-                        // The previous child cannot be continued automatically. Some of its steps
-                        // may have been undone, so a client would have to choose the step to
-                        // restart from (`from`). No client is involved when a handler repeats a
-                        // call that it has cancelled, so start the new child from the beginning.
-                        let restart = self.continuation.prepare_restart(child, &previous);
-                        (Box::pin(restart).await?, 0)
-                    }
-                    continued => continued?,
+                let reason = match Box::pin(self.continue_child(worker, &child, &previous)).await? {
+                    Ok(continued) => return Ok(continued),
+                    Err(reason) => reason,
                 };
-                self.context.quotas.add(new.task.client_owner, copied_bytes);
-                Ok(PreparedChild::New(new))
+                let is_cancelled_by_handler = previous.parent() == Some(parent.id)
+                    || match step_number {
+                        Some(record) => self.withdrawn_child(parent, record).await?.is_some(),
+                        None => false,
+                    };
+                if !is_cancelled_by_handler {
+                    return Err(cannot_resume_error(previous.id, &reason));
+                }
+
+                // A client would have to choose the step to restart from (`from`). No client is
+                // involved when a handler repeats a call that it has cancelled, so start the new
+                // child from the beginning.
+                let restart = self.continuation.prepare_restart(child, &previous);
+                Ok(PreparedChild::New(Box::pin(restart).await?))
             }
         }
+    }
+
+    /// Prepares `child` to continue `previous`. The inner error says why that is not possible.
+    async fn continue_child(
+        &self,
+        worker: &Agent,
+        child: &Task,
+        previous: &Task,
+    ) -> Result<Result<PreparedChild, String>, Refusal> {
+        if let Some(obstacle) = Box::pin(self.continuation.obstacle_to_continuing(previous)).await?
+        {
+            // The obstacle may name a seller's own child, which a buyer must not learn of.
+            if previous.last_working_agent() != Some(worker.id) {
+                return Ok(Err("has begun work that a new task cannot continue".into()));
+            }
+            return Ok(Err(obstacle));
+        }
+        if Box::pin(self.moves_checkpoint(child, previous)).await? {
+            return Ok(Err(
+                "saved a checkpoint, and the new child is for other workers".into(),
+            ));
+        }
+
+        let request = RetryRequest::default();
+        match Box::pin(self.continuation.prepare(child.clone(), previous, &request)).await {
+            Ok((new, copied_bytes)) => {
+                self.context.quotas.add(new.task.client_owner, copied_bytes);
+                Ok(Ok(PreparedChild::New(new)))
+            }
+            Err(refusal) if refusal.field.as_deref() != Some("from") => Err(refusal),
+            Err(_) if previous.has_cleanups() => Ok(Err("has already run a cleanup".into())),
+            Err(_) => Ok(Err("ran a step while handling its error".into())),
+        }
+    }
+
+    /// Returns whether `child` would take the checkpoint of `previous` to other workers. A buyer could
+    /// then read a seller's checkpoint by addressing the new child to its own agent.
+    async fn moves_checkpoint(&self, child: &Task, previous: &Task) -> StoreResult<bool> {
+        let new_audience = child.queue.as_ref().map(|record| &record.options.audience);
+        let old_audience = previous
+            .queue
+            .as_ref()
+            .map(|record| &record.options.audience);
+        if new_audience == old_audience {
+            return Ok(false);
+        }
+
+        let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
+        Ok(checkpoint.is_some())
     }
 
     /// Returns whether `previous` is a background child that somebody has cancelled on purpose. A

@@ -1,7 +1,7 @@
 //! Prepares a new task to continue where an ended task stopped. The new task is a retry, or a child
 //! of a retry.
 //!
-//! The new task inherits the ended task's files, its step records (the stored results of the
+//! The new task inherits the ended task's files, its checkpoint, its step records (the stored results of the
 //! handler's steps) and its steering messages (corrections that a user sent while the task was
 //! running).
 //!
@@ -21,11 +21,12 @@ use muster_protocol::step_records::record::{StepKind, StepStatus};
 use muster_protocol::tasks::cleanups::progress::{
     check_only_undos_submitted, repeat_warning, undone_steps,
 };
+use muster_protocol::tasks::damage::is_placeholder;
 use muster_protocol::tasks::record::Side;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
+use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::steps::restarts::{repeated_charges_warning, restarted_child_warning};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
@@ -34,6 +35,11 @@ use super::notes::TaskNotes;
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::Submission;
+
+/// Returns whether a checkpoint's state is gone. Expiry replaces the state by `null`.
+fn is_lost(checkpoint: &Checkpoint) -> bool {
+    checkpoint.state.as_str() == "null" || is_placeholder(&checkpoint.state)
+}
 
 pub struct TaskContinuation {
     pub(crate) context: Arc<Context>,
@@ -79,15 +85,21 @@ impl TaskContinuation {
             }
         }
 
-        if request.from.is_none() || inheritance.is_some() {
-            Box::pin(self.warn_of_unfinished_order(&mut task, previous)).await?;
-        }
-
         let has_retry_point = request.from.is_some() || !undone.is_empty();
         if let Some(record) = &mut task.queue {
             record.continue_from(previous, inheritance.is_some(), has_retry_point);
         }
-        if inheritance.is_some()
+
+        // The store copies the checkpoint unless there is a retry point. A checkpoint describes all
+        // the work so far, and cannot be cut back to an earlier step.
+        let checkpoint_bytes = if has_retry_point {
+            None
+        } else {
+            let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
+            checkpoint.map(|saved| saved.state.as_bytes().len())
+        };
+        let inherits_progress = inheritance.is_some() || checkpoint_bytes.is_some();
+        if inherits_progress
             && let Some(record) = &mut task.queue
             && record.options.audience.is_shared()
         {
@@ -104,11 +116,11 @@ impl TaskContinuation {
 
         Box::pin(self.check_retry_chain_length(&task, previous)).await?;
 
-        if inheritance.is_some() {
+        if inherits_progress {
             Box::pin(self.task_files.inherit_files(&task, previous)).await?;
         }
 
-        let bytes = if inheritance.is_some() {
+        let step_bytes = if inheritance.is_some() {
             self.context.store.step_bytes(previous.id).await?
         } else {
             0
@@ -125,12 +137,13 @@ impl TaskContinuation {
                 task: Arc::new(task),
                 inheritance: inheritance.map(Arc::new),
                 steering,
+                is_requested_retry: false,
             },
-            bytes,
+            step_bytes + checkpoint_bytes.unwrap_or(0),
         ))
     }
 
-    /// Returns the side that has written the step records of an ended task.
+    /// Returns the side that has written the step records or the checkpoint of an ended task.
     async fn progress_owner_of(&self, task: &Task) -> Result<Option<Side>, Refusal> {
         let recorded = task.queue.as_ref().and_then(|record| record.progress_owner);
         match (recorded, task.last_working_agent()) {
@@ -160,36 +173,28 @@ impl TaskContinuation {
         Ok(child.into())
     }
 
-    /// Warns `task` if a hiring or handoff of `previous` has not finished. No step record names such
-    /// a child, so a replay does not continue it.
-    async fn warn_of_unfinished_order(
+    /// Returns why `previous` cannot simply be continued, as the end of the sentence "because it ...".
+    /// A client can overrule the reason by setting `from`.
+    pub(crate) async fn obstacle_to_continuing(
         &self,
-        task: &mut Task,
         previous: &Task,
-    ) -> Result<(), Refusal> {
-        let previous_record = previous.queue.as_ref();
-        if !previous_record.is_some_and(|record| record.links.has_children) {
-            return Ok(());
+    ) -> Result<Option<String>, Refusal> {
+        // No step record names a hiring or handoff, so a replay does not continue such a child.
+        let record = previous.queue.as_ref();
+        if record.is_some_and(|record| record.links.has_children)
+            && let Some(child) = self.context.store.unfinished_order(previous.id).await?
+        {
+            return Ok(Some(format!(
+                "has the unfinished hiring or handoff {child}, which only a retry of that child can resume"
+            )));
         }
-        let Some((child, client_side)) = self.context.store.unfinished_order(previous.id).await?
-        else {
-            return Ok(());
-        };
 
-        let warning = TaskWarning::from_server(
-            "child_not_resumed",
-            format!(
-                "The hiring or handoff {child} of the earlier task {} did not finish, and this task does \
-                 not resume it.",
-                previous.id
-            ),
-            "Unless the handler orders the work again, retry the earlier task's hirings and handoffs \
-             separately. A child from `task.call` is resumed automatically.",
-            task.created_at,
-        );
-        self.context
-            .warn_new_task(task, warning.private_to(client_side));
-        Ok(())
+        let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
+        if checkpoint.is_some_and(|saved| is_lost(&saved)) {
+            let obstacle = "saved its progress in a checkpoint that has expired or is damaged";
+            return Ok(Some(obstacle.to_owned()));
+        }
+        Ok(None)
     }
 
     /// Keeps `task` from starting until the cleanups of the task `previous` have ended. A cleanup

@@ -41,15 +41,18 @@ pub struct TaskReassignment {
 }
 
 impl TaskReassignment {
-    /// Gives a pending task to another provider.
+    /// Gives a pending task to another provider. With `starts_over`, the task loses its step records
+    /// and its checkpoint.
     ///
     /// # Errors
-    /// Fails if the task is not pending, or if the new provider cannot take the task.
+    /// Fails if the task is not pending, if the new provider cannot take the task, or if the new
+    /// provider would repeat work that the client has not asked to repeat.
     pub async fn reassign(
         &self,
         client: &Agent,
         task: TaskId,
         provider: AgentId,
+        starts_over: bool,
     ) -> Result<Task, Refusal> {
         let before = self.context.store.task_without_input(task).await?;
         if before.agreement().is_some() || before.trigger().is_some() {
@@ -69,7 +72,10 @@ impl TaskReassignment {
             .require_capabilities(&provider, &before.capability)?;
         self.admission.require_price(&provider, &before)?;
         let task = match before.queue {
-            Some(_) => self.reassign_queued(&before, provider.id).await?,
+            Some(_) => {
+                self.reassign_queued(&before, provider.id, starts_over)
+                    .await?
+            }
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
         // Wake the new provider's workers.
@@ -95,10 +101,16 @@ impl TaskReassignment {
         Ok(task)
     }
 
-    async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
+    async fn reassign_queued(
+        &self,
+        before: &Task,
+        provider: AgentId,
+        starts_over: bool,
+    ) -> Result<Task, Refusal> {
         let event = WorkEvent::Reassign {
             provider,
             by: before.client,
+            starts_over,
         };
         let task = into_task(self.queues.calls.apply(before.id, event).await?)?;
 

@@ -40,7 +40,7 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
 
-/// Replaces the reasons why a retry needs `from`, because they name a seller's steps and cleanups.
+/// Replaces the reasons why a retry needs `from`, because they name a seller's steps, children and cleanups.
 const CANNOT_CONTINUE_HIDDEN_WORK: &str = "is required for this retry, because the provider cannot continue \
     where it stopped. Set `from` to \"start\" to run the whole task again, which may repeat its effects";
 
@@ -72,7 +72,7 @@ impl TaskRetries {
     ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
-    /// steps, or for the same reasons as `Submitter::create`.
+    /// steps, if another retry of the same work is open, or for the same reasons as `Submitter::create`.
     pub async fn retry(
         &self,
         client: &Agent,
@@ -118,7 +118,7 @@ impl TaskRetries {
             || newest
                 .queue
                 .as_ref()
-                .is_some_and(|record| record.replay.is_some());
+                .is_some_and(|record| record.replay.is_some() || record.links.has_children);
         let is_work_hidden = has_records && !self.access.may_see_work(&newest, inspector).await?;
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
             if is_work_hidden && refusal.field.as_deref() == Some("from") {
@@ -193,6 +193,9 @@ impl TaskRetries {
             QueueRecord::for_named_provider(original.provider, original.created_at, None)
         });
         Box::pin(self.checks.check_task(&original)).await?;
+        if request.from.is_none() {
+            Box::pin(self.check_can_continue(&original)).await?;
+        }
         let parent = self.checks.parent_to_join(&original).await?;
         // A child or a cleanup may have its own client as its provider. `load_optional_provider`
         // would reject such a provider, so handle that case separately.
@@ -254,18 +257,14 @@ impl TaskRetries {
             };
         }
 
-        if request.from.is_none() {
-            let restart = Box::pin(self.checks.checkpoint_warning(&original, now)).await?;
-            record.warnings.extend(restart);
-        }
-
         self.factory.set_queue_record(&mut task, record).await?;
         if let Some(named_provider) = &named_provider {
             self.admission.require_price(named_provider, &task)?;
         }
 
-        let (submission, copied_bytes) =
+        let (mut submission, copied_bytes) =
             self.continuation.prepare(task, &original, request).await?;
+        submission.is_requested_retry = true;
         if let Some(failure) = submission.task.hold().and_then(Hold::undo_failure) {
             let message = format!("is required for this retry, because {failure}");
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
@@ -281,7 +280,7 @@ impl TaskRetries {
             Box::pin(self.checks.check_approvals(&original, inheritance)).await?;
         }
 
-        let mut retry = match (original.conversation_if_turn(), parent) {
+        let retry = match (original.conversation_if_turn(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &original)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
@@ -292,20 +291,23 @@ impl TaskRetries {
         // bytes that were added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
 
-        // Errors are ignored here, because the retry exists and the client must learn its id.
-        if retry.id == id
-            && Box::pin(self.checks.warn_of_overlap(&original, id))
-                .await
-                .unwrap_or(false)
-            && let Ok(warned) = self.context.store.task(id).await
-        {
-            retry = warned;
-        }
-
         Ok(CreatedTask {
             existed: retry.id != id,
             task: retry,
         })
+    }
+
+    /// Rejects a retry without `from` that would skip or repeat work of `original`.
+    async fn check_can_continue(&self, original: &Task) -> Result<(), Refusal> {
+        let Some(obstacle) = self.continuation.obstacle_to_continuing(original).await? else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "is required for this retry, because the task {obstacle}. To run the work again, set `from` to \
+             \"start\" or to a step"
+        );
+        Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }
 
     /// Returns a fresh budget for a retried child, if it needs one.

@@ -15,22 +15,17 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::callback_name;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::approvals;
 use muster_protocol::tasks::steps::retry::{InheritedRecords, RetryRequest};
 
 use crate::context::Context;
 use crate::ports::store::{StoreResult, if_found};
-use crate::queues::Queues;
-use crate::streams::queued::WorkClaims;
 
 pub struct RetryChecks {
     pub(crate) context: Arc<Context>,
-    pub(crate) queues: Arc<Queues>,
 }
 
 impl RetryChecks {
@@ -184,76 +179,10 @@ impl RetryChecks {
         }
     }
 
-    /// Warns the stored `retry` if another open retry may do the same work. Returns whether it did.
-    ///
-    /// Two requests that arrive together both pass [`Self::check_task`]. This check runs after the
-    /// retry's commit, so at least one of the two requests sees the other's retry.
-    pub(super) async fn warn_of_overlap(
-        &self,
-        original: &Task,
-        retry: TaskId,
-    ) -> Result<bool, Refusal> {
-        // A request with `from` may want two retries at once, but it may also be a double click.
-        let other_retry = self
-            .context
-            .store
-            .other_open_retry(original.id, retry)
-            .await?;
-        let message = match other_retry {
-            Some(other) => format!(
-                "The retry {other} of the same task was still open, so both may do the same work."
-            ),
-            None => match self.check_task(original).await {
-                Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
-                    "An ancestor or a descendant of the task was retried at the same time, so both \
-                     retries may do the same work."
-                        .to_owned()
-                }
-                checked => return checked.map(|()| false),
-            },
-        };
-
-        let remedy = "Unless you want both retries, cancel one of them.";
-        let now = self.context.environment.now();
-        let warning = TaskWarning::from_server("retry_overlaps", message, remedy, now);
-        self.queues.calls.warn(retry, warning).await?;
-        Ok(true)
-    }
-
-    /// Returns a warning if the worker of `original` saved its progress in a checkpoint. A retry
-    /// inherits only step records, so it repeats that work.
-    pub(super) async fn checkpoint_warning(
-        &self,
-        original: &Task,
-        now: Timestamp,
-    ) -> Result<Option<TaskWarning>, Refusal> {
-        let record = original.queue.as_ref();
-        if record.is_some_and(|record| record.replay.is_some()) {
-            return Ok(None);
-        }
-        let checkpoint = self.context.store.worker_checkpoint(original.id).await?;
-        if checkpoint.is_none() {
-            return Ok(None);
-        }
-
-        let message = format!(
-            "The earlier task {} saved a checkpoint, but this task starts without it and may repeat its work.",
-            original.id
-        );
-        let remedy = "Save progress in step records, which a retry keeps. To start again on purpose, retry with `from` set to 0.";
-        Ok(Some(TaskWarning::from_server(
-            "checkpoint_not_inherited",
-            message,
-            remedy,
-            now,
-        )))
-    }
-
-    /// Rejects a retry that would share a callback URL with an earlier retry that is still open.
+    /// Rejects a retry that would share a callback URL with an open descendant of an earlier retry.
     ///
     /// A callback URL delivers to only one task, so two open tasks cannot both inherit the step
-    /// that fetched the URL. The earlier retry's descendants are checked too. One of them may have
-    /// fetched the URL, and may still be open after the earlier retry has completed.
+    /// that fetched the URL. A descendant may still be open after the earlier retry has completed.
     pub(super) async fn check_callback_urls(
         &self,
         original: &Task,
@@ -266,25 +195,22 @@ impl RetryChecks {
             return Ok(());
         };
 
-        let open_task = if self.is_open(earlier_retry).await? {
-            Some(earlier_retry)
-        } else {
-            if_found(store.open_descendants(earlier_retry, 1).await)?
-                .unwrap_or_default()
-                .pop()
-        };
+        // The store rejects any retry beside an open one.
+        if self.is_open(earlier_retry).await? {
+            return Ok(());
+        }
+        let open_task = if_found(store.open_descendants(earlier_retry, 1).await)?
+            .unwrap_or_default()
+            .pop();
         let Some(open_task) = open_task else {
             return Ok(());
         };
 
         let mut inherited_records = store.step_outlines(original.id).await?;
         inherited_records.retain(|record| !inheritance.dropped.contains(&record.number));
-        let inherits_url_in_use =
-            open_task == earlier_retry && has_callback_url(&inherited_records);
-        if inherits_url_in_use
-            || self
-                .continues_child_with_url(original.id, inherited_records)
-                .await?
+        if self
+            .continues_child_with_url(original.id, inherited_records)
+            .await?
         {
             let message = format!(
                 "this retry would reuse a callback URL that the task {open_task} is still using. Cancel that \

@@ -16,14 +16,14 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
-use muster_protocol::tasks::repeated_key::RequestedWork;
+use muster_protocol::tasks::repeated_key::{RequestedWork, erased_key_error};
 
 use super::admission::TaskAdmission;
 use super::announcer::TaskAnnouncer;
 use super::children::{ChildTasks, child_key};
 use super::factory::{CreatedTask, TaskFactory};
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::queues::{Submission, Submissions};
 
 pub struct Submitter {
@@ -143,20 +143,18 @@ impl Submitter {
     }
 
     /// Interprets the result of storing a task. Storing fails if an earlier request had the same
-    /// idempotency key. In that case, returns the earlier request's task.
+    /// idempotency key. In that case, returns the earlier request's task, or fails with
+    /// `answer_not_kept` if that task has been erased.
     pub(crate) async fn existing_task_on_conflict(
         &self,
         task: &Task,
         stored: StoreResult<()>,
     ) -> Result<Option<Task>, Refusal> {
         match (stored, task.payment.request_hash) {
-            (Err(StoreError::AlreadyExists), Some(request)) => self
-                .context
-                .store
-                .task_of_request(request)
-                .await
-                .map(Some)
-                .map_err(Refusal::from),
+            (Err(StoreError::AlreadyExists), Some(request)) => {
+                let earlier = if_found(self.context.store.task_of_request(request).await)?;
+                earlier.map(Some).ok_or_else(erased_key_error)
+            }
             (stored, _) => stored.map(|()| None).map_err(Refusal::from),
         }
     }

@@ -12,9 +12,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::position::owner_of_client;
-use muster_protocol::tasks::record::budget::BudgetChange;
-use muster_protocol::tasks::record::{Task, TaskReader};
-use muster_protocol::usage::report::{RELEASE_WAIT_MS, UsageReport, UsageResponse, UsageVerdict};
+use muster_protocol::tasks::record::budget::{BlockedPurchase, BudgetChange};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskReader};
+use muster_protocol::usage::report::{
+    RELEASE_WAIT_MS, TreeBudget, UsageReport, UsageResponse, UsageVerdict,
+};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use self::writer::UsageWriter;
@@ -85,8 +87,8 @@ impl UsageService {
                 wait_ms,
                 is_spent: true,
             }),
-            UsageVerdict::WaitForTreeBudget(root) => Ok(UsageResponse {
-                wait_ms: self.stop_for_budget(task_id, &root).await?,
+            UsageVerdict::WaitForTreeBudget(tree) => Ok(UsageResponse {
+                wait_ms: self.stop_for_budget(task_id, &tree, None).await?,
                 is_spent: true,
             }),
             UsageVerdict::AskOwner(question) => {
@@ -120,17 +122,39 @@ impl UsageService {
             // The budget is no longer exceeded, because it was raised or a payment was refunded.
             // Sleep for only 1 ms, so that the parent tries again at once.
             None => Ok(Some(1)),
-            Some(root) if is_ancestor(&root) && root.waits_if_spent() => self
-                .stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root)
-                .await
-                .map(Some),
+            Some(tree) if is_ancestor(&tree.root) && tree.root.waits_if_spent() => {
+                let parent = child.parent().ok_or(ErrorCode::Internal)?;
+                let purchase = self.describe_purchase(child).await?;
+                self.stop_for_budget(parent, &tree, Some(&purchase))
+                    .await
+                    .map(Some)
+            }
             Some(_) => Ok(None),
         }
     }
 
-    /// Adds a task to the list of tasks that are waiting for `root`'s budget to be raised. Returns
+    async fn describe_purchase(&self, child: &Task) -> StoreResult<BlockedPurchase> {
+        // An agent's name is free text from the seller, so the question shows the DID instead.
+        let seller = if child.provider == NOBODY {
+            format!("a seller of '{}'", child.capability)
+        } else {
+            self.context.store.agent(child.provider).await?.did
+        };
+        Ok(BlockedPurchase {
+            seller,
+            price: child.payment.price.unwrap_or_default(),
+        })
+    }
+
+    /// Adds a task to the list of tasks that are waiting for a budget to be raised. Returns
     /// how long the task should sleep, in milliseconds.
-    async fn stop_for_budget(&self, task_id: TaskId, root: &Task) -> Result<i64, Refusal> {
+    async fn stop_for_budget(
+        &self,
+        task_id: TaskId,
+        tree: &TreeBudget,
+        purchase: Option<&BlockedPurchase>,
+    ) -> Result<i64, Refusal> {
+        let TreeBudget { root, used } = tree;
         let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
         if waits.stopped_tasks.contains(&task_id) {
             return Ok(UNTIL_WOKEN_MS);
@@ -140,7 +164,9 @@ impl UsageService {
         let signal = Signal::StoppedByBudget {
             task: task_id,
             grants,
-            question: budget.increase_question(root.id, waits).map(Box::new),
+            request: budget
+                .increase_request(root.id, waits, used, purchase)
+                .map(Box::new),
         };
         let (job, _) = self
             .queues

@@ -200,11 +200,12 @@ async fn apply_change(
             let provider = find_by_id_or_did(&app, form.field("provider").unwrap_or_default())
                 .await?
                 .id;
+            let from = form.field("from");
             actions::reassign_task(
                 app,
                 administrator,
                 Id(task.id),
-                parse_body(&json!({ "provider_agent_id": provider }))?,
+                parse_body(&json!({ "provider_agent_id": provider, "from": from }))?,
             )
             .await?;
         }

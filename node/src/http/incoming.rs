@@ -43,13 +43,8 @@ const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 pub const CHAT_BODY_LIMIT_FACTOR: usize = 32;
 
 /// A request extension that marks a chat request from which earlier messages were dropped.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum HistoryTrimmed {
-    /// The oldest messages were dropped to make room for newer ones.
-    OldestMessages,
-    /// Only messages that exceed the size limit by themselves were dropped.
-    OversizedMessage,
-}
+#[derive(Clone, Copy)]
+pub struct HistoryTrimmed;
 
 /// A connection's byte budget for small bodies.
 #[derive(Clone)]
@@ -191,10 +186,7 @@ impl BodyBuffer {
 
     fn finish(&mut self) -> Bytes {
         self.trimmed = match &self.trimmer {
-            Some(trimmer) if trimmer.has_lost_history => Some(HistoryTrimmed::OldestMessages),
-            Some(trimmer) if trimmer.has_oversized_message => {
-                Some(HistoryTrimmed::OversizedMessage)
-            }
+            Some(trimmer) if trimmer.has_lost_history => Some(HistoryTrimmed),
             _ => None,
         };
         self.trimmer

@@ -261,19 +261,21 @@ impl EndpointClient {
         let conversations = &self.app.core.conversations;
         let id = self.owner.conversation_id(name)?;
 
-        // A new conversation imports the request's earlier messages as its history. Reject the
-        // request if its oldest messages were dropped to fit the size limit. A single oversized
-        // message causes only a warning, because a page keeps posting a message that was rejected.
-        let is_import_trimmed =
-            self.trimmed.is_some() && conversations.current_turn(id).await?.is_none();
-        if is_import_trimmed && self.trimmed == Some(HistoryTrimmed::OldestMessages) {
-            return Err(limit!(self.app.config.limits, http_body_bytes_max)
-                .refusal(ErrorCode::PayloadTooLarge));
-        }
+        let request = conversations.request_for_message(id, new_message).await?;
 
-        let mut request = conversations.request_for_message(id, new_message).await?;
-        if is_import_trimmed {
-            request.warnings.push(TurnWarning::OversizedMessageDropped);
+        // A first turn imports the request's earlier messages as its history, which must be whole.
+        let replaces_first_turn = request.previous_task_id == Some(None);
+        if self.trimmed.is_some()
+            && (replaces_first_turn || conversations.current_turn(id).await?.is_none())
+        {
+            let mut refusal = limit!(self.app.config.limits, http_body_bytes_max)
+                .refusal(ErrorCode::PayloadTooLarge);
+            refusal.message = Some(format!(
+                "{}. A conversation's first turn imports all earlier messages. Remove the large ones, or \
+                 upload their files to /api/v1/files",
+                refusal.message_or_default().trim_end_matches('.')
+            ));
+            return Err(refusal);
         }
 
         let (start, turn) = Box::pin(self.send_turn(target, name, request)).await?;

@@ -276,14 +276,16 @@ async fn a_childs_sleep_or_delay_extends_the_default_deadline_of_an_older_parent
 }
 
 #[tokio::test]
-async fn a_second_open_retry_carries_the_work_on_once_the_first_is_cancelled() {
+async fn a_second_retry_carries_the_work_on_once_the_first_is_cancelled() {
     TestNode::on_both_stores(async |node| {
         let task = node.submit(json!({})).await;
         notify(node, task, "early").await.unwrap();
         node.fail(node.claim().await.unwrap()).await;
         let first = node.retry(task, json!({})).await;
-        let second = node.retry(task, json!({ "from": 0 })).await;
+        let overlapping = node.try_retry(task, json!({ "from": 0 })).await;
+        assert_eq!(overlapping.unwrap_err().code.http_status(), 409);
         node.cancel(first).await;
+        let second = node.retry(task, json!({ "from": 0 })).await;
         assert_eq!(notify(node, task, "late").await, Ok(second));
         assert_eq!(node.retry(task, json!({})).await, second);
         assert_eq!(event_names(node, second).await, ["early", "late"]);

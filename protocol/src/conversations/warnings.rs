@@ -21,8 +21,6 @@ pub enum TurnWarning {
     SystemMessageChanged,
     EndUserSystemMessage,
     EndUserContextShortened,
-    OversizedMessageDropped,
-    BudgetOmitted,
     /// A page has sent a second result for a client-side tool call.
     ToolResultDiffers,
 }
@@ -40,8 +38,7 @@ impl TurnWarning {
             | Self::QuestionUnanswered(_)
             | Self::RequestRetried(_) => "task_restarted",
             Self::SystemMessageChanged | Self::EndUserSystemMessage => "option_ignored",
-            Self::EndUserContextShortened | Self::OversizedMessageDropped => "history_shortened",
-            Self::BudgetOmitted => "budget_not_inherited",
+            Self::EndUserContextShortened => "history_shortened",
             Self::ToolResultDiffers => "tool_repeated",
         }
     }
@@ -83,16 +80,6 @@ impl TurnWarning {
                  results. They were removed, because an end user could forge them."
                     .into()
             }
-            Self::OversizedMessageDropped => {
-                "One of the request's earlier messages was larger than a request may be, so the \
-                 conversation's history does not have that message."
-                    .into()
-            }
-            Self::BudgetOmitted => {
-                "The previous turn had a budget, but this turn has none. A turn takes only its \
-                 capability or agent from the previous turn."
-                    .into()
-            }
             Self::ToolResultDiffers => {
                 "A page sent a second, different result for a client-side tool call, so the tool \
                  has probably run twice. The task has received only the first result."
@@ -128,10 +115,6 @@ impl TurnWarning {
                 "Define the system prompt in the worker, and use a conversation, whose history \
                  Muster stores."
             }
-            Self::OversizedMessageDropped => {
-                "Upload large files to /api/v1/files, or raise `limits.http_body_bytes_max`."
-            }
-            Self::BudgetOmitted => "Pass `budget` with every turn that should have one.",
             Self::ToolResultDiffers => {
                 "Check whether the tool's effect has happened twice. Use `toolCallId` as an \
                  idempotency key, or ask for the turn's lease before running the tool."

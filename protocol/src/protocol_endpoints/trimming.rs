@@ -32,11 +32,8 @@ pub struct HistoryTrimmer {
     /// Whether the current message is being discarded, because that single message is larger than
     /// the size limit.
     is_dropping: bool,
-    /// Whether an old message was dropped to make room for newer ones. The flag is not set when a
-    /// message is dropped because that single message is too large.
+    /// Whether a message was dropped, to make room for newer ones or because it is too large.
     pub has_lost_history: bool,
-    /// Whether a message was dropped because that single message is too large.
-    pub has_oversized_message: bool,
     depth: usize,
     is_in_string: bool,
     is_escaped: bool,
@@ -74,7 +71,7 @@ impl HistoryTrimmer {
                 None if self.position == ListPosition::Inside && !self.tail.is_empty() => {
                     self.tail.clear();
                     self.is_dropping = true;
-                    self.has_oversized_message = true;
+                    self.has_lost_history = true;
                 }
                 None => return false,
             }

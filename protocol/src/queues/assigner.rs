@@ -38,7 +38,7 @@ use crate::rules::rulebook::Rulebook;
 use crate::tasks::events::inbox::EventInbox;
 use crate::tasks::lifecycle::era::DoubtfulFailover;
 use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
-use crate::tasks::lifecycle::job::{FormerKeyHolder, Job};
+use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::lifecycle::suspects::WorkerLoad;
 use crate::tasks::position::LaneCursor;
@@ -103,8 +103,6 @@ pub struct Assigner<'a> {
     /// tasks that need it in this batch. Those are the tasks that receive an event or start waiting
     /// for one.
     pub inboxes: HashMap<TaskId, EventInbox>,
-    /// The expired idempotency keys that new jobs reuse, each with the task that had the key.
-    pub expired_keys: HashMap<RequestHash, FormerKeyHolder>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: RuleAdmission<'a>,
     result: BatchResult,
@@ -156,7 +154,6 @@ impl<'a> Assigner<'a> {
                 .collect(),
             relations: TaskRelations::default(),
             inboxes: HashMap::new(),
-            expired_keys: HashMap::new(),
             admission: RuleAdmission::new(rules, batch.now),
             result: BatchResult::default(),
         }
@@ -366,19 +363,10 @@ impl<'a> Assigner<'a> {
                 .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
     }
 
-    /// Marks a job to be failed if this worker is strict and must not begin it, and returns whether
-    /// the job was marked. That applies if the job would repeat the steps of a removed message
-    /// handler or a former provider. Such a job gets this far only if no other agent could run it, so
-    /// it must not keep waiting.
-    fn stop_if_strict(&self, job: &mut Job, worker_id: u64) -> bool {
-        let Some((task, free_worker)) = job.task().zip(self.batch.workers.get(&worker_id)) else {
-            return false;
-        };
-        if !free_worker.filter.is_strict() {
-            return false;
-        }
-
-        let Some(warning) = pending_restart_warning(task) else {
+    /// Marks a job to be failed if it has lost its progress and would repeat its steps. Returns whether
+    /// the job was marked.
+    fn stop_if_restarted(&self, job: &mut Job) -> bool {
+        let Some(warning) = job.task().and_then(pending_restart_warning) else {
             return false;
         };
         let error = warning.strict_stop_error();
@@ -431,7 +419,7 @@ impl<'a> Assigner<'a> {
                 && self.can_take_job(*worker_id, job)
         };
         let index = rotation.workers.iter().position(is_suitable)?;
-        if self.stop_if_strict(job, *rotation.workers.get(index)?) {
+        if self.stop_if_restarted(job) {
             return None;
         }
 
@@ -669,11 +657,6 @@ impl<'a> Assigner<'a> {
 
         for job in &mut new_jobs {
             self.admission.rules().set_fair_tag(job);
-
-            let key = job.task().and_then(|task| task.payment.request_hash);
-            if let Some(earlier) = key.and_then(|key| self.expired_keys.get(&key)) {
-                job.warn_of_expired_key(*earlier);
-            }
         }
 
         for mut job in in_fair_order(new_jobs) {

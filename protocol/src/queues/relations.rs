@@ -43,6 +43,7 @@ use crate::tasks::lifecycle::signals;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::{Task, TaskStatus};
+use crate::tasks::repeated_key::erased_key_error;
 
 pub(super) type JobsById = BTreeMap<TaskId, Job>;
 
@@ -61,6 +62,8 @@ pub struct TaskRelations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub referenced_turns: Vec<TurnEntry>,
+    /// The idempotency keys of new turns that erased turns had.
+    pub erased_turn_keys: HashSet<[u8; 16]>,
     /// The number of conversations that an owner or an agent already has. For each conversation
     /// that this batch creates, the map has two counts. One is for the conversation's owner,
     /// usually an end user. The other is for the agent that submits the conversation's tasks.
@@ -407,6 +410,13 @@ impl TaskRelations {
                 return Err(mismatch());
             }
             return Ok(TurnPlacement::Repeated(original_turn.position.task));
+        }
+
+        if turn
+            .key
+            .is_some_and(|key| self.erased_turn_keys.contains(&key))
+        {
+            return Err(erased_key_error());
         }
 
         // `None` appends the turn to the current branch, and `Some(None)` starts a branch at the

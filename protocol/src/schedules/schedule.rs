@@ -107,8 +107,27 @@ pub fn schedule_id(owner: &ConversationOwner, name: &str) -> Result<ScheduleId, 
     ])))
 }
 
+/// Derives the id of a schedule that is named within one of its owner's conversations. Fails if
+/// either name is invalid.
+pub fn schedule_id_in_conversation(
+    owner: &ConversationOwner,
+    conversation: &str,
+    name: &str,
+) -> Result<ScheduleId, Refusal> {
+    check_name(name)?;
+    let conversation_id = owner
+        .conversation_id(conversation)
+        .map_err(|refusal| refusal.for_field("conversation"))?;
+    Ok(ScheduleId::from_bytes(derive_id(&[
+        b"conversation schedule",
+        conversation_id.as_bytes(),
+        name.as_bytes(),
+    ])))
+}
+
 impl Schedule {
     pub fn new(
+        id: ScheduleId,
         owner: ConversationOwner,
         name: String,
         definition: ScheduleDefinition,
@@ -121,7 +140,7 @@ impl Schedule {
         }
 
         let mut schedule = Self {
-            id: schedule_id(&owner, &name)?,
+            id,
             next_time: definition.timing.first_time(now),
             is_paused: false,
             runs: Vec::new(),

@@ -38,9 +38,6 @@ pub struct ScheduleView {
     pub next_times: Vec<Timestamp>,
     /// The last ten runs, newest first.
     pub runs: Vec<ScheduleRun>,
-    /// Warnings about settings that may not behave as intended. Returned when you create or replace the schedule.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
 }
 
 impl Schedule {
@@ -65,7 +62,6 @@ impl Schedule {
             paused: self.is_paused,
             next_times: self.next_times().take(NEXT_TIMES).collect(),
             runs: self.runs.clone(),
-            warnings: Vec::new(),
         };
 
         match definition.timing {

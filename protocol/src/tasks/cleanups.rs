@@ -292,7 +292,7 @@ pub enum CleanupStatus {
     Withdrawn,
     Submitted,
     /// The cleanup will not run. Either the task's outcome did not call for the cleanup, or the
-    /// agent that registered the cleanup was banned.
+    /// agent that registered the cleanup is gone and no other agent may run it.
     Skipped,
 }
 

@@ -74,3 +74,13 @@ impl RequestedWork {
         has_other_input.then_some("input")
     }
 }
+
+/// Returns the error for a request that repeats the idempotency key of an erased task or turn.
+#[must_use]
+pub fn erased_key_error() -> Refusal {
+    Refusal::with_message(
+        ErrorCode::AnswerNotKept,
+        "a request with this idempotency key already ran, and its task has been deleted. To run the work \
+         again, use a new key",
+    )
+}

@@ -72,15 +72,15 @@ impl TriggeredTask<'_> {
 }
 
 /// Warns a new task that its message has returned to the mailbox from the task `earlier`, whose step
-/// records the new task does not have.
+/// records the new task does not have. The warning fails the task before a worker begins it.
 pub fn warn_of_restart(task: &mut Task, earlier: TaskId) {
     let warning = TaskWarning::from_server(
         HANDLER_RESTARTED,
         format!(
             "The task {earlier} had recorded steps for this message when its handler was removed. This \
-             task starts from the beginning."
+             task would repeat them."
         ),
-        "To continue from those steps, retry the earlier task instead of running this one.",
+        "To continue from those steps, retry the earlier task. To start again on purpose, retry this task.",
         task.created_at,
     );
     if let Some(record) = &mut task.queue {
@@ -88,8 +88,8 @@ pub fn warn_of_restart(task: &mut Task, earlier: TaskId) {
     }
 }
 
-/// Returns the warning of [`warn_of_restart`], or the same warning from a reassignment, unless a
-/// worker has begun the task since.
+/// Returns the warning of [`warn_of_restart`], or the same warning from a reassignment by an earlier
+/// release, unless a worker has begun the task since.
 #[must_use]
 pub fn pending_restart_warning(task: &Task) -> Option<&TaskWarning> {
     let record = task.queue.as_ref()?;

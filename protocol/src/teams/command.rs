@@ -44,6 +44,8 @@ pub enum TeamCommand {
     WithdrawVote(VoteId),
     /// Stops waiting for the ballots of these members, because they are gone.
     ExcuseVoters { vote: VoteId, members: Vec<AgentId> },
+    /// Stops waiting for the ballot of a member whose vote handler has failed.
+    FailVoter { vote: VoteId, member: AgentId },
 }
 
 /// An action of a team member. Each action corresponds to an event that the member pushes on the
@@ -73,6 +75,9 @@ pub struct VoteRequest {
     /// receives the result as the event `muster:deal:<vote id>`. If this field is set, the vote
     /// closes early when all members have voted, or when the task ends.
     pub waiting_task_id: Option<TaskId>,
+    /// If ballots are missing that could have changed the result, the waiting task gets no winner,
+    /// unless at least this many ballots were cast. Requires `waiting_task_id`.
+    pub quorum: Option<u16>,
     /// Whether the vote may close without a ballot from the agent that opens it. The server sets
     /// this if that agent has no handler for votes.
     #[serde(skip)]

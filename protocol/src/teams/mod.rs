@@ -14,7 +14,6 @@ mod entry_bodies;
 mod escalations;
 pub mod search_terms;
 mod tally;
-pub mod vote_warnings;
 mod votes;
 
 pub use self::command::{
@@ -84,6 +83,13 @@ pub struct Vote {
     /// may still vote.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excused: Vec<AgentId>,
+    /// The excused members whose vote handler has failed. Their ballots count as missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_voters: Vec<AgentId>,
+    /// With this many ballots, the waiting task gets the result even if the missing ballots could
+    /// have changed it. It is 0 in the votes of releases that had no quorum.
+    #[serde(default)]
+    pub quorum: usize,
 }
 
 /// An entry of a team's log.
@@ -300,6 +306,10 @@ impl TeamChange {
             }
             TeamCommand::ExcuseVoters { vote, members } => {
                 self.excuse_voters(*vote, members);
+                Ok(None)
+            }
+            TeamCommand::FailVoter { vote, member } => {
+                self.fail_voter(*vote, *member);
                 Ok(None)
             }
             TeamCommand::AddMember { by, agent } => self.add_member(*by, *agent, limits),

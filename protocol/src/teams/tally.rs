@@ -33,14 +33,41 @@ pub(super) struct VoteResult<'a> {
     /// waits for the result gets this field.
     #[serde(skip_serializing_if = "is_default")]
     missing_ballots: usize,
+    /// Says why the waiting task gets no winner, if the missing ballots could have changed the
+    /// result. The libraries raise this text as an error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    incomplete: Option<String>,
 }
 
 impl VoteResult<'_> {
-    pub(super) fn with_missing_ballots(self, missing_ballots: usize) -> Self {
-        Self {
-            missing_ballots,
-            ..self
+    pub(super) fn for_waiting_task(mut self, missing_ballots: usize, quorum: usize) -> Self {
+        self.missing_ballots = missing_ballots;
+        let is_certain = missing_ballots == 0 || missing_ballots < self.lead();
+        if self.withdrawn || is_certain || self.vote.ballots >= quorum {
+            return self;
         }
+
+        let counts: Vec<String> = self
+            .tally
+            .iter()
+            .map(|count| format!("'{}': {}", count.option, count.votes))
+            .collect();
+        self.winner = None;
+        self.incomplete = Some(format!(
+            "the vote has no result, because {missing_ballots} of the team's members did not vote, and \
+             could have changed the outcome ({}). Check the members' vote handlers, lengthen the timeout or \
+             pass `quorum`. To vote again, retry the task from the vote's step",
+            counts.join(", ")
+        ));
+        self
+    }
+
+    /// Returns by how many ballots the first option leads the second.
+    fn lead(&self) -> usize {
+        let mut counts: Vec<usize> = self.tally.iter().map(|option| option.votes).collect();
+        counts.sort_unstable();
+        let first = counts.pop().unwrap_or(0);
+        first - counts.pop().unwrap_or(0)
     }
 
     pub(super) fn withdrawn(self) -> Self {
@@ -103,6 +130,7 @@ impl Vote {
             winner,
             withdrawn: false,
             missing_ballots: 0,
+            incomplete: None,
         }
     }
 }

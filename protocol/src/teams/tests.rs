@@ -438,11 +438,12 @@ fn an_awaited_vote_closes_once_every_member_has_voted_or_is_excused() {
 }
 
 #[test]
-fn a_timeout_is_reported_only_if_the_missing_ballots_could_change_the_winner() {
+fn a_result_is_incomplete_if_the_missing_ballots_could_change_it_and_no_quorum_is_met() {
     // The team has three members.
-    let is_reported = |ballots: &[(u8, &str)]| {
+    let is_incomplete = |ballots: &[(u8, &str)], quorum: Option<u16>| {
         let mut world = World::new();
         let request = VoteRequest {
+            quorum,
             question: "Ship it?".into(),
             options: vec!["yes".into(), "no".into()],
             period_s: Some(1),
@@ -461,11 +462,14 @@ fn a_timeout_is_reported_only_if_the_missing_ballots_could_change_the_winner() {
                 .team
                 .decide(&TeamCommand::CloseExpiredVotes, at(1_000), &world.limits);
         let (_, result) = &change.unwrap().awaited_results[0];
-        vote_warnings::for_timeout(result, at(1_000)).is_some()
+        let result: Value = result.parse().unwrap();
+        result["incomplete"].is_string() && result["winner"].is_null()
     };
 
-    assert!(is_reported(&[]));
-    assert!(is_reported(&[(1, "yes")]));
-    assert!(is_reported(&[(1, "yes"), (2, "no")]));
-    assert!(!is_reported(&[(1, "yes"), (2, "yes")]));
+    assert!(is_incomplete(&[], None));
+    assert!(is_incomplete(&[(1, "yes")], None));
+    assert!(is_incomplete(&[(1, "yes"), (2, "no")], None));
+    assert!(!is_incomplete(&[(1, "yes"), (2, "yes")], None));
+    assert!(is_incomplete(&[(1, "yes")], Some(2)));
+    assert!(!is_incomplete(&[(1, "yes")], Some(1)));
 }

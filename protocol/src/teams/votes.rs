@@ -21,6 +21,9 @@ use crate::limits::Limits;
 /// How soon to try again if a team has too many open votes. The last ballot can close one at any time.
 const OPEN_VOTES_RETRY_MS: u64 = 5_000;
 
+/// The quorum of a vote whose request names none. No team has this many members.
+const UNREACHABLE_QUORUM: u16 = u16::MAX;
+
 /// Records the idempotency key of a vote until one day after the vote has closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteKey {
@@ -61,6 +64,8 @@ impl VoteKey {
                 waiting_task: None,
                 opener_abstains: false,
                 excused: Vec::new(),
+                failed_voters: Vec::new(),
+                quorum: 0,
             }
             .view(),
         )
@@ -104,11 +109,20 @@ impl TeamChange {
             return invalid_field("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
 
+        if request.quorum.is_some() && request.waiting_task_id.is_none() {
+            return invalid_field(
+                "quorum",
+                "requires `waiting_task_id`. Set both, or omit `quorum`".into(),
+            );
+        }
+
         let key = request.key.as_ref().map(|key| key_hash(by, key));
-        let fingerprint =
-            short_hash(&[
-                Json::from_value(&(&request.question, &request.options, period_s)).as_bytes(),
-            ]);
+        let terms = (&request.question, &request.options, period_s);
+        let terms = match request.quorum {
+            Some(quorum) => Json::from_value(&(terms, quorum)),
+            None => Json::from_value(&terms),
+        };
+        let fingerprint = short_hash(&[terms.as_bytes()]);
         self.team
             .vote_keys
             .retain(|stored| now < stored.closes_at.plus_ms(KEY_RETENTION_MS));
@@ -160,6 +174,8 @@ impl TeamChange {
             waiting_task: request.waiting_task_id,
             opener_abstains: request.opener_abstains,
             excused: Vec::new(),
+            failed_voters: Vec::new(),
+            quorum: request.quorum.unwrap_or(UNREACHABLE_QUORUM).into(),
         };
 
         let view = Json::from_value(&vote.view());
@@ -197,6 +213,7 @@ impl TeamChange {
             VoteChoice::Text(text) => vote.options.iter().position(|option| option == text),
             VoteChoice::Abstention => {
                 vote.ballots.retain(|(voter, _)| *voter != by);
+                vote.failed_voters.retain(|voter| *voter != by);
                 self.excuse_voters(id, &[by]);
                 let reply = serde_json::json!({ "vote_id": id, "option": null });
                 return Ok(Some(Json::from_value(&reply)));
@@ -269,6 +286,15 @@ impl TeamChange {
         }
     }
 
+    pub(super) fn fail_voter(&mut self, id: VoteId, member: AgentId) {
+        if let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id)
+            && vote.waits_for(member)
+        {
+            vote.failed_voters.push(member);
+        }
+        self.excuse_voters(id, &[member]);
+    }
+
     fn close_vote(&mut self, vote: &Vote, result: VoteResult<'_>, now: Timestamp) {
         for key in self
             .team
@@ -282,7 +308,8 @@ impl TeamChange {
         let body = Json::from_value(&result);
         self.events.push((TeamEvent::VoteClosed, body.clone()));
         if vote.waiting_task.is_some() {
-            let result = result.with_missing_ballots(vote.missing_ballots(&self.team.members));
+            let result =
+                result.for_waiting_task(vote.missing_ballots(&self.team.members), vote.quorum);
             self.awaited_results
                 .push((vote.id, Json::from_value(&result)));
         }
@@ -302,23 +329,26 @@ impl TeamChange {
 
 impl Vote {
     /// Returns whether the vote still waits for this member's ballot.
-    #[must_use]
-    pub fn waits_for(&self, member: AgentId) -> bool {
+    fn waits_for(&self, member: AgentId) -> bool {
         let abstains = self.opener_abstains && member == self.opened_by;
-        let has_voted = self.ballots.iter().any(|(voter, _)| *voter == member);
-        !abstains && !has_voted && !self.excused.contains(&member)
+        !abstains && !self.has_ballot_of(member) && !self.excused.contains(&member)
+    }
+
+    fn has_ballot_of(&self, member: AgentId) -> bool {
+        self.ballots.iter().any(|(voter, _)| *voter == member)
     }
 
     fn missing_ballots(&self, members: &[AgentId]) -> usize {
-        members
-            .iter()
-            .filter(|member| self.waits_for(**member))
-            .count()
+        let is_missing = |member: AgentId| {
+            let has_failed = self.failed_voters.contains(&member) && !self.has_ballot_of(member);
+            has_failed || self.waits_for(member)
+        };
+        members.iter().filter(|member| is_missing(**member)).count()
     }
 
     fn has_all_ballots(&self, members: &[AgentId]) -> bool {
         // A vote that never expected a ballot stays open, so that its opener can still cast one.
         let has_expected_ballots = !self.ballots.is_empty() || !self.excused.is_empty();
-        has_expected_ballots && self.missing_ballots(members) == 0
+        has_expected_ballots && !members.iter().any(|member| self.waits_for(*member))
     }
 }

@@ -104,6 +104,13 @@ impl PaymentBudgets {
         }
     }
 
+    /// Returns how much has been spent from the budget of `payer`, in millionths.
+    #[must_use]
+    pub fn total_of(&self, payer: &Task) -> Option<i64> {
+        let family = self.payers.get(&payer.id)?.family;
+        self.family_totals.get(&family).copied()
+    }
+
     /// Returns one of the `payers` whose limit on payments is exceeded, if any. A payer is a task
     /// whose budget limits payments.
     ///
@@ -112,14 +119,9 @@ impl PaymentBudgets {
     /// making it wait first would be pointless.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
-        let sum = |task: &Task| {
-            self.family_totals
-                .get(&self.payers.get(&task.id)?.family)
-                .copied()
-        };
         payers
             .into_iter()
-            .filter(|task| sum(task) > task.paid_limit())
+            .filter(|task| self.total_of(task) > task.paid_limit())
             .min_by_key(Task::waits_if_spent)
     }
 }

@@ -72,8 +72,8 @@ pub enum UsageVerdict {
     },
     /// The worker must try again after this many milliseconds.
     Wait(i64),
-    /// The budget of this root task is spent, and the task must wait until the budget is raised.
-    WaitForTreeBudget(Box<Task>),
+    /// This budget is spent, and the task must wait until the budget is raised.
+    WaitForTreeBudget(Box<TreeBudget>),
     /// A rule's budget is spent. The task must ask the owner for more, and wait for the answer.
     AskOwner(RuleIncreaseRequest),
     Refused(Refusal),
@@ -115,6 +115,7 @@ fn open_budget_question(
 
 /// The budget that covers a task and its descendants. `root` is the task that has the budget, and
 /// `used` is how much that task and its descendants have used.
+#[derive(Clone, Debug)]
 pub struct TreeBudget {
     pub root: Task,
     pub used: MeterAmounts,
@@ -134,7 +135,7 @@ impl TreeBudget {
 
         let (budget, waits) = self.root.budget()?;
         if self.root.waits_if_spent() {
-            return Some(UsageVerdict::WaitForTreeBudget(Box::new(self.root.clone())));
+            return Some(UsageVerdict::WaitForTreeBudget(Box::new(self.clone())));
         }
 
         let mut message = format!("the budget ({}) is spent", budget.total(waits));

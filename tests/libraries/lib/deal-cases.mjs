@@ -138,11 +138,17 @@ export const DEAL_CASES = {
     const { text, options, sender } = voter.process.lines[0].note;
     assert.deepEqual([text, options, sender], ["Ship?", ["yes", "no"], chair.id]);
 
-    const [[tie, abstained, ambiguous, unknown]] = await Promise.all([
-      chair.run(vote(team, "Ship?"), vote(team, "Lunch?", 1), trying(vote("twin", "?")), trying(vote("nobody", "?"))),
+    const [[tie, unanswered, ambiguous, unknown]] = await Promise.all([
+      chair.run(
+        vote(team, "Ship?"),
+        trying(vote(team, "Lunch?", 1)),
+        trying(vote("twin", "?")),
+        trying(vote("nobody", "?")),
+      ),
       cast("no"),
     ]);
-    assert.deepEqual([tie, abstained], [null, null]);
+    assert.equal(tie, null);
+    assert.match(unanswered.error, /could have changed the outcome/);
     assert.match(ambiguous.error, /twin/);
     assert.match(unknown.error, /nobody/);
   },
@@ -191,13 +197,14 @@ export const DEAL_CASES = {
     await stranger.process.says(/this ballot does not count/);
   },
 
-  async "a vote does not wait for a member whose handler has failed"(market) {
+  async "a vote fails at once without the deciding ballot of a member whose handler has failed"(market) {
     const [chair, voter, broken] = await Promise.all([
       market.serving(PLAN),
       market.serving({ on: "vote", script: [["value", "yes"]] }),
       market.serving({ on: "vote", script: [["fatal", "no opinion"]] }),
     ]);
     const { id: team } = await chair.ok("POST", "/teams", { name: "desk", members: [voter.id, broken.id] });
-    assert.equal(await resultOf(await chair.submit(vote(team, "Ship?"))), "yes");
+    const task = await chair.submit(vote(team, "Ship?"));
+    await assert.rejects(task.result(), { code: "vote_incomplete", message: /'yes': 1, 'no': 0/ });
   },
 };

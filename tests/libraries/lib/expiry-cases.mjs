@@ -84,6 +84,6 @@ export const EXPIRY_CASES = {
     await chair.process.kill();
     await market.server.advanceClock(25 * 3_600_000 + 1_000);
     await chair.worker(PLAN);
-    assert.equal(await resultOf(task), null);
+    await assert.rejects(task.result(), { code: "vote_incomplete" });
   },
 };

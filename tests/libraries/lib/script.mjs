@@ -238,7 +238,10 @@ const INSTRUCTIONS = {
   charge: (task, amount) => task.charge(amount),
   send: (task, agent, type, payload) => task.send(agent, type, payload),
   publish: (task, channel, data) => task.publish(channel, data),
-  vote: (task, team, question, { options, timeoutMs }) => task.vote(team, question, options, { timeoutMs }),
+  vote: (task, team, question, { options, timeoutMs }) =>
+    task
+      .vote(team, question, options, { timeoutMs })
+      .catch((error) => (error.code === "vote_incomplete" ? null : Promise.reject(error))),
   sleep: (task, ms) => task.sleep(ms),
   /** The event's body, or `otherwise` after the timeout. */
   async receive(task, name, timeoutMs, otherwise) {

@@ -382,7 +382,12 @@ async def execute(task, instruction):
         case "publish", channel, data:
             await task.publish(channel, data)
         case "vote", team, question, {"options": options, "timeoutMs": ms}:
-            return await task.vote(team, question, options, timeout=ms / 1000)
+            try:
+                return await task.vote(team, question, options, timeout=ms / 1000)
+            except muster_agents.MusterError as error:
+                if error.code != "vote_incomplete":
+                    raise
+                return None
         case "sleep", ms:
             await task.sleep(ms / 1000)
         case ["message"]:

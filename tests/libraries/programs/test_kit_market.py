@@ -68,7 +68,9 @@ def test_unanswered_offers_and_votes_are_skipped_and_can_be_checked(muster):
     def plan(task):
         with pytest.raises(NoDeal, match="expired"):
             task.negotiate(silent.did, offer="1")
-        return [task.vote("desk", "Wait?", ["yes", "no"], timeout=10 * 86_400)]
+        with pytest.raises(Fatal, match="could have changed"):
+            task.vote("desk", "Go?", ["yes", "no"], timeout=60)
+        return [task.vote("desk", "Wait?", ["yes", "no"], timeout=10 * 86_400, quorum=0)]
 
     worker = serve(muster, plan=plan)
     muster.team("desk", silent)

@@ -38,7 +38,7 @@ const OPERATIONS = {
   cleanup: ({ chore, secret }, task, op) => task.defer(chore, { ...op.input, secret }),
   order: buy,
   send: (_, task, op) => task.send(op.to, "note", { op: op.id }),
-  vote: (_, task, op) => task.vote(op.team, op.id, ["yes", "no"], { timeoutMs: 86_400_000 }),
+  vote: (_, task, op) => task.vote(op.team, op.id, ["yes", "no"], { timeoutMs: 86_400_000, quorum: 0 }),
   fail: () => Promise.reject(new Fatal("planned")),
 };
 

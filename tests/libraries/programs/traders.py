@@ -61,7 +61,7 @@ async def perform(settings: Object, task: Task, op: Object) -> None:
         case "send":
             await task.send(op["to"], "note", {"op": op["id"]})
         case "vote":
-            await task.vote(op["team"], op["id"], ["yes", "no"], timeout=86_400)
+            await task.vote(op["team"], op["id"], ["yes", "no"], timeout=86_400, quorum=0)
         case _:
             raise Fatal("planned")
 

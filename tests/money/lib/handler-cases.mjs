@@ -44,7 +44,7 @@ export const HANDLER_CASES = {
     assert.deepEqual([warning.code, warning.message.includes("'ntoe'"), others], ["message_unhandled", true, []]);
   },
 
-  async "a task is warned if its vote is decided without a member whose handler has failed"(market) {
+  async "a vote is incomplete without a member whose handler has failed"(market) {
     const { planner, seller } = market;
     await declare(market, { "on:vote": {} });
     const team = await market.ok(planner, "POST /teams", { name: "desk", members: [seller.id] });
@@ -53,20 +53,26 @@ export const HANDLER_CASES = {
     await market.ok(planner, `POST /teams/${team.id}/votes`, request);
 
     await voter.say("fail", await voter.next(), { error: { type: "Oops", message: "no" }, retry: false });
-    assert.equal((await eventOf(market, plan)).winner, null);
-    const [{ code, message }] = await warningsOf(market, plan);
-    assert.deepEqual([code, message.includes(seller.id)], ["vote_incomplete", true]);
+    const { winner, missing_ballots, incomplete } = await eventOf(market, plan);
+    assert.deepEqual([winner, missing_ballots], [null, 1]);
+    assert.match(incomplete, /could have changed/);
   },
 
-  async "a task is warned if its vote times out without a ballot that could change the winner"(market) {
+  async "a vote that times out without a deciding ballot has a winner only if its quorum is met"(market) {
     const { planner, seller } = market;
     const team = await market.ok(planner, "POST /teams", { name: "desk", members: [seller.id] });
-    const plan = await market.plan();
-    const request = { question: "Go?", options: ["yes", "no"], period_s: 1, waiting_task_id: plan.task.id };
-    await market.ok(planner, `POST /teams/${team.id}/votes`, request);
+    async function outcome(quorum) {
+      const plan = await market.plan();
+      const request = { question: "Go?", options: ["yes", "no"], period_s: 2, quorum, waiting_task_id: plan.task.id };
+      const { vote_id } = await market.ok(planner, `POST /teams/${team.id}/votes`, request);
+      await market.ok(planner, `POST /teams/${team.id}/votes/${vote_id}/ballot`, { option: "yes" });
+      const { winner, missing_ballots, incomplete } = await eventOf(market, plan);
+      await market.worker.say("complete", plan, { output: null });
+      return [winner, missing_ballots, incomplete !== undefined];
+    }
 
-    assert.equal((await eventOf(market, plan)).missing_ballots, 1);
-    assert.equal((await warningsOf(market, plan))[0].code, "vote_incomplete");
+    assert.deepEqual(await outcome(undefined), [null, 1, true]);
+    assert.deepEqual(await outcome(1), ["yes", 1, false]);
   },
 
   async "a handler gets the backlog and later messages once and in order, and sockets get the other types"(market) {

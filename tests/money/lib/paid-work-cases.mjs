@@ -1,7 +1,7 @@
 // Prices together with budgets, agreements, retries, handoffs and hirings. Each case gets a new `Market`.
 
 import assert from "node:assert/strict";
-import { act, delegate } from "../../harness/conversations.mjs";
+import { act, answers, delegate } from "../../harness/conversations.mjs";
 import { assertRefused } from "../../harness/rest.mjs";
 import { Rules } from "../../harness/rules.mjs";
 import { until } from "../../harness/server.mjs";
@@ -55,9 +55,33 @@ export const PAID_WORK_CASES = {
     await market.complete((await market.buy(first, "4")).data);
     await market.cancel(first.task, backend);
     const retry = (body) => market.ok(backend, `POST /tasks/${first.task.id}/retry`, body).then(() => worker.next());
-    const retries = [await retry({}), await retry({ from: 0 })];
+    await market.cancel((await retry({})).task, backend);
+    const last = await retry({ from: 0 });
     await market.ok(backend, `DELETE /tasks/${first.task.id}`);
-    assert.equal(created(await atOnce(6, (_, n) => market.buy(retries[n % 2], "4")), "BUDGET_SPENT").length, 1);
+    assert.equal(created(await atOnce(6, () => market.buy(last, "4")), "BUDGET_SPENT").length, 1);
+  },
+
+  async "one yes pays for a purchase, and a yes raises only the meter that ran out"(market) {
+    const plan = await market.plan({ budget: { "@paid": 1, cost: 10, tokens: 7 }, if_spent: "ask" });
+    const route = `/tasks/${plan.task.id}`;
+    async function approve() {
+      const [{ id, prompt }] = (await market.buyers.show(plan.task)).questions;
+      await market.ok(market.backend, `POST ${route}/answers`, answers(id, true));
+      return [prompt, (await market.ok(market.backend, `GET ${route}/usage`)).budget];
+    }
+
+    assertRefused(await market.buy(plan, "4"), 409, "BUDGET_SPENT");
+    const [prompt, budget] = await approve();
+    assert.match(prompt, /^Paying 4 to did:/);
+    assert.deepEqual(budget, { "@paid": "4", cost: "10", tokens: "7" });
+    assert.equal((await market.buy(plan, "4")).status, 201);
+
+    await market.ok(market.planner, `POST ${route}/usage`, { id: "used", amounts: { cost: 1, tokens: 7 } });
+    await market.ok(market.planner, `POST ${route}/usage`, { id: "check", acquire: true });
+    assert.deepEqual(await approve(), [
+      "This has reached its budget (tokens 7). Go on?",
+      { "@paid": "4", cost: "10", tokens: "14" },
+    ]);
   },
 
   async "a refund elsewhere in the tree wakes a task that waits for its budget, and withdraws the question"(market) {
@@ -211,7 +235,7 @@ export const PAID_WORK_CASES = {
     for (const late of [await hire("late"), await handOff("late")]) assertRefused(late, 409, "TASK_NOT_ACTIVE");
   },
 
-  async "a retry is warned of a hiring or handoff that it does not resume"(market) {
+  async "a retry needs `from` if it would not resume a hiring or handoff"(market) {
     const { backend, planner, seller } = market;
     const orders = [
       (parent_task_id) => market.ok(planner, `POST /agents/${seller.id}/hire`, { parent_task_id }),
@@ -219,15 +243,17 @@ export const PAID_WORK_CASES = {
       (id) => market.buy({ task: { id } }, "4"),
     ];
 
-    const codes = [];
+    const namesChild = [];
     for (const order of orders) {
       const { task } = await market.plan();
       await order(task.id);
+      const [child] = await market.ok(planner, `GET /tasks?parent_task_id=${task.id}`);
       await market.cancel(task, backend);
-      const retry = await market.ok(backend, `POST /tasks/${task.id}/retry`);
-      codes.push(retry.warnings?.map(({ code }) => code));
+      const { error } = await market.ask(backend, `POST /tasks/${task.id}/retry`);
+      namesChild.push(error?.message.includes(child.id));
+      if (error) await market.ok(backend, `POST /tasks/${task.id}/retry`, { from: "start" });
       await act(market.worker, "complete", await market.worker.next());
     }
-    assert.deepEqual(codes, [["child_not_resumed"], ["child_not_resumed"], undefined]);
+    assert.deepEqual(namesChild, [true, true, undefined]);
   },
 };

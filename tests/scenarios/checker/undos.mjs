@@ -35,8 +35,7 @@ export function* undoArguments(history) {
     const finished = linesOf(history, "returned", of, op)[0] ?? landed;
     if (result !== null && result !== effects.at(-1).value)
       yield violation("G17 an undo got a wrong result", report, op);
-    // A caller may delete a result with its task, but retention must keep the result for the undo.
-    else if (result === null && finished && history.all("erased", "deleted").length === 0)
+    else if (result === null && finished)
       yield violation("G17 an undo did not get the result of its finished step", report, op);
   }
 }

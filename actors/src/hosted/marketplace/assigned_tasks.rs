@@ -226,11 +226,9 @@ impl AssignedTaskRunner {
                 return tokio::time::sleep(UNSUITABLE_HOST_DELAY).await;
             }
 
-            // A strict agent must not repeat the work of a former provider. The queue makes the same
+            // A task that has lost its progress must not repeat its work. The queue makes the same
             // check for the tasks that pass through it.
-            if let Some(warning) = pending_restart_warning(&task)
-                && stand_in.work_filter().is_strict()
-            {
+            if let Some(warning) = pending_restart_warning(&task) {
                 let outcome = TaskOutcome::failed(warning.strict_stop_error());
                 return self.finish(task_id, outcome).await;
             }

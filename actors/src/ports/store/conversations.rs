@@ -164,7 +164,7 @@ pub trait ConversationStore: Send + Sync + 'static {
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>>;
     /// Erases the next batch of rows of these deleted conversations. Returns `None` when nothing is
-    /// left, apart from rows that were skipped because they are locked.
+    /// left, apart from rows that are locked, or that an open undo needs.
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,

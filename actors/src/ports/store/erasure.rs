@@ -108,6 +108,8 @@ pub enum TaskErasureStep {
     Open(Vec<TaskId>),
     /// These tasks have ended, but their money has to leave escrow first.
     Unsettled(Vec<TaskId>),
+    /// These tasks have ended, but their undos have to end first.
+    Undoing(Vec<TaskId>),
     /// This conversation has to be deleted first.
     InConversation(ConversationId),
 }
@@ -127,7 +129,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Deletes the next page of expired tasks, except conversation turns. If `limit` is small,
     /// PostgreSQL may delete more tasks than that. Returns `None` if there are no expired tasks
     /// after the cursor. Remembers the idempotency keys that are still in force at `now`, so that a
-    /// task that reuses one gets a warning.
+    /// task that reuses one is rejected.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,
@@ -149,6 +151,14 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Returns some of the tasks that erasing this selection would delete, and whose payment is in
     /// review.
     async fn reviewed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of the tasks that erasing this selection would delete, and that an unfinished
+    /// undo or a waiting retry still needs.
+    async fn tasks_needed_by_undos(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
+    /// Like [`Self::tasks_needed_by_undos`], for the turns of a conversation and their descendants.
+    async fn turns_needed_by_undos(&self, id: ConversationId) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of the open tasks in which these accounts have registered a cleanup, and some of
+    /// their open cleanup tasks.
+    async fn pending_cleanups_of(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<TaskId>>;
     /// Returns the money that keeps these accounts from being erased, if there is any.
     async fn unsettled_money(
         &self,

@@ -56,6 +56,14 @@ pub trait ScheduleStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<ResultPage<Schedule>>;
 
+    /// Returns the ids of up to two of the owner's schedules that have this name, which is enough
+    /// to tell whether the name is ambiguous.
+    async fn schedules_named(
+        &self,
+        owner: ConversationOwner,
+        name: String,
+    ) -> StoreResult<Vec<ScheduleId>>;
+
     /// Creates a schedule, or applies the declaration to the existing schedule.
     async fn declare_schedule(
         &self,

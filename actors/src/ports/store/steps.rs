@@ -69,12 +69,6 @@ pub trait StepStore: Send + Sync + 'static {
     /// Returns the id of the retry that continues this task's work. If there were several retries,
     /// this is usually the last one. The retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// Returns an open retry of `task` other than `known_retry`.
-    async fn other_open_retry(
-        &self,
-        task: TaskId,
-        known_retry: TaskId,
-    ) -> StoreResult<Option<TaskId>>;
     /// When a task is retried, the retry inherits its step records, but the child tasks that those
     /// steps started still belong to the earlier task. Given the retry `task`, this returns the
     /// child that the inherited step `number` started.

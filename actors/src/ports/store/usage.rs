@@ -10,7 +10,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::{Task, TaskReader};
-use muster_protocol::usage::report::{UsageReport, UsageVerdict};
+use muster_protocol::usage::report::{TreeBudget, UsageReport, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use super::StoreResult;
@@ -35,11 +35,11 @@ pub trait UsageStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<StoreResult<UsageVerdict>>>;
 
     /// Checks the price of a new task against the budgets that apply to it. If a budget would be
-    /// exceeded, returns the task that has that budget.
+    /// exceeded, returns that budget, whose usage then includes the price.
     ///
     /// Each budget is configured either to fail or to wait when it is exceeded. If budgets of both
-    /// kinds would be exceeded, the returned task is one whose budget is configured to fail.
-    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
+    /// kinds would be exceeded, the returned budget is one that is configured to fail.
+    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<TreeBudget>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if
     /// `with_tree` is set. `steps` has only the steps that the reader's side has reported.

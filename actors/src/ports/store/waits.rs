@@ -11,7 +11,6 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::ServerPart;
-use muster_protocol::tasks::record::Side;
 use muster_protocol::tasks::record::hold::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::steps::children::QueuedChildren;
@@ -28,8 +27,8 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Filters `tasks` to the children of `parent`.
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>>;
     /// Returns a hiring or handoff among the children of an ended task that was cancelled or is
-    /// still open, with the side of that child's client. A declined handoff does not count.
-    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<(TaskId, Side)>>;
+    /// still open, and has not been retried. A declined handoff does not count.
+    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<TaskId>>;
     /// Returns the children that might start if `parent` released its worker.
     async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren>;
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.

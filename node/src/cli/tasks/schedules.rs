@@ -252,10 +252,7 @@ async fn set_schedule(arguments: SetScheduleArguments) -> Result<Value, RunError
         name: arguments.name,
         end_user: arguments.end_user,
     };
-    schedule
-        .send(Method::PUT, "", Some(&request))
-        .await
-        .inspect(output::print_warnings)
+    schedule.send(Method::PUT, "", Some(&request)).await
 }
 
 fn print_run_outcome(run: &Value) -> Result<(), RunError> {

@@ -58,6 +58,9 @@ pub(crate) enum TaskCommand {
         /// The id of the agent that should run the task.
         #[arg(value_parser = lists::parse_agent_id)]
         agent: AgentId,
+        /// Pass `start` to run a task that has saved progress from the beginning, which may repeat its effects.
+        #[arg(long, value_name = "STEP")]
+        from: Option<String>,
     },
 }
 
@@ -152,11 +155,15 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
             };
             (target, "retry", "Retried as", body)
         }
-        TaskCommand::Reassign { target, agent } => (
+        TaskCommand::Reassign {
+            target,
+            agent,
+            from,
+        } => (
             target,
             "reassign",
             "Reassigned",
-            json!({ "provider_agent_id": agent }),
+            json!({ "provider_agent_id": agent, "from": from }),
         ),
     };
 

@@ -233,7 +233,7 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
 /// Deletes a finished task with its output, checkpoints, messages and children.
 ///
 /// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
-/// A task whose payment is in review or disputed cannot be deleted.
+/// A task whose payment is in review or disputed cannot be deleted, nor can a task that an undo or a waiting retry needs.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<RemovedTaskResponse>), ErrorResponses))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
@@ -258,7 +258,7 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
 /// Deletes all conversations, tasks and files of one of the calling agent's end users, and ends their tokens.
 ///
 /// Open tasks are cancelled first. The end user cannot be deleted while the payment for one of their tasks is in
-/// review or disputed.
+/// review or disputed, or while one of their tasks has an unfinished undo.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
     params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
@@ -275,6 +275,7 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
 ///
 /// The caller must be the agent, its owner or the operator. The agent cannot be deleted while it
 /// has a balance, money in escrow or an unclosed payment channel, or awaits a payment that is in review or disputed.
+/// The cleanups that it has registered must also have ended.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
@@ -286,6 +287,7 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
 ///
 /// Open tasks are cancelled. The user cannot be deleted while they or their agents have a balance,
 /// money in escrow or an unclosed payment channel, or await a payment that is in review or disputed.
+/// The cleanups that their agents have registered must also have ended.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {

@@ -12,7 +12,7 @@ use muster_protocol::base::json::LossyString;
 use muster_protocol::conversations::request::{ConversationPatch, TurnRequest};
 use muster_protocol::conversations::view::{ConversationView, TurnView};
 use muster_protocol::schedules::request::ScheduleRequest;
-use muster_protocol::schedules::schedule::{Schedule, schedule_id};
+use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::schedules::view::ScheduleView;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -45,7 +45,9 @@ pub async fn list_task_schedules(
 
 /// Creates or replaces a schedule for a task's end user.
 ///
-/// The caller must be the task's worker. Scheduled runs inherit the root task's tags.
+/// The caller must be the task's worker. Scheduled runs inherit the root task's tags. Unless the request
+/// has a budget, each run gets a fresh copy of the task's budget.
+/// A schedule for a conversation is named within that conversation.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/schedules/{name}", request_body = ScheduleRequest,
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
     responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
@@ -62,7 +64,8 @@ pub async fn set_task_schedule(
 
 /// Deletes a schedule of a task's end user.
 ///
-/// The caller must be the task's worker.
+/// The caller must be the task's worker. If the task is part of a conversation, a name never selects another
+/// conversation's schedule. Pass that schedule's id in place of the name.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}/schedules/{name}",
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
     responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
@@ -72,10 +75,7 @@ pub async fn remove_task_schedule(
     IdPair(id, name): IdPair<TaskId, String>,
 ) -> ApiResult {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
-    app.core
-        .schedules
-        .delete(schedule_id(&delegation.owner, &name)?)
-        .await?;
+    Box::pin(app.core.schedules.delete_for(&delegation, &name)).await?;
     ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
@@ -108,10 +108,8 @@ pub async fn post_turn(
         .or(delegation.conversation.as_ref())
         .ok_or_else(no_conversation)?;
 
-    let request = delegation.turn_request(request)?;
-    if request.task().budget.is_none() {
-        Box::pin(app.core.schedules.warn_of_missing_budget(&delegation)).await?;
-    }
+    let budget = Box::pin(app.core.schedules.budget_to_inherit(&delegation)).await?;
+    let request = delegation.turn_request(request, budget)?;
 
     // The task for the new turn could add another turn, which could add another, without end. To
     // bound such a chain, all of its turns share one budget: the budget of the task that added the

@@ -13,7 +13,7 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::ScheduleId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::schedules::request::{SchedulePatch, ScheduleRequest};
-use muster_protocol::schedules::schedule::{Schedule, ScheduleRun, schedule_id};
+use muster_protocol::schedules::schedule::{Schedule, ScheduleRun};
 use muster_protocol::schedules::view::ScheduleView;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -44,13 +44,14 @@ fn schedule_owner(
     )
 }
 
-fn resolve_schedule_id(
+async fn resolve_schedule_id(
     app: &App,
     caller: &Caller,
     name: &str,
     query: ScheduleOwnerParams,
 ) -> Result<ScheduleId, Refusal> {
-    schedule_id(&schedule_owner(app, caller, query.external_client)?, name)
+    let owner = schedule_owner(app, caller, query.external_client)?;
+    Box::pin(app.core.schedules.resolve(&owner, name)).await
 }
 
 /// The query parameters for listing schedules.
@@ -83,7 +84,7 @@ pub async fn list_schedules(
 }
 
 /// Returns a schedule with its next times and its last runs.
-#[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+#[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule's name or id."), ScheduleOwnerParams),
     responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn show_schedule(
     app: State,
@@ -91,7 +92,7 @@ pub async fn show_schedule(
     Id(name): Id<String>,
     Params(query): Params<ScheduleOwnerParams>,
 ) -> ApiResult {
-    let id = resolve_schedule_id(&app, &caller, &name, query)?;
+    let id = resolve_schedule_id(&app, &caller, &name, query).await?;
     let schedule = app.core.schedules.get(id).await?;
     ApiResponse::ok(&schedule.view())
 }
@@ -119,7 +120,7 @@ pub async fn set_schedule(
 
 /// Pauses or resumes a schedule.
 #[utoipa::path(patch, path = "/api/v1/schedules/{name}", request_body = SchedulePatch,
-    params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    params(("name" = String, Path, description = "The schedule's name or id."), ScheduleOwnerParams),
     responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn pause_schedule(
     app: State,
@@ -128,7 +129,7 @@ pub async fn pause_schedule(
     Params(query): Params<ScheduleOwnerParams>,
     Body(patch): Body<SchedulePatch>,
 ) -> ApiResult {
-    let id = resolve_schedule_id(&app, &caller, &name, query)?;
+    let id = resolve_schedule_id(&app, &caller, &name, query).await?;
     let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
     ApiResponse::ok(&schedule.view())
 }
@@ -136,7 +137,7 @@ pub async fn pause_schedule(
 /// Deletes a schedule.
 ///
 /// Tasks that it already started keep running.
-#[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+#[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule's name or id."), ScheduleOwnerParams),
     responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_schedule(
     app: State,
@@ -144,17 +145,15 @@ pub async fn remove_schedule(
     Id(name): Id<String>,
     Params(query): Params<ScheduleOwnerParams>,
 ) -> ApiResult {
-    app.core
-        .schedules
-        .delete(resolve_schedule_id(&app, &caller, &name, query)?)
-        .await?;
+    let id = resolve_schedule_id(&app, &caller, &name, query).await?;
+    app.core.schedules.delete(id).await?;
     ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Runs a schedule now, even if it is paused.
 ///
 /// The `if_busy` policy applies, and future run times do not change.
-#[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+#[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule's name or id."), ScheduleOwnerParams),
     responses((status = 200, body = Envelope<ScheduleRun>), ErrorResponses))]
 pub async fn run_schedule(
     app: State,
@@ -163,7 +162,7 @@ pub async fn run_schedule(
     Params(query): Params<ScheduleOwnerParams>,
     IdempotencyKeyHash(key): IdempotencyKeyHash,
 ) -> ApiResult {
-    let id = resolve_schedule_id(&app, &caller, &name, query)?;
+    let id = resolve_schedule_id(&app, &caller, &name, query).await?;
     let run = Box::pin(app.core.schedules.run(id, key)).await?;
     ApiResponse::ok(&run)
 }

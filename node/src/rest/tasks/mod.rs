@@ -587,6 +587,9 @@ pub async fn answer(
 pub struct Reassignment {
     /// The agent.
     provider_agent_id: AgentId,
+    /// Set this to `"start"` to discard the task's step records and checkpoint, and run the whole task
+    /// again. It is required if another agent has saved any. A task that has undos cannot start over.
+    from: Option<String>,
 }
 
 /// Reassigns a pending task to another provider.
@@ -602,12 +605,17 @@ pub async fn reassign(
     Body(body): Body<Reassignment>,
 ) -> ApiResult {
     let task = require_role(&app, &caller, id, TaskRole::Client).await?;
+    if body.from.as_deref().is_some_and(|from| from != "start") {
+        let message = "must be \"start\", because a reassigned task cannot continue from a step";
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message).into());
+    }
+
     let client = app.core.agents.get(task.client).await?;
     let task = app
         .core
         .tasks
         .reassignment
-        .reassign(&client, id, body.provider_agent_id)
+        .reassign(&client, id, body.provider_agent_id, body.from.is_some())
         .await?;
     ApiResponse::ok(&task_view_for(&caller, &task))
 }

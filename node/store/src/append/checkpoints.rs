@@ -27,6 +27,19 @@ pub async fn save(
         .await
 }
 
+/// Gives a retry the checkpoints of the task that it continues. Each stays in its own table, because
+/// the task's client may read only `task_checkpoints`.
+pub async fn copy_to_retry(sql: &Sql<'_>, task: TaskId, retry: TaskId) -> Result<(), SqlFailure> {
+    for table in ["worker_checkpoints", "task_checkpoints"] {
+        let copy = format!(
+            "INSERT INTO {table} (task, seq, updated_at, state)
+            SELECT ?2::uuid, seq, updated_at, state FROM {table} WHERE task = ?1"
+        );
+        sql.execute(&copy, &values![task, retry]).await?;
+    }
+    Ok(())
+}
+
 /// Finds the appends that were sent by a worker that no longer holds its task, and returns the ids
 /// of those tasks. Only appends that carry a checkpoint or step records are checked.
 ///

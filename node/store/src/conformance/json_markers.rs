@@ -575,6 +575,8 @@ pub async fn decoys_change_no_search_for_teams(store: &dyn Store) {
             waiting_task: None,
             opener_abstains: false,
             excused: Vec::new(),
+            failed_voters: Vec::new(),
+            quorum: 0,
         });
         store.create_team(team, 10).await.unwrap();
         id

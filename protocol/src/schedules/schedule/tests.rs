@@ -35,6 +35,7 @@ fn try_declare(
         external_client: None,
     };
     Schedule::new(
+        schedule_id(&owner, name)?,
         owner,
         name.into(),
         request

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use super::{CleanupStatus, CleanupView, PendingCleanup, shares_status};
 use crate::agents::handlers::is_relay_cleanup;
-use crate::base::error_code::Refusal;
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::time::Timestamp;
@@ -91,6 +91,40 @@ pub fn check_only_undos_submitted(cleanups: &[StoredCleanup]) -> Result<(), Refu
         message.push_str(&format!(", which is step {number} at the latest"));
     }
     Err(invalid_field("from", message))
+}
+
+/// Fails with `erasure_blocked` unless `needed_tasks` is empty. It lists the tasks that a deletion
+/// would erase, although an unfinished undo or a waiting retry still needs them.
+pub fn check_none_needed_by_undos(needed_tasks: &[TaskId]) -> Result<(), Refusal> {
+    if needed_tasks.is_empty() {
+        return Ok(());
+    }
+
+    let ids: Vec<String> = needed_tasks.iter().map(TaskId::to_string).collect();
+    let message = format!(
+        "the data cannot be deleted while an undo or a waiting retry needs these tasks: {}. Cancel the \
+         tasks if they are open, and wait for their undos and cleanups. If an undo has failed, retry or \
+         delete the undo's own task",
+        ids.join(", ")
+    );
+    Err(Refusal::with_message(ErrorCode::ErasureBlocked, message)
+        .with_detail("tasks_with_undos", needed_tasks))
+}
+
+/// Fails with `erasure_blocked` unless `tasks` is empty. It lists the open tasks in which an account
+/// has registered cleanups, and the account's open cleanup tasks.
+pub fn check_no_pending_cleanups(tasks: &[TaskId]) -> Result<(), Refusal> {
+    if tasks.is_empty() {
+        return Ok(());
+    }
+
+    let ids: Vec<String> = tasks.iter().map(TaskId::to_string).collect();
+    let message = format!(
+        "the account cannot be deleted until its cleanups and undos have run. These tasks have such a \
+         cleanup, or are one. Let them end, or cancel them: {}",
+        ids.join(", ")
+    );
+    Err(Refusal::with_message(ErrorCode::ErasureBlocked, message).with_detail("open_tasks", tasks))
 }
 
 /// Returns how far `cleanups` have come. Each task's cleanups are listed oldest first. If
@@ -207,7 +241,8 @@ pub fn repeat_warning<'a>(
 }
 
 /// Returns the warning for a task that has ended, but whose cleanup cannot be submitted because the
-/// registering agent is banned or erased. `owner` is that agent's owner.
+/// registering agent is banned or erased, and no other agent may run the cleanup. `owner` is that
+/// agent's owner.
 #[must_use]
 pub fn skip_warning(
     ended_task: &Task,

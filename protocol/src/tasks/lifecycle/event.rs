@@ -29,7 +29,7 @@ use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::MeterAmounts;
-use crate::tasks::record::budget::RuleIncreaseRequest;
+use crate::tasks::record::budget::{BudgetIncreaseRequest, RuleIncreaseRequest};
 use crate::tasks::record::private_error::PrivateError;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{
@@ -203,7 +203,7 @@ pub enum Signal {
         task: TaskId,
         /// How many times the budget had been raised when the task stopped.
         grants: u32,
-        question: Option<Box<TaskQuestion>>,
+        request: Option<Box<BudgetIncreaseRequest>>,
     },
     /// The client has changed the task's budget to these totals.
     ChangeBudget(MeterAmounts),
@@ -353,6 +353,8 @@ pub enum JobEvent {
     Reassign {
         provider: AgentId,
         by: AgentId,
+        /// Whether the client has asked to discard the task's progress.
+        starts_over: bool,
     },
     /// The client has sent the input that the worker was waiting for.
     InputProvided,
@@ -527,6 +529,7 @@ pub enum JobEffect {
     Reassigned {
         provider: AgentId,
         by: AgentId,
+        starts_over: bool,
     },
     /// The worker reported progress.
     Reported(ProgressReport),

@@ -20,6 +20,7 @@ mod holds;
 mod interruptions;
 mod progress_owner;
 mod queue_position;
+mod reassignment;
 mod records;
 mod refunds;
 mod sticky_worker;
@@ -30,7 +31,6 @@ use std::sync::Arc;
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-pub use self::warnings::FormerKeyHolder;
 use super::era::{DoubtfulFailover, EraEntry, possible_loss_warning};
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, WorkerAction};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
@@ -53,6 +53,7 @@ use crate::tasks::steps::retry::InheritedRecords;
 
 pub use self::assignment::Assignment;
 pub use self::interruptions::Interruption;
+pub use self::reassignment::SavedProgress;
 
 const RECENT_WORKERS_MAX: usize = 32;
 /// How long a realtime message waits for a subscriber of its group. A group without subscribers is
@@ -128,6 +129,13 @@ pub struct Job {
     pub checkpoint: Option<Checkpoint>,
     /// The step records that a new task copies from the task that it retries.
     pub inheritance: Option<Arc<InheritedRecords>>,
+    /// Whether the job is a new retry that a client has asked for, rather than a replaying parent. The
+    /// store rejects such a retry if another retry of the same work is open.
+    pub is_requested_retry: bool,
+    /// The progress that the store has of the task. It is loaded only for a reassignment.
+    pub saved_progress: SavedProgress,
+    /// Whether a reassignment in this transaction has discarded the task's progress.
+    pub has_discarded_progress: bool,
     /// The name of the conversation to which the task belongs. It is set only if this transaction
     /// has locked that conversation.
     pub conversation_name: Option<String>,
@@ -172,6 +180,9 @@ impl Job {
             stream_owner: None,
             checkpoint: None,
             inheritance: None,
+            is_requested_retry: false,
+            saved_progress: SavedProgress::Nothing,
+            has_discarded_progress: false,
             conversation_name: None,
             has_rule_budget: false,
             are_rule_budgets_unspent: false,
@@ -587,8 +598,15 @@ impl Job {
                         jitter,
                     );
                 }
-                JobEvent::Reassign { .. } => {
+                JobEvent::Reassign {
+                    provider,
+                    starts_over,
+                    ..
+                } => {
                     task.status.after(TaskAction::Reassign)?;
+                    if !reassignment::keeps_progress(record, *provider, *starts_over) {
+                        self.check_discarding_progress(*starts_over)?;
+                    }
                 }
                 _ => {}
             }
@@ -757,7 +775,13 @@ impl Job {
                     record.handoff = record.handoff.and(Some(HandoffStage::Accepted));
                 }
                 JobEffect::Requeued(_, _, at, _) => record.available_at = *at,
-                JobEffect::Reassigned { provider, .. } => {
+                JobEffect::Reassigned {
+                    provider,
+                    starts_over,
+                    ..
+                } => {
+                    let keeps_progress =
+                        reassignment::keeps_progress(record, *provider, *starts_over);
                     let new_audience = QueueAudience::Provider(*provider);
                     let has_audience_changed = record.options.audience != new_audience;
                     record.options.audience = new_audience;
@@ -765,10 +789,10 @@ impl Job {
                         record.handoff = None;
                     }
 
-                    // Discard the step records, unless the new provider is the agent that wrote
-                    // them.
-                    if has_audience_changed && record.recent_workers.first() != Some(provider) {
+                    if !keeps_progress {
+                        self.has_discarded_progress = true;
                         record.replay = None;
+                        record.progress_owner = None;
                         self.state.completed_steps = None;
                         // The task's step records are gone, so it no longer continues the work of
                         // earlier tasks. Clear the lists of those earlier tasks.

@@ -221,14 +221,20 @@ fn route_event(
             ending::end(state, effects, now, outcome.clone(), *by);
         }
         (JobEvent::Reassign { .. }, Some(_)) => return not_active(),
-        (&JobEvent::Reassign { provider, by }, None) => {
-            state.policy.has_named_provider = true;
-            state.claim = None;
-            // If a rule blocks the task, the task is in a wait lane that belongs to its old queue.
-            // Take the task out of that lane, because the task is moving to the new provider's
-            // queue.
-            parking::leave_wait_lane(state, effects);
-            effects.push(JobEffect::Reassigned { provider, by });
+        (
+            &JobEvent::Reassign {
+                provider,
+                by,
+                starts_over,
+            },
+            None,
+        ) => {
+            leave_queue(state, effects);
+            effects.push(JobEffect::Reassigned {
+                provider,
+                by,
+                starts_over,
+            });
         }
         (JobEvent::Answers(request, respondent), _) => {
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
@@ -266,6 +272,14 @@ fn route_event(
     }
 
     Ok(())
+}
+
+/// Takes a reassigned task out of its old queue. If a rule blocks the task, it also leaves that
+/// queue's wait lane.
+fn leave_queue(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    state.policy.has_named_provider = true;
+    state.claim = None;
+    parking::leave_wait_lane(state, effects);
 }
 
 /// Returns whether this event must be rejected when the job has already ended.

@@ -2,7 +2,7 @@
 //! *meter*, which is a named counter such as `tokens` or `cost`.
 //!
 //! When a budget is spent, the tasks either fail, wait, or ask the client for more. Each approval,
-//! called a *grant*, raises the limits by the budget's original amounts.
+//! called a *grant*, raises the limits that were reached.
 //!
 //! A *rule*, which limits all tasks with certain tags, can have a budget too.
 //!
@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::amounts::{MeterAmounts, PAID_METER};
 use super::questions::{QuestionKind, Respondent, TaskQuestion};
+use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
@@ -29,7 +30,7 @@ pub enum IfSpent {
     /// Each task fails at its next step.
     #[default]
     Fail,
-    /// The tasks wait. The root asks to raise the budget by its original amounts.
+    /// The tasks wait. The root asks to raise the limits that were reached.
     Ask,
     /// The tasks wait until their client raises the budget.
     Wait,
@@ -53,6 +54,22 @@ pub struct BudgetChange {
     pub budget: MeterAmounts,
 }
 
+/// A child task whose price does not fit a budget.
+#[derive(Clone, Debug)]
+pub struct BlockedPurchase {
+    /// Describes the seller to the person who is asked.
+    pub seller: String,
+    pub price: Amount,
+}
+
+/// A question that asks to raise a task's budget.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BudgetIncreaseRequest {
+    pub question: TaskQuestion,
+    /// The limits that apply if the question is approved.
+    pub totals: MeterAmounts,
+}
+
 /// The latest question in which a task asked whether to raise a rule's budget.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -70,7 +87,9 @@ pub enum RuleQuestion {
 pub struct BudgetState {
     /// How many times the budget has been raised by an approval or changed by the client.
     pub grants: u32,
-    /// The totals that the client set most recently, and the value of `grants` at that time.
+    /// The totals that were set or approved most recently, and the value of `grants` at that time.
+    /// Each later grant has raised every limit by its original amount. Such grants answer the
+    /// questions that release 0.2.0 or earlier has asked.
     #[serde(rename = "changed")]
     pub changed_totals: Option<(MeterAmounts, u32)>,
     /// The tasks that are waiting because this budget is spent.
@@ -78,6 +97,9 @@ pub struct BudgetState {
     pub stopped_tasks: Vec<TaskId>,
     /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
+    /// The totals that apply if `question` is approved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requested_totals: Option<MeterAmounts>,
     pub rule_question: Option<RuleQuestion>,
     /// The time at which a request for more budget was declined. The task must then fail. If the
     /// answer was forwarded from the root task, the failure is delayed until this task's timeouts
@@ -209,15 +231,54 @@ impl Budget {
         })
     }
 
-    /// Builds the question that asks for more budget. Returns `None` unless `if_spent` is `Ask`.
+    /// Returns how much an approval adds to each limit that is reached. A limit grows by its
+    /// original amount. For a purchase, only `@paid` grows, and by enough to pay the price.
+    fn increase(
+        &self,
+        total: &MeterAmounts,
+        used: &MeterAmounts,
+        is_for_purchase: bool,
+    ) -> MeterAmounts {
+        let mut increase = MeterAmounts::default();
+        for (meter, original) in self.amounts.iter() {
+            let excess = used.get(meter).unwrap_or(0) - total.get(meter).unwrap_or(0);
+            let is_paid_meter = meter == PAID_METER;
+            if is_for_purchase && is_paid_meter {
+                increase.add(meter.to_owned(), original.max(excess));
+            } else if !is_for_purchase && !is_paid_meter && excess >= 0 {
+                increase.add(meter.to_owned(), original);
+            }
+        }
+        increase
+    }
+
+    /// Builds the request for more budget. If a purchase has reached the budget, `used` includes its
+    /// price. Returns `None` unless `if_spent` is `Ask`.
     #[must_use]
-    pub fn increase_question(&self, root: TaskId, waits: &BudgetState) -> Option<TaskQuestion> {
+    pub fn increase_request(
+        &self,
+        root: TaskId,
+        waits: &BudgetState,
+        used: &MeterAmounts,
+        purchase: Option<&BlockedPurchase>,
+    ) -> Option<BudgetIncreaseRequest> {
+        if self.if_spent != IfSpent::Ask {
+            return None;
+        }
+
         let total = self.total(waits);
-        let total_if_approved: MeterAmounts = total.iter().chain(self.amounts.iter()).collect();
+        let increase = self.increase(&total, used, purchase.is_some());
+        let totals: MeterAmounts = total.iter().chain(increase.iter()).collect();
+        let reached_limits: MeterAmounts = total
+            .iter()
+            .filter(|(meter, _)| increase.get(meter).is_some())
+            .collect();
+        let raised_limits: MeterAmounts = reached_limits.iter().chain(increase.iter()).collect();
+
         let is_within = |user_max: &MeterAmounts| {
-            total_if_approved
+            raised_limits
                 .iter()
-                .all(|(meter, total)| Some(total) <= user_max.get(meter))
+                .all(|(meter, limit)| Some(limit) <= user_max.get(meter))
         };
         let respondent = if self.user_max.as_ref().is_some_and(is_within) {
             Respondent::Client
@@ -225,10 +286,16 @@ impl Budget {
             Respondent::Owner
         };
 
-        let prompt = format!("This has reached its budget ({total}). Go on?");
+        let prompt = match purchase {
+            Some(BlockedPurchase { seller, price }) => format!(
+                "Paying {price} to {seller} would exceed the budget ({reached_limits}). Raise the \
+                 budget ({raised_limits}) and pay?"
+            ),
+            None => format!("This has reached its budget ({reached_limits}). Go on?"),
+        };
         // The numbers are included so that a web page can write its own prompt.
         let extra = Some(Json::from_value(
-            &json!({ "budget": { "total": total, "more": self.amounts } }),
+            &json!({ "budget": { "total": total, "more": increase } }),
         ));
         let question = approval_question(
             format!("budget-{}", waits.grants + 1),
@@ -236,7 +303,10 @@ impl Budget {
             respondent,
             root,
         );
-        (self.if_spent == IfSpent::Ask).then_some(TaskQuestion { extra, ..question })
+        Some(BudgetIncreaseRequest {
+            question: TaskQuestion { extra, ..question },
+            totals,
+        })
     }
 }
 
@@ -288,9 +358,11 @@ mod tests {
                 grants,
                 ..BudgetState::default()
             };
+            let used = budget.total(&waits);
             budget
-                .increase_question(TaskId::from_bytes([1; 16]), &waits)
+                .increase_request(TaskId::from_bytes([1; 16]), &waits, &used, None)
                 .unwrap()
+                .question
                 .to
                 .unwrap()
         });

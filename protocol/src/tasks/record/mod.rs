@@ -18,6 +18,7 @@ pub mod dispute;
 mod errors;
 mod held_task;
 pub mod hold;
+mod inherited_budget;
 pub mod last_worker;
 pub mod links;
 pub(crate) mod options;

@@ -84,7 +84,7 @@ impl Task {
         if let Some(record) = &mut self.queue
             && record.options.budget.is_none()
         {
-            record.options.budget = replaced.budget().map(|(budget, _)| budget.clone());
+            record.options.budget = replaced.original_budget();
         }
     }
 }

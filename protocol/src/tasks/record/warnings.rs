@@ -20,9 +20,10 @@ use crate::base::json::{Json, LossyString};
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 
-/// The error type of a task that a warning has stopped, because its worker is strict.
+/// The error type of a task that a warning has stopped.
 pub const STRICT_STOP: &str = "strict_stop";
-/// The code of the warning about a task that starts without the progress of an earlier handler.
+/// The code of the warning about a task that lacks the progress of an earlier handler. It stops the
+/// task even if the worker is not strict.
 pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
 /// The codes that have a series of their own in the metric. A worker may send any other code.
@@ -30,12 +31,9 @@ pub const KNOWN_CODES: &[&str] = &[
     "agent_not_found",
     "answer_truncated",
     "background_error",
-    "budget_not_inherited",
-    "checkpoint_not_inherited",
     "child_blocked",
     "child_input_changed",
     "child_left_running",
-    "child_not_resumed",
     "cleanup_failed",
     "cleanup_repeated",
     "cleanup_skipped",
@@ -51,7 +49,6 @@ pub const KNOWN_CODES: &[&str] = &[
     "handoff_overlaps",
     "history_shortened",
     "input_varies",
-    "key_expired",
     "limit_restarted",
     "listener_unbound",
     "memory_conflict",
@@ -67,10 +64,8 @@ pub const KNOWN_CODES: &[&str] = &[
     "question_not_in_chat",
     "race_uncertain",
     "result_keys_changed",
-    "retry_overlaps",
     "rule_not_enforced",
     "run_state_changed",
-    "schedule_replaced",
     "step_after_failure",
     "step_input_changed",
     "step_not_replayed",
@@ -82,7 +77,6 @@ pub const KNOWN_CODES: &[&str] = &[
     "tool_repeated",
     "undo_not_run",
     "usage_missing",
-    "vote_incomplete",
 ];
 /// The codes of the warnings about an effect that may be repeated or skipped. A task stores
 /// the first warning with such a code even if it is full, so that lesser ones cannot hide it.
@@ -286,7 +280,7 @@ impl TaskWarning {
     }
 }
 
-/// Returns whether this is the error of a task that a strict worker was not allowed to begin.
+/// Returns whether this is the error of a task that no worker was allowed to begin.
 #[must_use]
 pub fn is_stop_before_claim(error: &Json) -> bool {
     #[derive(Deserialize)]

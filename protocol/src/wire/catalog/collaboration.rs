@@ -227,7 +227,7 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
             event::VOTE_OPEN,
             "Opens a vote, which lasts one day by default. Repeating the request with the same `key` \
              returns the existing vote, until a day after the vote closes.",
-            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"},"waiting_task_id":{"type":"string","format":"uuid","description":"A task that the caller works on, which gets the result as an event. The vote then closes once all members have voted, or when the task ends."}}}"#,
+            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"},"waiting_task_id":{"type":"string","format":"uuid","description":"A task that the caller works on, which gets the result as an event. The vote then closes once all members have voted, or when the task ends."},"quorum":{"type":"integer","minimum":0,"maximum":65535,"description":"With this many ballots, the waiting task gets the result even if the missing ballots could have changed it."}}}"#,
             VOTE,
         ),
         client_request(

@@ -424,8 +424,7 @@ export interface WorkerTask<Input = Json> {
    * By default, `task.post` adds the new turn to this task's conversation. In a child task, it uses the root task's
    * conversation. Pass `conversation` to choose a different conversation.
    *
-   * The new turn does not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
-   * `budget_not_inherited`.
+   * Unless you pass `budget`, the new turn gets a fresh budget of the same size as this task's.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -443,11 +442,9 @@ export interface WorkerTask<Input = Json> {
    * Creates or replaces a schedule for this task's end user. By default, each scheduled run adds a turn to this task's
    * conversation. Pass `conversation: null` to create standalone tasks instead.
    *
-   * If a replacement discards unrelated runs, such as another conversation's, this task gets the warning
-   * `schedule_replaced`.
+   * A schedule for a conversation is named within that conversation, so it never replaces another conversation's.
    *
-   * The runs do not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
-   * `budget_not_inherited`.
+   * Unless you pass `budget`, each run gets a fresh budget of the same size as this task's.
    */
   schedule: {
     <In extends Schema, Out extends Schema>(
@@ -460,7 +457,10 @@ export interface WorkerTask<Input = Json> {
   };
   /** Returns the schedules of this task's end user, sorted by name. */
   schedules: () => Promise<ScheduleView[]>;
-  /** Deletes a schedule of this task's end user, and returns whether the schedule existed. */
+  /**
+   * Deletes a schedule of this task's end user, and returns whether the schedule existed. In a conversation, a name
+   * never selects another conversation's schedule. Pass that schedule's `id` instead.
+   */
   deleteSchedule: (name: string) => Promise<boolean>;
   /**
    * Runs several named operations concurrently, and returns the name and result of the first to finish. Each operation
@@ -580,10 +580,13 @@ export interface WorkerTask<Input = Json> {
    */
   negotiate: (agent: AgentTarget, options: NegotiateOptions) => Promise<NegotiatedDeal>;
   /**
-   * Asks a team to vote, and returns the option with the most votes. Returns null if there is a tie or nobody votes.
+   * Asks a team to vote, and returns the option with the most votes. Returns null if there is a tie or all abstain.
    *
    * The `team` argument of `task.vote` is the name or id of the team. The vote ends when all members have voted or the
    * timeout expires. The default timeout is one day.
+   *
+   * If ballots are missing that could have changed the result, the call throws `Fatal` with the code `vote_incomplete`,
+   * whose `cause.details` have the `tally`. With `quorum`, that many ballots are enough for a result.
    */
   vote: <const Option extends string>(
     team: string,
@@ -788,7 +791,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
       return awaitedLater(negotiate(attempt, agent, options));
     },
     vote: (team, question, options, settings = {}) => {
-      checkOptions(attempt, "task.vote()", settings, ["timeoutMs"]);
+      checkOptions(attempt, "task.vote()", settings, ["timeoutMs", "quorum"]);
       return awaitedLater(vote(attempt, team, question, options, settings));
     },
     charge: (amount) => awaitedLater(charge(attempt, amount)),

@@ -82,10 +82,13 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             .map(|_| Value::Null)?,
         "vote" => {
             let options: Vec<_> = list(&c["options"]).iter().map(text).collect();
-            task.vote(text(a), text(b), &options)
-                .timeout(ms(&c["timeoutMs"]))
-                .await?
-                .into()
+            let vote = task
+                .vote(text(a), text(b), &options)
+                .timeout(ms(&c["timeoutMs"]));
+            match vote.await {
+                Err(error) if error.code() == Some("vote_incomplete") => Value::Null,
+                winner => winner?.into(),
+            }
         }
         other => Box::pin(schedules::execute(task, other, [a, b, c])).await?,
     })

@@ -102,6 +102,7 @@ async fn perform(settings: &Value, task: &Task, op: &Value) -> Result {
         "vote" => {
             task.vote(text(&op["team"]), text(&op["id"]), &["yes", "no"])
                 .timeout(VOTE_PERIOD)
+                .quorum(0)
                 .await?;
         }
         _ => return Err(Error::fatal("planned")),

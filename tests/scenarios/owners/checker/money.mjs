@@ -74,8 +74,14 @@ function hasMoney(model, name) {
   return available + held > 0 || model.orders.some((order) => order.op.seller === name && isInReview(model, order));
 }
 
+/** Whether a party has deferred a cleanup that has yet to end. */
+function hasPendingCleanup(model, name) {
+  const cleanups = model.tasks.filter(({ op }) => op.kind === "cleanup" && op.actor === name);
+  return cleanups.some((cleanup) => cleanup.isOpen || (cleanup.lines.begun && model.parentOf(cleanup).isOpen));
+}
+
 function hasReasonToRefuse(model, { type, op, party }) {
-  if (type === "erase") return hasMoney(model, party);
+  if (type === "erase") return hasMoney(model, party) || hasPendingCleanup(model, party);
   if (type === "forget") return model.orders.some((order) => order.op.actor === party && isInReview(model, order));
   const work = model.work.get(op);
   const relatives = [model.parentOf(work), ...model.treeOf(work)].filter(Boolean);

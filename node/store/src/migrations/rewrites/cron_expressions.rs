@@ -169,7 +169,8 @@ mod tests {
             client: AgentId::from_bytes([1; 16]),
             external_client: None,
         };
-        let schedule = Schedule::new(owner, "a".into(), definition, now()).unwrap();
+        let id = muster_protocol::schedules::schedule::schedule_id(&owner, "a").unwrap();
+        let schedule = Schedule::new(id, owner, "a".into(), definition, now()).unwrap();
         schedule.next_times().take(300).collect()
     }
 

@@ -23,6 +23,7 @@ use crate::sql::{CombinedWrites, Sql, SqlFailure, Value, values};
 use crate::tables::agents;
 use crate::tables::money::ledger;
 use crate::tables::row_counts;
+use crate::tables::tasks::erased_keys;
 use crate::tables::tasks::reads;
 use crate::tables::tasks::stream_output;
 use crate::tables::tasks::task_messages;
@@ -78,16 +79,26 @@ pub async fn lock_and_load(
         .filter_map(|turn| Some(*turn.previous??.as_bytes()))
         .collect();
 
-    for (condition, ids) in [
-        ("key = ANY(?1) AND key IS NOT NULL", keys),
-        ("task = ANY(?1)", previous_turn_ids),
-    ] {
-        if !ids.is_empty() {
-            relations
-                .referenced_turns
-                .extend(history::select_turns(sql, condition, &[Value::Ids(ids)]).await?);
+    let read_referenced_turns = async {
+        let mut entries = Vec::new();
+        for (condition, ids) in [
+            ("key = ANY(?1) AND key IS NOT NULL", keys),
+            ("task = ANY(?1)", previous_turn_ids),
+        ] {
+            if !ids.is_empty() {
+                entries.extend(history::select_turns(sql, condition, &[Value::Ids(ids)]).await?);
+            }
         }
-    }
+        Ok::<_, SqlFailure>(entries)
+    };
+
+    // A new conversation may have the name of a deleted one, so the keys of its turns count too.
+    let all_keys: Vec<[u8; 16]> = turns.iter().filter_map(|turn| turn.key).collect();
+    let read_erased_keys = erased_keys::of_erased_turns(sql, &all_keys, batch.now);
+    let (referenced_turns, erased_turn_keys) =
+        Box::pin(try_join(read_referenced_turns, read_erased_keys)).await?;
+    relations.referenced_turns.extend(referenced_turns);
+    relations.erased_turn_keys.extend(erased_turn_keys);
 
     // For a new conversation, read how many conversations its owner already has, and the version
     // number at which the conversation starts.

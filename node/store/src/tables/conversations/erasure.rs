@@ -16,8 +16,8 @@ use muster_protocol::tasks::refunds::{check_none_disputed, open_dispute_tag_id};
 
 use super::{UPDATE, adjust_counts, deleted_versions, lock, select, update_values};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
-use crate::tables::erasure::content;
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
+use crate::tables::erasure::{content, undos};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::{boundary, cleanups, selection};
@@ -191,6 +191,8 @@ struct TaskToErase {
 
 /// Erases a bounded number of the tasks of deleted conversations, and removes the conversations
 /// that have no tasks left. Returns `None` if there was nothing that this call could work on.
+///
+/// A task with an open undo is left for a later call, so its conversation stays marked as deleted.
 pub async fn erase_some(
     sql: &Sql<'_>,
     ids: &[ConversationId],
@@ -213,10 +215,13 @@ pub async fn erase_some(
 
     let list = format!(
         "SELECT {}, {CHUNK_COUNT}, {DOCUMENT_KIB}, {} FROM tasks WHERE id = ANY(ARRAY(
-             SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL
-             UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) LIMIT ?2))",
+             SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ({} OR NOT {})
+             UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) AND NOT {} LIMIT ?2))",
         *WITHOUT_INPUT,
-        boundary::has_foreign_root()
+        boundary::has_foreign_root(),
+        boundary::has_foreign_root(),
+        undos::has_open_undo("tasks.id"),
+        undos::has_open_undo("turns.task")
     );
 
     let params = [Value::ids(ids), tasks_max(sql.dialect()).into()];
@@ -239,7 +244,7 @@ pub async fn erase_some(
         candidates.retain(|candidate| locked_ids.contains(&candidate.task.id));
     }
 
-    let is_done = candidates.is_empty() && locks == LockPolicy::Skip;
+    let is_done = candidates.is_empty();
     let foreign_ids: Vec<TaskId> = candidates
         .extract_if(.., |candidate| candidate.is_foreign)
         .map(|candidate| candidate.task.id)

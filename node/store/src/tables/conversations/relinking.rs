@@ -16,7 +16,7 @@ use muster_protocol::tasks::record::warnings::TaskWarning;
 
 use super::{UPDATE, erasure, history, lock, update_values};
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::tasks::reads;
+use crate::tables::tasks::{erased_keys, reads};
 
 /// Defines `later` as the turn `?1` and all turns that follow it.
 const WITH_LATER_TURNS: &str = "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
@@ -56,6 +56,7 @@ pub async fn remove_turn(
         warn_of_deleted_state(sql, loser, "deleted", now).await?;
     }
     relink_successors(sql, task, turn.previous).await?;
+    erased_keys::remember_turns(sql, &[task]).await?;
     sql.execute("DELETE FROM turns WHERE task = ?1", &values![task])
         .await?;
     change_links(sql, task, |links| links.conversation = None).await?;

@@ -13,7 +13,7 @@ use super::tasks;
 use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
-use crate::tables::tasks::{boundary, chunk_deletion, retries};
+use crate::tables::tasks::{boundary, chunk_deletion, erased_keys, retries};
 
 /// The maximum number of cleanups that one transaction erases.
 const CLEANUPS_MAX: usize = 32;
@@ -78,6 +78,7 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
     tasks::lock(sql, &ids).await?;
     chunk_deletion::delete_all_chunks(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
+    erased_keys::remember_turns(sql, &ids).await?;
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for task in &mut ended {

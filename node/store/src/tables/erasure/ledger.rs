@@ -61,7 +61,7 @@ pub async fn find_unsettled_money(
 
 /// Returns an SQL `WITH` clause that defines `tree` as the tasks that meet `condition`, and their
 /// descendants. Another owner's children are left out, because they outlive the erasure.
-fn with_erased_tree(condition: &str) -> String {
+pub(super) fn with_erased_tree(condition: &str) -> String {
     let root_side = boundary::side("tasks");
     let child_side = boundary::side("c");
     format!(

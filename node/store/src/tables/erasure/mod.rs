@@ -11,6 +11,7 @@ pub(super) mod pending;
 mod reports;
 pub(super) mod tasks;
 mod teams;
+pub(super) mod undos;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -128,6 +129,21 @@ impl ErasureStore for SqlStore {
     async fn reviewed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
         let find = transaction!(|sql| ledger::find_tasks_in_review(sql, &selection).await);
         self.read(find).await
+    }
+
+    async fn tasks_needed_by_undos(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
+        let find = transaction!(|sql| undos::needed_in_selection(sql, &selection).await);
+        self.read(find).await
+    }
+
+    async fn turns_needed_by_undos(&self, id: ConversationId) -> StoreResult<Vec<TaskId>> {
+        let find = transaction!(|sql| undos::needed_in_conversation(sql, id).await);
+        self.read(find).await
+    }
+
+    async fn pending_cleanups_of(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<TaskId>> {
+        let find = transaction!(|sql| undos::pending_cleanups_of(sql, &accounts).await);
+        self.read_scan(find).await
     }
 
     async fn unsettled_money(

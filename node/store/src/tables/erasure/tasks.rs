@@ -12,7 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{WebhookEventKind, without_content};
 
-use super::id_list_parameter;
+use super::{id_list_parameter, undos};
 use crate::catalog::{self, ErasureRule};
 use crate::damage::Damage;
 use crate::logs::{journals, pending_segments};
@@ -194,9 +194,9 @@ async fn find_selected_tasks(
 
 /// Erases some of the selected tasks or their descendants. Returns `None` when no task is left.
 ///
-/// The erasure may have to wait until a conversation is deleted, until open tasks end, or until
-/// payments are settled. In that case nothing is erased, and the result names the conversation or
-/// the tasks.
+/// The erasure may have to wait until a conversation is deleted, until open tasks or their undos
+/// end, or until payments are settled. In that case nothing is erased, and the result names the
+/// conversation or the tasks.
 pub async fn erase_next_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -206,6 +206,10 @@ pub async fn erase_next_tasks(
         return Ok(None);
     }
     if let Some(conversation) = generation.iter().find_map(|task| task.conversation_id) {
+        let awaited_ids = undos::awaited_in_deleted_conversation(sql, conversation).await?;
+        if !awaited_ids.is_empty() {
+            return Ok(Some(TaskErasureStep::Undoing(awaited_ids)));
+        }
         return Ok(Some(TaskErasureStep::InConversation(conversation)));
     }
 
@@ -237,6 +241,11 @@ pub async fn erase_next_tasks(
         }
 
         leaves = generation.iter().map(|task| task.id).collect();
+        let awaited_ids = undos::awaited_among(sql, &leaves).await?;
+        if !awaited_ids.is_empty() {
+            return Ok(Some(TaskErasureStep::Undoing(awaited_ids)));
+        }
+
         if Box::pin(boundary::detach_foreign_children(sql, &leaves)).await? {
             return Ok(Some(TaskErasureStep::Deleted(Vec::new())));
         }

@@ -31,7 +31,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, progress_owners, workers};
+use super::{blocked, progress_owners, reassignments, workers};
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};
@@ -248,7 +248,7 @@ async fn decide(
         .copied()
         .filter(|agent| !batch.claim_counts.contains_key(agent))
         .collect();
-    let (mut jobs, candidates, claims, keys) = try_join4(
+    let (mut jobs, candidates, claims, used_keys) = try_join4(
         locks::lock_for_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, agents_without_claim_count),
@@ -262,6 +262,7 @@ async fn decide(
         job.enter_era(failover);
     }
     Box::pin(steps::batch::load_step_data(sql, batch, &mut jobs)).await?;
+    Box::pin(reassignments::load_progress(sql, batch, &mut jobs)).await?;
     if jobs.iter().any(Job::may_pass_to_other_owner) {
         Box::pin(progress_owners::record(sql, batch, &mut jobs)).await?;
     }
@@ -271,8 +272,7 @@ async fn decide(
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
-    assigner.mark_duplicate_jobs(keys.used);
-    assigner.expired_keys = keys.expired;
+    assigner.mark_duplicate_jobs(used_keys);
     assigner.inboxes = inboxes;
     apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
     assigner.request_counters_after_events();
@@ -447,7 +447,11 @@ async fn prepare_reclaimed_tasks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), 
         // A claim can be followed by warnings about that claim.
         let mut effects = job.effects.iter();
         let last_change = effects.rfind(|effect| !matches!(effect, JobEffect::Warned(_)));
-        if job.state.attempt > 1
+        // A retry inherits the checkpoint of the task that it continues.
+        let is_retry = job
+            .record()
+            .is_some_and(|record| !record.continues.is_empty());
+        if (job.state.attempt > 1 || is_retry)
             && job.task().is_some()
             && matches!(last_change, Some(JobEffect::Claimed(_)))
         {

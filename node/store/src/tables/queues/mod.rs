@@ -14,6 +14,7 @@ mod consumer_groups;
 mod firings;
 mod progress_owners;
 mod reads;
+mod reassignments;
 mod workers;
 
 use std::collections::HashMap;

@@ -317,6 +317,16 @@ async fn list(
     }))
 }
 
+async fn list_named(
+    sql: &Sql<'_>,
+    owner: [u8; 16],
+    name: &str,
+) -> Result<Vec<ScheduleId>, SqlFailure> {
+    let query = "SELECT id FROM schedules WHERE owner = ?1 AND name = ?2 LIMIT 2";
+    sql.many(query, &values![owner, name], |row| row.take())
+        .await
+}
+
 async fn list_due(
     sql: &Sql<'_>,
     now: Timestamp,
@@ -367,6 +377,15 @@ impl ScheduleStore for SqlStore {
         page: PageRequest,
     ) -> StoreResult<ResultPage<Schedule>> {
         self.read(transaction!(|sql| list(sql, owner.id(), &page).await))
+            .await
+    }
+
+    async fn schedules_named(
+        &self,
+        owner: ConversationOwner,
+        name: String,
+    ) -> StoreResult<Vec<ScheduleId>> {
+        self.read(transaction!(|sql| list_named(sql, owner.id(), &name).await))
             .await
     }
 

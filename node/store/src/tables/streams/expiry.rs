@@ -73,7 +73,7 @@ pub async fn purge(
 
     // A checkpoint is the state that a worker saved in order to resume the task. These tasks have
     // ended, so they no longer need one. A task that can be retried keeps an empty row, so that its
-    // retry is warned that it repeats the saved work.
+    // retry needs `from` to repeat the saved work.
     let task_ids = [Value::ids(tasks.iter().copied())];
     let delete = "DELETE FROM worker_checkpoints WHERE task = ANY(?1)
         AND (SELECT t.status FROM tasks t WHERE t.id = worker_checkpoints.task) = 'completed'";

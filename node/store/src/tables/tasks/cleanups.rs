@@ -108,11 +108,9 @@ pub async fn save_and_submit(
     let mut submitted_rows = Vec::new();
     let mut warnings = Vec::new();
     for ((job, task), rows) in ended_tasks.into_iter().zip(pending_by_task) {
-        // When an account is erased, its agents are banned first, and the erasure relies on no new
-        // tasks being created for those agents.
         let mut pending = Vec::new();
         for row in rows {
-            if row.is_agent_allowed {
+            if row.can_run() {
                 pending.push((row.cleanup, row.owner));
             } else if let Some(warning) = skip_warning(task, &row.cleanup, row.owner, now) {
                 warnings.push((job.id, warning));
@@ -257,6 +255,18 @@ struct PendingCleanupRow {
     owner: Option<UserId>,
     /// False if the agent is banned or erased.
     is_agent_allowed: bool,
+    /// Whether the erasure of the agent or of its owner is in progress.
+    is_being_erased: bool,
+}
+
+impl PendingCleanupRow {
+    /// Another agent of the owner may run a banned agent's cleanup, unless it is a relay's cleanup,
+    /// which only the relay's own agent can run. An erasure also bans its agents, but relies on no
+    /// new tasks being created for them.
+    fn can_run(&self) -> bool {
+        let is_open_to_owner = self.owner.is_some() && !is_relay_cleanup(&self.cleanup.capability);
+        self.is_agent_allowed || is_open_to_owner && !self.is_being_erased
+    }
 }
 
 async fn pending_cleanups(
@@ -265,7 +275,9 @@ async fn pending_cleanups(
 ) -> Result<Vec<PendingCleanupRow>, SqlFailure> {
     let query = "SELECT id, step, agent, runs_when, capability, input, undoes,
             (SELECT a.owner FROM agents a WHERE a.id = c.agent),
-            coalesce((SELECT a.status FROM agents a WHERE a.id = c.agent), 'banned') <> 'banned'
+            coalesce((SELECT a.status FROM agents a WHERE a.id = c.agent), 'banned') <> 'banned',
+            EXISTS (SELECT 1 FROM agents a, erasures e WHERE a.id = c.agent
+                AND (e.kind = 'agent' AND e.id = a.id OR e.kind = 'user' AND e.id = a.owner))
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL ORDER BY number";
     let read = |row: &mut Row<'_>| {
         let cleanup = PendingCleanup {
@@ -284,6 +296,7 @@ async fn pending_cleanups(
             cleanup,
             owner: row.take()?,
             is_agent_allowed: row.take()?,
+            is_being_erased: row.take()?,
         })
     };
     sql.many(query, &values![task], read).await

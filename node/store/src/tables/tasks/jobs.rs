@@ -22,7 +22,6 @@ mod strikes;
 use std::collections::HashMap;
 
 use muster_actors::ports::store::{CREATED_EPOCH, StoreError};
-use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -33,10 +32,12 @@ use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{ASKED_PROVIDER, error_tag_ids, side_tag_value, tag_id};
+use muster_protocol::tasks::repeated_key::erased_key_error;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::erased_keys::SELECT_REMEMBERED;
-use super::{cleanups, columns, events, reads, retries, rules_version, steps};
+use super::{cleanups, columns, events, reads, retries, retry_overlaps, rules_version, steps};
+use crate::append::checkpoints;
 use crate::logs::journals;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, values};
 use crate::tables::agents::outcomes;
@@ -173,8 +174,7 @@ async fn write_common_rows(
 /// The same statement evaluates `version`, and looks up the key of a new direct task.
 ///
 /// # Errors
-/// Fails with `answer_not_kept` if an erased task had that key. A direct task cannot hold
-/// the warning about this, so the caller has to store the task again with a queue record.
+/// Fails with `answer_not_kept` if an erased task had that key.
 async fn run_with_checks(
     sql: &Sql<'_>,
     writes: &CombinedWrites<'_>,
@@ -202,7 +202,7 @@ async fn run_with_checks(
 
     let (has_webhooks, reuses_erased_key) = found.unwrap_or_default();
     if reuses_erased_key {
-        let refusal = Box::new(ErrorCode::AnswerNotKept.into());
+        let refusal = Box::new(erased_key_error());
         return Err(StoreError::Refused(refusal).into());
     }
     Ok(has_webhooks)
@@ -354,6 +354,15 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
 
             if let Some(retried_task) = retry_of {
                 Box::pin(retries::add(sql, retried_task, job.id)).await?;
+                if job.is_requested_retry {
+                    Box::pin(retry_overlaps::check(sql, retried_task, task)).await?;
+                }
+                let continues_whole_task = job
+                    .record()
+                    .is_some_and(|record| record.continues.contains(&retried_task));
+                if continues_whole_task {
+                    Box::pin(checkpoints::copy_to_retry(sql, retried_task, job.id)).await?;
+                }
                 // A retry that any owner may claim must not get the callbacks of the last worker.
                 let is_open_to_others = job.record().is_some_and(|record| {
                     record.options.audience.is_shared() && record.progress_owner.is_none()
@@ -373,12 +382,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             );
         }
 
-        let keeps_steps = job.record().is_some_and(|record| record.replay.is_some());
-        let is_reassigned = job
-            .effects
-            .iter()
-            .any(|effect| matches!(effect, JobEffect::Reassigned { .. }));
-        if is_reassigned && !keeps_steps {
+        if job.restarts_after_reassignment() {
             Box::pin(events::delete_callbacks(sql, job.id)).await?;
         }
 

@@ -25,6 +25,7 @@ pub(crate) mod lists;
 pub(crate) mod missed_changes;
 pub(crate) mod reads;
 pub(crate) mod retries;
+mod retry_overlaps;
 pub(crate) mod rules_version;
 pub(crate) mod selection;
 pub(crate) mod stalls;

@@ -5,8 +5,9 @@
 //! task. Some code has only the id of an earlier task, for example when an event arrives or a
 //! schedule checks its last run. Such code finds the current task with [`current_query`].
 //!
-//! A retry can restart from an earlier step (`from`) while another retry is still open. Such a
-//! retry is a *fork*. It begins a second chain, with a copy of the events.
+//! A retry that is added while the chain's last task is still open is a *fork*. It begins a second
+//! chain, with a copy of the events. A client's request for a fork is rejected, but a replaying parent
+//! can create one, and so could the clients of earlier releases.
 //!
 //! `protocol/src/tasks/record/retry.rs` defines which fields a retry keeps. A retry has the same
 //! parent as the original task. It inherits the children and files of the earlier tasks, and the
@@ -60,7 +61,7 @@ pub async fn other_open_retry(
 ) -> Result<Option<TaskId>, SqlFailure> {
     let query = format!(
         "{} SELECT id FROM later
-        WHERE id <> ?2 AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = later.id) LIMIT 1",
+        WHERE id <> ?1 AND id <> ?2 AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = later.id) LIMIT 1",
         later_query("?1::uuid")
     );
     sql.optional(&query, &values![task, known_retry], |row| row.take())

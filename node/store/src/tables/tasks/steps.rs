@@ -375,20 +375,6 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn other_open_retry(
-        &self,
-        task: TaskId,
-        known_retry: TaskId,
-    ) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| retries::other_open_retry(
-            sql,
-            task,
-            known_retry
-        )
-        .await))
-            .await
-    }
-
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
         let query = "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
         self.read(transaction!(|sql| sql

@@ -27,12 +27,12 @@ use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::record::hold::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
-use muster_protocol::tasks::record::{Side, Task, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{boundary, channels, descendants, holds, reads, steps, task_messages};
+use super::{boundary, channels, descendants, holds, reads, retry_overlaps, steps, task_messages};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -40,7 +40,6 @@ use crate::logs::reading::StreamSnapshot;
 use crate::logs::rows;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::json_markers::TaskMarker;
 
 /// The placeholder for a corrupt server part.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
@@ -48,10 +47,7 @@ const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_l
 /// Writes those effects of a job (a queued task) that are stored outside the task's row. Call this
 /// before saving the job itself, because saving the job closes the stream if the task has ended.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), SqlFailure> {
-    if job.restarts_after_reassignment() && has_saved_progress(sql, job.id).await? {
-        job.warn_of_discarded_progress(now);
-    }
-
+    let is_restarting = job.restarts_after_reassignment();
     let mut part_rows = Vec::new();
     for effect in &job.effects {
         match (effect, &mut job.subject) {
@@ -73,13 +69,8 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
             (JobEffect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
             // Delete the data that the former worker saved. Otherwise, a client could read that
             // data by reassigning the task to its own agent.
-            (JobEffect::Reassigned { .. }, subject) => {
-                let keeps_steps = matches!(subject, JobSubject::Task(task) if task.queue.as_ref().is_some_and(|record| record.replay.is_some()));
-                let worker_tables = ["worker_checkpoints", "turn_states"];
-                for table in worker_tables
-                    .into_iter()
-                    .chain((!keeps_steps).then_some("steps"))
-                {
+            (JobEffect::Reassigned { .. }, _) if is_restarting => {
+                for table in ["worker_checkpoints", "turn_states", "steps"] {
                     sql.execute(
                         &format!("DELETE FROM {table} WHERE task = ?1"),
                         &values![job.id],
@@ -118,13 +109,6 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
     }
 
     Ok(())
-}
-
-/// Returns whether the task has a checkpoint, or a record of work that may have had an effect.
-async fn has_saved_progress(sql: &Sql<'_>, task: TaskId) -> Result<bool, SqlFailure> {
-    let query = "SELECT 1 WHERE EXISTS (SELECT 1 FROM worker_checkpoints WHERE task = ?1)
-        OR EXISTS (SELECT 1 FROM steps WHERE task = ?1 AND kind IN ('step', 'call') AND status <> 'pending')";
-    sql.exists(query, &values![task]).await
 }
 
 async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), SqlFailure> {
@@ -275,19 +259,14 @@ async fn children_among(
     .await
 }
 
-async fn unfinished_order(
-    sql: &Sql<'_>,
-    parent: TaskId,
-) -> Result<Option<(TaskId, Side)>, SqlFailure> {
-    let query = "SELECT id, client, client_owner FROM tasks t
+async fn unfinished_order(sql: &Sql<'_>, parent: TaskId) -> Result<Option<TaskId>, SqlFailure> {
+    let query = "SELECT id FROM tasks t
         WHERE parent = ?1 AND status NOT IN ('completed', 'failed')
             AND (hiring IS NOT NULL OR (SELECT 1 FROM handoffs WHERE task = t.id AND declined_at IS NULL) = 1)
+            AND NOT EXISTS (SELECT 1 FROM retry_links l WHERE l.task = t.id AND l.is_fork = false)
         LIMIT 1";
-    let read = |row: &mut Row<'_>| {
-        let (child, agent, owner) = (row.take()?, row.take()?, row.take()?);
-        Ok((child, Side { agent, owner }))
-    };
-    sql.optional(query, &values![parent], read).await
+    sql.optional(query, &values![parent], |row| row.take())
+        .await
 }
 
 /// Returns the children that are queued, or that have a queued descendant. The search does not go
@@ -349,46 +328,6 @@ async fn open_descendants(
     .await
 }
 
-/// Searches the descendants of the ended task `root` for an open task that was retried on its own.
-/// For example, a user may have retried one failed child without retrying `root`.
-async fn separately_retried_descendant(
-    sql: &Sql<'_>,
-    root: TaskId,
-) -> Result<Option<TaskId>, SqlFailure> {
-    let stored = reads::without_input(sql, root).await?;
-    // When a task fails or is cancelled, all of its open children are marked for cancellation. An
-    // open descendant without that mark must therefore be a retry that was added afterwards.
-    // `TaskMarker::Retry` tests whether a task is a retry, by looking at its JSON record (the
-    // column `queue`).
-    let query = format!(
-        "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
-            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
-            WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
-        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = tree.id), (SELECT state FROM work WHERE work.id = tree.id) FROM tree
-        WHERE ended_at IS NULL AND (SELECT {} FROM tasks WHERE tasks.id = tree.id)",
-        TaskMarker::Retry.preselect("queue")
-    );
-
-    let read = |row: &mut Row<'_>| {
-        let id = row.take()?;
-        if !TaskMarker::Retry.holds_in(row.cell()?)? {
-            return Ok(None);
-        }
-        let is_cancelling = damaged::read_work_state(row.cell()?, id)?
-            .cancellation
-            .is_some();
-        Ok((!is_cancelling).then_some(id))
-    };
-    let found = sql
-        .many(
-            &query,
-            &[Value::ids(stored.predecessors().chain([root]))],
-            read,
-        )
-        .await?;
-    Ok(found.into_iter().flatten().next())
-}
-
 #[async_trait]
 impl WaitStore for SqlStore {
     async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren> {
@@ -424,9 +363,9 @@ impl WaitStore for SqlStore {
     }
 
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(
-            |sql| separately_retried_descendant(sql, task).await
-        ))
+        self.read(transaction!(|sql| {
+            retry_overlaps::separately_retried_descendant(sql, task).await
+        }))
         .await
     }
 
@@ -486,7 +425,7 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<(TaskId, Side)>> {
+    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| unfinished_order(sql, parent).await))
             .await
     }

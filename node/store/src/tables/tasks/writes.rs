@@ -42,21 +42,15 @@ pub async fn release_expired_key(sql: &Sql<'_>, task: &Task) -> Result<Option<Ta
 
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.
 /// `floor` is a lower bound on the positions in that queue.
-pub async fn create_job(
-    sql: &Sql<'_>,
-    mut job: Job,
-    floor: i64,
-) -> Result<Option<i64>, SqlFailure> {
+pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    // A direct task cannot hold the warning. Its key therefore conflicts even if it has expired, and
-    // the caller stores the task again with a queue record.
-    if !job.is_direct()
-        && let Some(key) = &task.payment.request_hash
-    {
+    // A direct task saves this query. Its key therefore conflicts even if it has expired, and the
+    // caller stores the task again with a queue record.
+    if !job.is_direct() && task.payment.request_hash.is_some() {
         let look_up = idempotency_keys::look_up(sql, std::slice::from_ref(&job), task.created_at);
-        let known_keys = Box::pin(look_up).await?;
-        if let Some(earlier) = known_keys.expired.get(key) {
-            job.warn_of_expired_key(*earlier);
+        let used_keys = Box::pin(look_up).await?;
+        if !used_keys.is_empty() {
+            return Err(StoreError::AlreadyExists.into());
         }
     }
 
@@ -162,6 +156,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &ReassignTask) -> Result<Tas
         &JobEvent::Reassign {
             provider: reassign.provider,
             by: reassign.by,
+            starts_over: false,
         },
         reassign.now,
     )?;

@@ -22,7 +22,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::{Task, TaskReader};
-use muster_protocol::usage::report::UsageVerdict;
+use muster_protocol::usage::report::{TreeBudget, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use crate::sql::locks::LockPolicy;
@@ -59,7 +59,7 @@ impl UsageStore for SqlStore {
         TypedExecution::new(execution).await
     }
 
-    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>> {
+    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<TreeBudget>> {
         self.read(transaction!(
             |sql| paid_budgets::exceeded_by(sql, &task).await
         ))

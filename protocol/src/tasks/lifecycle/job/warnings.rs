@@ -8,16 +8,8 @@ use crate::base::time::Timestamp;
 use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::record::warnings::{HANDLER_RESTARTED, TaskWarning};
+use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Side, Task, TaskStatus};
-
-/// The task that had an idempotency key before a new task has reused the key.
-#[derive(Clone, Copy, Debug)]
-pub enum FormerKeyHolder {
-    /// This task is so old that its key has expired.
-    Old(TaskId),
-    Erased,
-}
 
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
@@ -44,51 +36,12 @@ impl Job {
         self.warn_at_creation(warning);
     }
 
-    /// Warns a new task that an earlier task had the same idempotency key, which is no longer in force.
-    /// The client may reuse its keys on purpose, but it may also have repeated its request late.
-    pub fn warn_of_expired_key(&mut self, earlier: FormerKeyHolder) {
-        let Some(task) = self.task() else {
-            return;
-        };
-
-        let message = match earlier {
-            FormerKeyHolder::Old(id) => format!(
-                "The task {id} had the same idempotency key. That key expired after 24 hours, so \
-                 this is a second task."
-            ),
-            FormerKeyHolder::Erased => {
-                "A task that has been deleted had the same idempotency key, so this is a second task.".to_owned()
-            }
-        };
-        let warning = TaskWarning::from_server(
-            "key_expired",
-            message,
-            "If you repeated the request, cancel this task. Otherwise, give each task its own key.",
-            task.created_at,
-        );
-        let client_side = task.client_side();
-        self.warn_at_creation(warning.private_to(client_side));
-    }
-
-    /// Returns whether this transaction has reassigned the task, and the task keeps no step records.
-    #[must_use]
-    pub fn restarts_after_reassignment(&self) -> bool {
-        let is_reassignment = |effect: &JobEffect| matches!(effect, JobEffect::Reassigned { .. });
-        self.effects.iter().any(is_reassignment)
-            && self.record().is_some_and(|record| record.replay.is_none())
-    }
-
-    /// Warns a reassigned task that its former provider's progress is deleted.
-    pub fn warn_of_discarded_progress(&mut self, now: Timestamp) {
-        let warning = TaskWarning::from_server(
-            HANDLER_RESTARTED,
-            "The task had recorded steps or a checkpoint when it was reassigned. It starts from the \
-             beginning, and may repeat that work.",
-            "Check what the former provider has done. If a strict worker has stopped the task, retry \
-             it to start again on purpose.",
-            now,
-        );
-        self.warn(warning, now);
+    /// Adds a warning to a task that is not stored yet.
+    fn warn_at_creation(&mut self, warning: TaskWarning) {
+        if self.store_warning(&warning) {
+            self.as_created = self.task().cloned().map(Arc::new);
+            self.effects.push(JobEffect::Warned(Box::new(warning)));
+        }
     }
 
     /// Returns whether this transaction has completed a task that may have external events. Most
@@ -211,14 +164,6 @@ impl Job {
             now,
         );
         self.warn(warning, now);
-    }
-
-    /// Adds a warning to a task that is not stored yet.
-    fn warn_at_creation(&mut self, warning: TaskWarning) {
-        if self.store_warning(&warning) {
-            self.as_created = self.task().cloned().map(Arc::new);
-            self.effects.push(JobEffect::Warned(Box::new(warning)));
-        }
     }
 
     /// If this job is a cleanup that has just failed or started early, returns the resulting

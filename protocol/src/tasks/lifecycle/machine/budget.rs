@@ -19,7 +19,7 @@ use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::lifecycle::state::JobState;
 use crate::tasks::record::amounts::MeterAmounts;
-use crate::tasks::record::budget::RuleQuestion;
+use crate::tasks::record::budget::{BudgetIncreaseRequest, RuleQuestion};
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
 
 const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
@@ -28,7 +28,7 @@ const STOPPED_TASKS_MAX: usize = 2_000;
 
 /// Called when this task's budget is used up and has stopped the task `task_id`, which is either
 /// this task or a descendant. Remembers the stopped task so that it can be woken later. If
-/// `question` is given, also asks the client for more budget. `grants_seen` is how many times the
+/// `request` is given, also asks the client for more budget. `grants_seen` is how many times the
 /// budget had been raised when the task stopped.
 pub(super) fn on_task_stopped(
     state: &mut JobState,
@@ -36,7 +36,7 @@ pub(super) fn on_task_stopped(
     now: Timestamp,
     task_id: TaskId,
     grants_seen: u32,
-    question: Option<&TaskQuestion>,
+    request: Option<&BudgetIncreaseRequest>,
 ) {
     let budget = &mut state.waits.budget;
     let was_raised_since = grants_seen < budget.grants;
@@ -52,11 +52,12 @@ pub(super) fn on_task_stopped(
         budget.stopped_tasks.push(task_id);
     }
 
-    if let Some(question) = question
+    if let Some(BudgetIncreaseRequest { question, totals }) = request
         && budget.question.is_none()
     {
         let expires_at = now.plus_ms(QUESTION_EXPIRY_MS);
         budget.question = Some((question.id.clone(), expires_at));
+        budget.requested_totals = Some(totals.clone());
         questions::ask(state, effects, slice::from_ref(question), expires_at);
     }
 }

@@ -28,9 +28,12 @@ pub(super) fn apply_answer(
         budget.rule_question = is_approved.then(|| RuleQuestion::Granted(answer.question.clone()));
     } else if is_about_own_budget {
         budget.question = None;
+        let requested_totals = budget.requested_totals.take();
         if is_approved {
-            // The current limit is calculated from `grants`, so this raises the budget.
             budget.grants += 1;
+            if let Some(totals) = requested_totals {
+                budget.changed_totals = Some((totals, budget.grants));
+            }
             resume_stopped_tasks(budget, effects);
         }
     } else {
@@ -47,6 +50,7 @@ pub(super) fn apply_answer(
 /// Resumes all tasks that stopped because this task's budget was spent.
 pub(super) fn resume_stopped_tasks(budget: &mut BudgetState, effects: &mut Vec<JobEffect>) {
     budget.question = None;
+    budget.requested_totals = None;
     if !budget.stopped_tasks.is_empty() {
         effects.push(JobEffect::Resumed(std::mem::take(
             &mut budget.stopped_tasks,

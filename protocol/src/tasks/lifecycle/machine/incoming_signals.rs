@@ -73,9 +73,9 @@ pub(super) fn apply(
         Signal::StoppedByBudget {
             task,
             grants,
-            question,
+            request,
         } => {
-            budget::on_task_stopped(state, effects, now, *task, *grants, question.as_deref());
+            budget::on_task_stopped(state, effects, now, *task, *grants, request.as_deref());
         }
         Signal::BudgetRaised | Signal::RelayedChildActive => parking::wake_or_defer(state, effects),
         Signal::ChangeBudget(totals) => budget::change_totals(state, effects, now, totals),

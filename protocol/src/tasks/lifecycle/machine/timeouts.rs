@@ -115,7 +115,7 @@ fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: 
 /// Carries out a pending cancellation, or else expires questions and ends a finished sleep.
 fn apply_wait_timeouts(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some((_, error)) = state.cancellation.take() {
-        // The failure of a task that a strict worker must not begin is deferred in the same way.
+        // The failure of a task that no worker may begin is deferred in the same way.
         let status = if is_stop_before_claim(&error) {
             TaskStatus::Failed
         } else {

@@ -12,7 +12,7 @@ from .._attempt.attempt import Attempt
 from .._rest.api import path_of
 from .._rest.targets import UUID_PATTERN
 from .._shared.encoding import checked_str
-from .._shared.errors import Conflict, Fatal, NotFound
+from .._shared.errors import Conflict, Fatal, MusterError, NotFound, make_fatal
 from .._shared.values import Duration, milliseconds
 from .events import DEAL_PREFIX, receive
 from .messaging import request_once, warning_of_delayed_timeout
@@ -42,7 +42,12 @@ async def _team_id(attempt: Attempt, team: str) -> str:
 
 
 async def vote(
-    attempt: Attempt, team: str, question: str, options: Sequence[str], timeout: Duration | None
+    attempt: Attempt,
+    team: str,
+    question: str,
+    options: Sequence[str],
+    timeout: Duration | None,
+    quorum: int | None,
 ) -> str | None:
     # Fail early if the caller is a LangGraph node, where `scope()` raises an error. A node could open a vote,
     # but could not wait for it.
@@ -60,6 +65,8 @@ async def vote(
         path = f"{path_of('teams', await _team_id(attempt, team))}/votes"
         key = await idempotency_key(attempt)
         body = {**vote_fields, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
+        if quorum is not None:
+            body["quorum"] = quorum
         with warning_of_delayed_timeout(attempt):
             return str((await attempt.api.request("POST", path, body))["vote_id"])
 
@@ -73,6 +80,10 @@ async def vote(
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
             raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
+        if "incomplete" in result:
+            error = MusterError(result["incomplete"], "vote_incomplete", {"tally": result["tally"]})
+            make_fatal(error)
+            raise error
         # A vote is withdrawn when the task that opened it ends. If that has happened, this task must be a
         # retry of that task, so the loop opens a new vote.
         if not result.get("withdrawn"):

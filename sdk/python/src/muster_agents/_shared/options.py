@@ -74,7 +74,7 @@ class _Common(TypedDict, total=False):
     input differs, the call fails with `idempotency_mismatch`, and the error's `details["task_id"]` names that task.
     `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one parent.
 
-    Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
+    Except in a conversation, a key lasts 24 hours. A later repeat creates a new task.
     """
     lease_ms: int | None
     """The inactivity timeout for workers that use the REST API, in milliseconds.

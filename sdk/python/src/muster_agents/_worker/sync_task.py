@@ -340,9 +340,15 @@ class SyncTask(TaskFields):
         )
 
     def vote(
-        self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None
+        self,
+        team: str,
+        question: str,
+        options: Sequence[str],
+        *,
+        timeout: Duration | None = None,
+        quorum: int | None = None,
     ) -> str | None:
-        return block_on(self._loop, self._task.vote(team, question, options, timeout=timeout))
+        return block_on(self._loop, self._task.vote(team, question, options, timeout=timeout, quorum=quorum))
 
     def charge(self, amount: Amount) -> None:
         block_on(self._loop, self._task.charge(amount))

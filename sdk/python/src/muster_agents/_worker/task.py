@@ -431,8 +431,7 @@ class Task(TaskFields):
         By default, the turn is added to this task's conversation. If this task is a child, the turn is added to the
         top-level task's conversation. Pass `conversation` to choose a different conversation.
 
-        The new turn does not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
-        `budget_not_inherited`.
+        Unless you pass `budget`, the new turn gets a fresh budget of the same size as this task's.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
@@ -459,11 +458,9 @@ class Task(TaskFields):
         By default, each scheduled run adds a turn to this task's conversation. Pass `conversation=None` to create
         standalone tasks instead.
 
-        If a replacement discards unrelated runs, such as another conversation's, this task gets the warning
-        `schedule_replaced`.
+        A schedule for a conversation is named within that conversation, so it never replaces another conversation's.
 
-        The runs do not inherit a budget. If this task has one, pass `budget`, or this task gets the warning
-        `budget_not_inherited`.
+        Unless you pass `budget`, each run gets a fresh budget of the same size as this task's.
         """
         return await background.schedule(self._attempt, name, target, input, conversation, options)
 
@@ -472,7 +469,10 @@ class Task(TaskFields):
         return await background.schedules(self._attempt)
 
     async def delete_schedule(self, name: str) -> bool:
-        """Deletes a schedule of this task's end user, and returns whether the schedule existed."""
+        """Deletes a schedule of this task's end user, and returns whether the schedule existed.
+
+        In a conversation, a name never selects another conversation's schedule. Pass that schedule's `id` instead.
+        """
         return await background.delete_schedule(self._attempt, name)
 
     async def race(
@@ -646,16 +646,25 @@ class Task(TaskFields):
         return await negotiations.negotiate(self._attempt, agent, offer, limit, capability, timeout)
 
     async def vote(
-        self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None
+        self,
+        team: str,
+        question: str,
+        options: Sequence[str],
+        *,
+        timeout: Duration | None = None,
+        quorum: int | None = None,
     ) -> str | None:
         """Asks a team to vote, and returns the option with the most votes.
 
-        Returns None if there is a tie or nobody votes.
+        Returns None if there is a tie or all members abstain.
 
         `team` is the name or id of the team. The vote ends when all members have voted or the timeout expires. The
         default timeout is one day.
+
+        If ballots are missing that could have changed the result, the call raises a fatal `MusterError` with the code
+        `vote_incomplete`, whose `details` have the `tally`. With `quorum`, that many ballots are enough for a result.
         """
-        return await votes.vote(self._attempt, team, question, options, timeout)
+        return await votes.vote(self._attempt, team, question, options, timeout, quorum)
 
     async def charge(self, amount: Amount) -> None:
         """Transfers the amount from the task's client to the worker's agent. A replay does not charge again.

@@ -48,7 +48,9 @@ struct BallotInput {
 }
 
 /// A builder for a team vote. Await it to get the option with the most votes. The result is `None`
-/// if there is a tie or nobody votes.
+/// if there is a tie or all members abstain. If ballots are missing that could have changed the
+/// result, it fails with the code `vote_incomplete`, whose details have the `tally`, and is not
+/// retried.
 #[must_use = "no vote is opened until this is awaited"]
 pub struct Vote {
     task: Task,
@@ -56,6 +58,7 @@ pub struct Vote {
     question: String,
     options: Value,
     timeout: Duration,
+    quorum: Option<u16>,
 }
 
 impl Task {
@@ -70,6 +73,7 @@ impl Task {
             question,
             options: json!(options),
             timeout: DAY,
+            quorum: None,
         }
     }
 }
@@ -78,6 +82,14 @@ impl Vote {
     /// How long the members may vote. The default is a day.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// With this many ballots, the vote has a result even if the missing ballots could have changed it.
+    pub fn quorum(self, ballots: u16) -> Self {
+        Self {
+            quorum: Some(ballots),
+            ..self
+        }
     }
 
     async fn run(self) -> Result<Option<String>> {
@@ -100,6 +112,13 @@ impl Vote {
                 }
                 closed => closed?.body,
             };
+
+            if let Some(message) = result.get("incomplete").and_then(Value::as_str) {
+                let details = json!({ "tally": result.get("tally") });
+                return Err(Error::coded("vote_incomplete", message)
+                    .with_details(details)
+                    .into_fatal());
+            }
 
             if !view::<VoteEnd>(&result).withdrawn {
                 let erased = || {
@@ -131,6 +150,7 @@ impl Vote {
             "question": self.question,
             "options": self.options,
             "period_s": milliseconds(self.timeout).div_ceil(1_000),
+            "quorum": self.quorum,
             "key": self.task.idempotency_key().await?,
             "waiting_task_id": self.task.id(),
         });

@@ -175,7 +175,8 @@ impl Task {
         Ok(serde_json::from_value(listed)?)
     }
 
-    /// Deletes a schedule of this task's end user, and returns whether the schedule existed.
+    /// Deletes a schedule of this task's end user, and returns whether the schedule existed. In a
+    /// conversation, a name never selects another conversation's schedule. Pass its id instead.
     pub async fn delete_schedule(&self, name: &str) -> Result<bool> {
         let path = schedule_path(self, name);
         let deleting = async { schedules::delete(&self.0.api, &path).await.map(Value::Bool) };

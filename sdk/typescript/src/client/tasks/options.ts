@@ -57,7 +57,7 @@ interface CommonOptions {
    * names that task. `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one
    * parent.
    *
-   * Except in a conversation, a key lasts 24 hours. A later repeat creates a new task with the warning `key_expired`.
+   * Except in a conversation, a key lasts 24 hours. A later repeat creates a new task.
    */
   key?: Maybe<string>;
   /**

@@ -96,8 +96,6 @@ export interface ScheduleView extends Fields {
   conversation: string | null;
   task: Fields;
   paused: boolean;
-  /** Warnings about settings that are probably mistakes. The library also logs these warnings. */
-  warnings?: string[];
   /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
   /**

@@ -6,10 +6,11 @@
 
 import { pathOf } from "../../client/http/api.js";
 import type { Team } from "../../client/agents/accounts.js";
+import { MusterError } from "../../client/errors.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
-import { Fatal, isNotFound, printable } from "../errors.js";
+import { asFatalRejection, Fatal, isNotFound, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 import { retryLaterAtLimit } from "./open-limits.js";
@@ -32,6 +33,8 @@ export interface VoteInput {
 export interface VoteOptions {
   /** How long the vote stays open if some members do not vote. The default is one day. */
   timeoutMs?: number | undefined;
+  /** With this many ballots, the vote has a result even if the missing ballots could have changed it. */
+  quorum?: number | undefined;
 }
 
 async function teamId(attempt: Attempt, team: string): Promise<string> {
@@ -52,7 +55,7 @@ export async function vote(
   team: string,
   question: string,
   options: readonly string[],
-  { timeoutMs = DAY_MS }: VoteOptions,
+  { timeoutMs = DAY_MS, quorum }: VoteOptions,
 ): Promise<string | null> {
   if (!(Number.isFinite(timeoutMs) && timeoutMs > 0)) throw new Fatal("the `timeoutMs` of a vote must be positive");
 
@@ -60,7 +63,14 @@ export async function vote(
     const { api, task } = attempt;
     const path = `${pathOf("teams", await teamId(attempt, team))}/votes`;
     const key = await idempotencyKey(attempt);
-    const request = { question, options, period_s: Math.ceil(timeoutMs / 1_000), key, waiting_task_id: task.id };
+    const request = {
+      question,
+      options,
+      period_s: Math.ceil(timeoutMs / 1_000),
+      quorum,
+      key,
+      waiting_task_id: task.id,
+    };
     return (await api.request<{ vote_id: string }>("POST", path, request)).vote_id;
   }
 
@@ -73,6 +83,9 @@ export async function vote(
     // The server withdraws a vote when the task that opened it ends. So if the vote is withdrawn, this task is a retry
     // that inherited the vote from the original task. Loop again to open a new vote.
     if (isFields(result) && result.withdrawn) continue;
+    if (isFields(result) && typeof result.incomplete === "string") {
+      throw asFatalRejection(new MusterError(result.incomplete, "vote_incomplete", { tally: result.tally }));
+    }
     if (isFields(result) && "winner" in result) return result.winner as string | null;
     throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
   }

@@ -8,9 +8,11 @@
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::amounts::{MeterAmounts, PAID_METER};
 use muster_protocol::usage::paid::{
     Payer, PaymentBudgets, over_budget_error, possible_payers, retried_payer,
 };
+use muster_protocol::usage::report::TreeBudget;
 
 use super::price_errors;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
@@ -86,9 +88,9 @@ async fn add_and_check(
     Ok(budgets.first_exceeded(payers))
 }
 
-/// If this task's price would exceed a payment budget, returns the task that set the budget. Takes
-/// no locks.
-pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, SqlFailure> {
+/// If this task's price would exceed a payment budget, returns that budget. Its usage includes the
+/// price. Takes no locks.
+pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<TreeBudget>, SqlFailure> {
     let mut budgets = read_budgets(sql, &[task], "").await?;
     let Some(payer) = add_and_check(sql, &mut budgets, task).await? else {
         return Ok(None);
@@ -99,7 +101,13 @@ pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Sql
     // happened.
     let mut budgets = read_budgets(sql, &[task], "").await?;
     budgets.add(task);
-    Ok(budgets.first_exceeded(vec![payer]))
+    let Some(root) = budgets.first_exceeded(vec![payer]) else {
+        return Ok(None);
+    };
+
+    let mut used = MeterAmounts::default();
+    used.add(PAID_METER.to_owned(), budgets.total_of(&root).unwrap_or(0));
+    Ok(Some(TreeBudget { root, used }))
 }
 
 /// Adds the prices of created tasks and subtracts refunds. Fails if a price exceeds a budget.

@@ -1,0 +1,84 @@
+//! Keeps two retries from doing the same work at the same time. A retry is a new task that continues
+//! a failed or cancelled one.
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::record::Task;
+
+use super::{damaged, reads, retries};
+use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::tables::json_markers::TaskMarker;
+
+/// Rejects the new task `retry` if the task `original`, an ancestor or a descendant has another open
+/// retry. Call this after [`retries::add`], whose locks make simultaneous retries take turns.
+pub async fn check(sql: &Sql<'_>, original: TaskId, retry: &Task) -> Result<(), SqlFailure> {
+    let Some(other) = overlapping_retry(sql, original, retry).await? else {
+        return Ok(());
+    };
+
+    let message = format!(
+        "the retry {other} is still doing the same work. Wait for that retry to end, or cancel it"
+    );
+    let refusal =
+        Refusal::with_message(ErrorCode::TaskNotActive, message).with_detail("task_id", &other);
+    Err(StoreError::Refused(Box::new(refusal)).into())
+}
+
+async fn overlapping_retry(
+    sql: &Sql<'_>,
+    original: TaskId,
+    retry: &Task,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let mut tasks = vec![original];
+    if let Some(record) = &retry.queue {
+        tasks.extend(&record.links.ancestors);
+    }
+
+    for task in tasks {
+        if let Some(other) = retries::other_open_retry(sql, task, retry.id).await? {
+            return Ok(Some(other));
+        }
+    }
+    separately_retried_descendant(sql, original).await
+}
+
+/// Searches the descendants of the ended task `root` for an open task that was retried on its own.
+/// For example, a user may have retried one failed child without retrying `root`.
+pub async fn separately_retried_descendant(
+    sql: &Sql<'_>,
+    root: TaskId,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let stored = reads::without_input(sql, root).await?;
+    // When a task fails or is cancelled, all of its open children are marked for cancellation. An
+    // open descendant without that mark must therefore be a retry that was added afterwards.
+    // `TaskMarker::Retry` tests whether a task is a retry, by looking at its JSON record (the
+    // column `queue`).
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
+            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
+            WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
+        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = tree.id), (SELECT state FROM work WHERE work.id = tree.id) FROM tree
+        WHERE ended_at IS NULL AND (SELECT {} FROM tasks WHERE tasks.id = tree.id)",
+        TaskMarker::Retry.preselect("queue")
+    );
+
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        if !TaskMarker::Retry.holds_in(row.cell()?)? {
+            return Ok(None);
+        }
+        let is_cancelling = damaged::read_work_state(row.cell()?, id)?
+            .cancellation
+            .is_some();
+        Ok((!is_cancelling).then_some(id))
+    };
+    let found = sql
+        .many(
+            &query,
+            &[Value::ids(stored.predecessors().chain([root]))],
+            read,
+        )
+        .await?;
+    Ok(found.into_iter().flatten().next())
+}
