@@ -6,7 +6,7 @@
 # It runs as a user of its own, and writes nowhere but to /var/lib/muster, so its root file system may be read-only.
 
 # The compiler that rust-toolchain.toml names. SQLite and jemalloc are built from source: make and a C compiler are in it.
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock rust-toolchain.toml ./
 COPY .cargo .cargo

@@ -37,7 +37,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests cut networks, mount file systems and run containers.
       options: --privileged --init
     env:
@@ -49,7 +49,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       # The checkout belongs to the runner's user, and the packages are made from `git ls-files`.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # All parts but lint make the same build, so they share one cache, which one of them saves.

@@ -36,10 +36,10 @@ jobs:
         # Debian 12, as in CI: a binary that is built on a newer system may need its newer glibc.
         include:
           - runner: ubuntu-24.04
-            container: rust:1.95-bookworm
+            container: rust:1.100-bookworm
             formats: wheel npx tar deb oci python npm crate
           - runner: ubuntu-24.04-arm
-            container: rust:1.95-bookworm
+            container: rust:1.100-bookworm
             formats: wheel npx tar deb oci
           - runner: macos-15
             formats: wheel npx tar
@@ -54,7 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       # The checkout belongs to the runner's user, and the packages are made from `git ls-files`.
       - if: matrix.container
         run: |

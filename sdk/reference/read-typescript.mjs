@@ -8,9 +8,10 @@ import { createRequire } from "node:module";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
-// The library's own compiler. An `import` would take twice as long, since Node first scans the module for its exports.
+// The tests have TypeScript 6, because the library's own compiler lacks this API. An `import` would take twice as long,
+// since Node first scans the module for its exports.
 /** @type {typeof import("typescript")} */
-const ts = createRequire(new URL("../typescript/", import.meta.url))("typescript");
+const ts = createRequire(new URL("../../tests/", import.meta.url))("typescript");
 
 const PACKAGE = fileURLToPath(new URL("../typescript", import.meta.url));
 const BUILT = path.join(PACKAGE, "dist");

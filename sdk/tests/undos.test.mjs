@@ -3,7 +3,6 @@
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Deferred } from "../typescript/dist/deferred.js";
 import { Conflict } from "../typescript/dist/index.js";
 import { effects, park, TaskModel } from "./task-model.mjs";
 
@@ -42,7 +41,7 @@ test("a step does not run if its undo is rejected, even if the handler catches e
 
 test("a step that outlives a cancellation is reported when it has returned, and its undo gets the result", async () => {
   const model = new TaskModel();
-  const payment = new Deferred();
+  const payment = Promise.withResolvers();
   await model.run((task) =>
     task.step(CHARGE, () => {
       model.attempt.interrupt("cancelled", { isLost: true });
@@ -67,7 +66,7 @@ test("a step that outlives a cancellation is reported when it has returned, and 
 
 test("a step that was abandoned by its timeout is reported before the task fails", async () => {
   const model = new TaskModel();
-  const payment = new Deferred();
+  const payment = Promise.withResolvers();
   const end = await model.run((task) => task.step({ name: "charge", timeoutMs: 1 }, () => payment.promise));
   assert.deepEqual([end.error.type, routesOf(model)], ["TimedOut", ["stopping"]]);
 

@@ -61,7 +61,7 @@ class Stopped {
     receiver.process.kill("SIGSTOP");
     // The kernel takes some for it all the same.
     receiver.waiting = [];
-    for (let taken = true; taken; ) {
+    for (let taken = true; taken;) {
       const socket = net.connect(Number(receiver.port), "127.0.0.1");
       receiver.waiting.push(socket);
       taken = await Promise.race([

@@ -222,7 +222,7 @@ const PARTS = {
         const session = spawn(pinned.postgres.psql, [pinned.postgres.url], { stdio: ["pipe", "ignore", "inherit"] });
         session.stdin.write("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current();\n");
         const pairs = [];
-        for (const end = Date.now() + PINNED_MS; Date.now() < end; )
+        for (const end = Date.now() + PINNED_MS; Date.now() < end;)
           pairs.push([await pinned.rate(), await free.rate()]);
         session.stdin.end();
         compare(

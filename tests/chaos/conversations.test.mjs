@@ -122,7 +122,7 @@ class Person {
   /** Checks the whole history, and returns it. */
   async check() {
     const turns = [];
-    for (let query = ""; query !== undefined; ) {
+    for (let query = ""; query !== undefined;) {
       const { data, body } = await this.chat.ask(`GET /turns${query}`);
       turns.unshift(...data);
       query = body.meta.pagination.cursor ? `?cursor=${body.meta.pagination.cursor}` : undefined;

@@ -591,7 +591,7 @@ export class Run {
   async #storedByRest(t) {
     const stored = [];
     for (const { s, id, key } of this.load.tasks) {
-      for (let [after, more] = [0, true]; more; ) {
+      for (let [after, more] = [0, true]; more;) {
         const part = await this.cluster.front.ok("GET", `/api/v1/tasks/${id}/stream?after=${after}`, { key });
         stored.push(...part.chunks.map(({ seq, content }) => ({ t, e: "stored", s, q: seq, h: hash(content) })));
         after = part.chunks.at(-1)?.seq ?? after;

@@ -117,7 +117,7 @@ test("a run that loses the response to any of its changes is completed by the ne
   const home = await DevFolder.open(t, url);
 
   let lostChange = 0;
-  for (let wasInterrupted = true; wasInterrupted; ) {
+  for (let wasInterrupted = true; wasInterrupted;) {
     const name = `cut-${++lostChange}`;
     const command = `init ${name} --owner ${name} --balance 5 --open-to everybody --app ${name}`;
     changesLeft = lostChange;

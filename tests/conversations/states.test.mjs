@@ -185,7 +185,7 @@ describe("turns", () => {
     const ids = idsOf([...turns, own]);
     async function read(params) {
       const all = [];
-      for (let cursor = ""; cursor !== null; ) {
+      for (let cursor = ""; cursor !== null;) {
         const page = await own.ask(`GET /history?limit=2&${params}${cursor && `&cursor=${cursor}`}`);
         all.unshift(...page.data);
         cursor = JSON.parse(page.text).meta.pagination.cursor;

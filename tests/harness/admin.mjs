@@ -58,7 +58,7 @@ export const deliveriesSent = (server) =>
 /** Follows the cursor to the end. */
 export async function allPages(server, { token }, name, limit) {
   const rows = [];
-  for (let cursor = ""; cursor !== null; ) {
+  for (let cursor = ""; cursor !== null;) {
     const { body } = await server.request("GET", `/api/v1${endpointOf(name)}?limit=${limit}&cursor=${cursor}`, {
       token,
     });

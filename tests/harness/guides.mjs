@@ -4,13 +4,11 @@ import assert from "node:assert/strict";
 import { copyFile, mkdir, readFile, symlink, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
-import { NODE_FLAGS } from "./javascript.mjs";
+import { NODE } from "./javascript.mjs";
 import { inRepository, Terminal } from "./manual.mjs";
 import { interpreter } from "./python.mjs";
-import { binary, PATIENCE_MS, until } from "./server.mjs";
+import { PATIENCE_MS, until } from "./server.mjs";
 
-/** Node 22 runs TypeScript files without a build step. */
-const NODE_22 = path.resolve(path.dirname(binary()), "../node-22/bin/node");
 /** Importing an agent framework is slow on a busy machine. */
 const COMMAND_MS = 3 * PATIENCE_MS;
 
@@ -72,7 +70,7 @@ export class GuideReader {
     // Node also looks in the parent folder, so programs find the packages of both.
     await symlink(inRepository("tests/node_modules"), home.file("node_modules"));
     await symlink(inRepository("tests/doors/node_modules"), path.join(this.folder, "node_modules"));
-    await writeFile(home.file("node"), `#!/bin/sh\nexec "${NODE_22}" ${NODE_FLAGS.join(" ")} "$@"\n`, { mode: 0o755 });
+    await writeFile(home.file("node"), `#!/bin/sh\nexec "${NODE.join('" "')}" "$@"\n`, { mode: 0o755 });
     await this.terminal.paste(`exec 2>&1; cd project; PATH="${path.dirname(interpreter("library"))}:$PATH"`);
   }
 

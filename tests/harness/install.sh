@@ -35,10 +35,7 @@ install_clients_and_tools() {
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
-  if wants clients protocols hosted cluster examples browsers scale faults; then
-    install_npm tests/doors
-    install_node_22
-  fi
+  if wants clients protocols hosted cluster examples browsers scale faults; then install_npm tests/doors; fi
   if wants hosted cluster examples browsers scale faults; then install_npm tests/projects; fi
   if wants lint browsers; then install_npm examples/{assistant,use-chat}; fi
   if wants browsers; then install_npm tests/front-ends; fi
@@ -231,8 +228,8 @@ install_linters() {
 
 # install_npm FOLDER...
 install_npm() {
-  if ! node --version | grep -qE '^v(2[0-9]|[3-9][0-9])\.'; then
-    echo "Node 20 or newer is needed" >&2
+  if ! node --version | grep -qE '^v(2[6-9]|[3-9][0-9])\.'; then
+    echo "Node 26 or newer is needed" >&2
     return 1
   fi
   local folder
@@ -272,20 +269,6 @@ update_typescript_library() {
       build_typescript_library
     fi
   ) 9>"$target/typescript-library.lock"
-}
-
-# The doors' clients and Cloudflare's packages need it. All else is tested on the oldest Node that the library supports.
-install_node_22() {
-  local home=$target/node-22
-  [[ ! -x $home/bin/node ]] || return 0
-  if node -e 'process.exit(process.features.typescript ? 0 : 1)'; then
-    mkdir -p "$home/bin"
-    ln -sf "$(node -p process.execPath)" "$home/bin/node"
-  elif command -v micromamba >/dev/null; then
-    micromamba create -q -y -p "$home" -c conda-forge nodejs=22
-  else
-    npm install --global --prefix "$home" --no-audit --no-fund node@22
-  fi
 }
 
 # uv_install OPTION...: what `pip install` does, with a third of the CPU.

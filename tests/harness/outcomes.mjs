@@ -10,7 +10,7 @@ function record({ type, data }) {
   if (data.details.type === "suite" && !skipped) return;
   const verdict = skipped ? "skipped" : type === "test:pass" ? "passed" : "failed";
   const outcome = { title: data.name, verdict, reason: data.skip ?? data.details.error?.message };
-  // Node 20's forced exit does not wait until a reporter's destination is written.
+  // A forced exit does not wait until a reporter's destination is written.
   appendFileSync(process.env.TEST_OUTCOMES_FILE, `${JSON.stringify(outcome)}\n`);
 }
 

@@ -12,7 +12,7 @@ import path from "node:path";
 import { text } from "node:stream/consumers";
 import { parseArgs } from "node:util";
 import { postgresPlaces } from "../chaos/services.mjs";
-import { NODE_FLAGS } from "./javascript.mjs";
+import { NODE } from "./javascript.mjs";
 import { binary } from "./server.mjs";
 import { sized } from "./size.mjs";
 import { createStoreTemplate } from "./store-template.mjs";
@@ -25,8 +25,6 @@ const { values, positionals } = parseArgs({
 const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
 const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
 const ON_POSTGRES = /^(postgres|pooled):/;
-/** For the doors' clients, the AI SDK and Cloudflare's packages; scripts/test installs it. */
-const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
 /** The files that may install from a registry. */
@@ -47,13 +45,12 @@ function expectedTimes() {
 function commandOf(name) {
   const file = name.replace(ON_POSTGRES, "");
   const command = [
-    /^tests\/(doors\/|front-ends\/|projects\/|frameworks\/ai-sdk)/.test(file) ? NODE_22 : process.execPath,
-    ...NODE_FLAGS,
+    ...NODE,
     "--test",
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",
     `--import=${new URL("blocking-output.mjs", import.meta.url)}`,
-    // In Node 20 this is the timeout of a whole file. Building and installing packages takes longer on a busy machine.
+    // Building and installing packages takes longer on a busy machine.
     `--test-timeout=${sized(file.includes("package") ? 1_500_000 : 600_000, 3_600_000)}`,
     ...["--test-reporter=spec", "--test-reporter-destination=stdout"],
     `--test-reporter=${path.join(import.meta.dirname, "outcomes.mjs")}`,

@@ -19,6 +19,6 @@ test("mypy finds a wrong input, a misspelt option and a wrong part", (t) => {
 
 test("tsc finds a wrong input, a misspelt option and a wrong part", (t) => {
   const flags = "--noEmit --strict --exactOptionalPropertyTypes --skipLibCheck --module nodenext --target es2022";
-  const tsc = inRepository("tests/node_modules/typescript/bin/tsc");
+  const tsc = inRepository("sdk/typescript/node_modules/typescript/bin/tsc");
   return passes(t, [process.execPath, tsc, ...flags.split(" "), cases("cases.mts"), cases("fleet.mts")]);
 });

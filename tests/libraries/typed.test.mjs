@@ -23,7 +23,7 @@ const refund = taskType("refund", {
 });
 
 const example = (file) => guideFile("docs/typed-tasks.md", file);
-/** Node 20 cannot load TypeScript files, but the manual's worker and its task type are also valid JavaScript. */
+/** The manual's worker and its task type are also valid JavaScript. */
 const WORKERS = {
   Python: ["worker.py", await example("worker.py")],
   TypeScript: ["worker.mjs", (await example("worker.ts")).replace("refund.ts", "refund.mjs")],

@@ -263,7 +263,7 @@ onLedgerNode("the ledger", [], (world) => {
         .toReversed(),
     );
     const ids = [];
-    for (let cursor = ""; ; ) {
+    for (let cursor = ""; ;) {
       const page = await list(`?limit=3${cursor}`);
       ids.push(...page.data.map(({ id }) => id));
       const { pagination } = page.body.meta;
@@ -632,7 +632,7 @@ describe("kill -9", () => {
       }
       // What the agents have is what the tasks say.
       const tasks = [];
-      for (let cursor = ""; ; ) {
+      for (let cursor = ""; ;) {
         const page = await server.request("GET", `/api/v1/tasks?limit=100${cursor}`, { key: client.key });
         tasks.push(...page.data);
         if (!page.body.meta.pagination.has_more) break;

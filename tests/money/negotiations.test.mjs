@@ -666,7 +666,7 @@ onNegotiationsNode("negotiations", ["ledger.required=false"], (world) => {
     assert.deepEqual(await list(await server.user("Other")), [[], 0]);
     assert.deepEqual(await list(await server.agent()), [[], 0]);
     const seen = [];
-    for (let cursor = ""; ; ) {
+    for (let cursor = ""; ;) {
       const { data, body } = await world.ask("GET", `/negotiations?limit=3${cursor}`, provider);
       seen.push(...data.map(({ id }) => id));
       const { pagination } = body.meta;

@@ -391,7 +391,7 @@ describe("long-polling by hand", () => {
     assert.equal((await poller.join(`agent:${polls.id}`)).status, "ok");
     // As long as a GET waits it lives.
     let begun;
-    for (let quiet = 0; quiet < 2; ) {
+    for (let quiet = 0; quiet < 2;) {
       begun = performance.now();
       const { status } = (await poller.get()).body;
       assert.ok([200, 204].includes(status), `${status}`);

@@ -156,7 +156,7 @@ describe("floods and unread answers", () => {
     const count = 60;
     const burst = Buffer.concat(Array(count).fill(text([null, LONG_REF, "phoenix", "heartbeat", {}])));
     let sent = 0;
-    for (let stuck = false; !stuck; ) {
+    for (let stuck = false; !stuck;) {
       assert.ok(sent < 400 * count, "it reads and reads");
       let isSent = false;
       const sending = tcp.write(burst).then(() => (isSent = true));
@@ -207,7 +207,7 @@ describe("floods and unread answers", () => {
         const before = residentMiB(server);
         let most = before;
         const end = Date.now() + sized(1_000, 2_500);
-        for (let n = 1; Date.now() < end; ) {
+        for (let n = 1; Date.now() < end;) {
           const burst = Buffer.concat(
             Array.from({ length: 500 }, () => messages(n++))
               .flat()

@@ -81,7 +81,7 @@ describe("with default settings", () => {
     const fleet = await Fleet.make(world.server, world.closers);
     await inBatches(5, () => fleet.give({ input: text(3 * MIB) }));
     const sizes = [];
-    for (let cursor = ""; cursor !== null; ) {
+    for (let cursor = ""; cursor !== null;) {
       const { data, body } = await fleet.ask(fleet.client, `GET ?cursor=${cursor}`);
       sizes.push(data.map(({ input }) => input.length + 2));
       ({ cursor } = body.meta.pagination);
@@ -112,7 +112,7 @@ describe("with default settings", () => {
     const fleet = await Fleet.make(world.server, world.closers);
     await inBatches(250, (n) => fleet.give({ capability: `queue-${n}` }));
     const seen = new Set();
-    for (let cursor = ""; cursor !== null; ) {
+    for (let cursor = ""; cursor !== null;) {
       const { data, body } = await world.ask("GET", `/queues?cursor=${cursor}`, fleet.client);
       for (const { capability } of data) seen.add(capability);
       ({ cursor } = body.meta.pagination);

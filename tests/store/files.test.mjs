@@ -94,7 +94,7 @@ test("a backup beside a busy node has all that was acknowledged before, and anot
   const restored = await start(other);
   for (const [n, task] of tasks.entries()) {
     const seqs = [];
-    for (let more = true; more; ) {
+    for (let more = true; more;) {
       const part = await restored.ok("GET", `/api/v1/tasks/${task.id}/stream?after=${seqs.length}`, {
         key: client.key,
       });

@@ -411,7 +411,7 @@ describe("a task that is handed over", () => {
         }
       })();
       const declining = (async () => {
-        for (let n = 0; !stop; ) {
+        for (let n = 0; !stop;) {
           const id = ids[n];
           if (id === undefined) {
             await new Promise((resolve) => setTimeout(resolve, 1));
@@ -428,13 +428,13 @@ describe("a task that is handed over", () => {
       await Promise.allSettled([sending, declining]);
       await own.startAgain();
       const tasks = [];
-      for (let cursor = ""; cursor !== null; ) {
+      for (let cursor = ""; cursor !== null;) {
         const page = await there.ask("GET", `/tasks?limit=100${cursor}`, from);
         tasks.push(...page.data);
         cursor = page.body.meta.pagination.cursor && `&cursor=${page.body.meta.pagination.cursor}`;
       }
       const messages = [];
-      for (let cursor = ""; cursor !== null; ) {
+      for (let cursor = ""; cursor !== null;) {
         const page = await there.ask("GET", `/messages?limit=100${cursor}`, from);
         messages.push(...page.data);
         cursor = page.body.meta.pagination.cursor && `&cursor=${page.body.meta.pagination.cursor}`;

@@ -49,7 +49,7 @@ describe("the filters of lists", () => {
   /** Reads all pages, and compares their rows and their total. */
   async function assertList(who, path, expected) {
     const found = [];
-    for (let cursor = ""; cursor !== null; ) {
+    for (let cursor = ""; cursor !== null;) {
       const { body, text } = await world.server.request(
         "GET",
         `/api/v1${path}&limit=7&cursor=${cursor}`,

@@ -49,7 +49,7 @@ describe("step records", () => {
     const reader = await fleet.worker({ records: {} });
     const { records: first } = await reader.next();
     const all = [...first.records];
-    for (let { next } = first; next !== null; ) {
+    for (let { next } = first; next !== null;) {
       const page = await fleet.ok(reader.agent, `GET /${task.id}/records?from=${next}`);
       all.push(...page.records);
       next = page.next;

@@ -87,7 +87,7 @@ impl HostedTimers {
         let next = |last: u64| Some(now.max(last + 1));
         let last = self
             .last_number
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, next)
             .unwrap_or_default();
         now.max(last + 1)
     }

@@ -305,7 +305,7 @@ impl Sweeper {
     /// query is, the longer the pause between polls.
     async fn poll_lanes(&self) {
         let failures = FailureLog::new("queue polls");
-        for poll_number in 0_u64.. {
+        for poll_number in 0..u64::MAX {
             let lanes = self.state.workers.lock().planner.lanes();
             let began_ms = self.state.monotonic_ms();
             if !lanes.is_empty() {

@@ -163,7 +163,7 @@ impl PeerSocket {
         // The counter stays at its maximum instead of overflowing.
         let _ = self
             .free_replies
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |count| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |count| {
                 count.checked_add(1)
             });
     }
@@ -171,7 +171,7 @@ impl PeerSocket {
     /// Uses up one exemption from the rate limit. Returns `false` if there is none.
     pub fn take_free_reply(&self) -> bool {
         self.free_replies
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |count| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |count| {
                 count.checked_sub(1)
             })
             .is_ok()

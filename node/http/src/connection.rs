@@ -60,7 +60,6 @@ pub struct HttpConnection {
 
 impl HttpConnection {
     /// Resolves when the connection has closed, was aborted, or was upgraded.
-    #[must_use]
     pub fn serve(self, stream: LazyTcpStream, tls: Option<TlsAcceptor>) -> BoxFuture<'static, ()> {
         match tls {
             None => self.serve_http1(stream),

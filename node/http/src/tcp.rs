@@ -193,7 +193,6 @@ impl AsyncWrite for LazyTcpStream {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response, StatusCode};
     use http_body_util::Empty;
@@ -221,7 +220,7 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let service = service_fn(async |_: Request<_>| {
             let response = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS);
-            Ok::<_, Infallible>(response.body(Empty::<&[u8]>::new()).unwrap())
+            Ok::<_, !>(response.body(Empty::<&[u8]>::new()).unwrap())
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
         Ok(connection.without_shutdown().await?.io.into_inner())

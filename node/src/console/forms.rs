@@ -201,12 +201,13 @@ async fn apply_change(
                 .await?
                 .id;
             let from = form.field("from");
-            actions::reassign_task(
+            let body = parse_body(&json!({ "provider_agent_id": provider, "from": from }))?;
+            Box::pin(actions::reassign_task(
                 app,
                 administrator,
                 Id(task.id),
-                parse_body(&json!({ "provider_agent_id": provider, "from": from }))?,
-            )
+                body,
+            ))
             .await?;
         }
         [list @ ("tasks" | "agents" | "users"), id, "delete"] => {

@@ -2,7 +2,6 @@
 //! response is registered as a connection of the caller's credential, so it ends when the
 //! credential is revoked or the node shuts down.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -75,7 +74,7 @@ pub fn respond(
 
     let span = Span::current();
     let chunks = stream::unfold(sender, move |mut sender| {
-        span.instrument(async { Some((Ok::<_, Infallible>(sender.next_chunk().await?), sender)) })
+        span.instrument(async { Some((Ok::<_, !>(sender.next_chunk().await?), sender)) })
     });
     let mut response = Response::new(Body::from_stream(chunks));
     set_headers(response.headers_mut());

@@ -5,7 +5,6 @@
 //! A capability is a named kind of work, and a *target* is a capability or an agent to which tasks
 //! can be sent. `rmcp` is the crate that implements MCP.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -141,8 +140,7 @@ async fn serve(
         return Ok(response);
     }
 
-    let mut response =
-        response.map(|body| Body::from_stream(events_in(body, ()).map(Ok::<_, Infallible>)));
+    let mut response = response.map(|body| Body::from_stream(events_in(body, ()).map(Ok::<_, !>)));
     event_stream::set_headers(response.headers_mut());
     Ok(response)
 }

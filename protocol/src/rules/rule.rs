@@ -297,7 +297,7 @@ impl Rule {
         let zone = self.zone().unwrap_or(TimeZone::UTC);
         let today = jiff::Timestamp::from_millisecond(now.unix_ms())
             .ok()?
-            .to_zoned(zone.clone())
+            .to_zoned_datetime(zone.clone())
             .date();
 
         let (first_day, last_day) = if every == RulePeriod::Day {
@@ -307,7 +307,7 @@ impl Rule {
         };
         let midnight_ms = |day: Date| {
             Some(
-                day.to_zoned(zone.clone())
+                day.to_zoned_datetime(zone.clone())
                     .ok()?
                     .timestamp()
                     .as_millisecond(),

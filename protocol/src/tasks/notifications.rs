@@ -365,23 +365,22 @@ impl NotificationCursor {
     pub fn from_parts(until: Timestamp, notifications: &[u8]) -> Self {
         // Delivery times are not stored, so treat every notification as if it were the newest.
         let at = until.plus_ms(LISTED_MS);
-        let notifications = notifications
-            .chunks_exact(NOTIFICATION_BYTES)
-            .filter_map(|bytes| {
-                let (id, change) = bytes.split_first_chunk::<16>()?;
-                let (variant, time_bytes) = change.split_first()?;
-                let change = TaskChangeKind::from_parts(
-                    *variant,
-                    i64::from_be_bytes(time_bytes.try_into().ok()?),
-                );
-                Some((
-                    at,
-                    TaskNotification {
-                        task: TaskId::from_bytes(*id),
-                        change,
-                    },
-                ))
-            });
+        let (encoded, _) = notifications.as_chunks::<NOTIFICATION_BYTES>();
+        let notifications = encoded.iter().filter_map(|bytes| {
+            let (id, change) = bytes.split_first_chunk::<16>()?;
+            let (variant, time_bytes) = change.split_first()?;
+            let change = TaskChangeKind::from_parts(
+                *variant,
+                i64::from_be_bytes(time_bytes.try_into().ok()?),
+            );
+            Some((
+                at,
+                TaskNotification {
+                    task: TaskId::from_bytes(*id),
+                    change,
+                },
+            ))
+        });
 
         Self {
             until,

@@ -2,8 +2,7 @@
 # Installs the rivals if they are missing, and runs main.mjs, or BENCH_MAIN, on TEST_MUSTER_BIN in a network that has only loopback.
 set -euo pipefail
 here=$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")
-# Restate's library needs Node 22.
-PATH=$here/../../../target/node-22/bin:$PATH:/usr/sbin:/sbin
+PATH=$PATH:/usr/sbin:/sbin
 if [[ $here/package-lock.json -nt $here/node_modules/.package-lock.json ]]; then
   # An install script of Restate's would report the installation.
   npm --prefix "$here" ci --ignore-scripts --silent --no-audit --no-fund

@@ -132,7 +132,7 @@ async function startNatsServer(system) {
 async function connectToNats(system, url) {
   const connection = await wsconnect({
     servers: url,
-    // Node 20 has no WebSocket of its own. Muster's tokens are not compressed, so these must not be either.
+    // Muster's tokens are not compressed, so these must not be either.
     wsFactory: async () => ({ socket: new WebSocket(url, { perMessageDeflate: false }), encrypted: false }),
     // The client would record a stack trace for each token, with CPU time that it takes from the server.
     noAsyncTraces: true,

@@ -117,7 +117,7 @@ export const level = () =>
     });
     const samples = [];
     // The jobs run every 30 seconds, so this interval sees each part of their cycle.
-    for (const end = Date.now() + MINUTES * 60_000; Date.now() < end; ) {
+    for (const end = Date.now() + MINUTES * 60_000; Date.now() < end;) {
       await Promise.race([running, sleep(13_000)]);
       samples.push({ created, MiB: residentKiB(system.server.process.pid) >> 10, ...(await rowCounts(system)) });
     }

@@ -1,8 +1,6 @@
 //! The floor of REST: a hyper server that parses a chunk and answers, with no accounts, store or
 //! readers.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -33,7 +31,7 @@ pub fn run(address: &str) {
     });
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
     let body = request.into_body().collect().await.unwrap().to_bytes();
     let chunk: Chunk = serde_json::from_slice(&body).unwrap();
     let text = format!(

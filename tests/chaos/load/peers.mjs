@@ -108,7 +108,7 @@ class Publisher extends Maker {
 
   /** Notes the whole history. */
   async audit() {
-    for (let since = 0; typeof since === "number"; ) {
+    for (let since = 0; typeof since === "number";) {
       const { messages, next } = await historyPage(this, `since=${since}&limit=100`);
       for (const { seq, data } of messages) this.note({ e: "retained", ch: this.plan.channel, n: data.n, q: seq });
       since = next;

@@ -43,7 +43,7 @@ export async function shortTasks({ nodes, count, dice, note }) {
       const [stream, channel] = n % 2 === 0 ? await listen() : (await Promise.all([listen(), work()]))[0];
       if (n % 2 === 0) await work();
       const ends = () => [stream.names().filter(isEnd), channel.ends.map(({ event }) => event)];
-      for (const until = Date.now() + END_MS; Date.now() < until && ends().some((heard) => heard.length === 0); )
+      for (const until = Date.now() + END_MS; Date.now() < until && ends().some((heard) => heard.length === 0);)
         await sleep(10);
       const names = [`an event stream on ${near.name}`, `a socket on ${far.name}`];
       const text = `made on ${maker.name}, ${ending.how} on ${ender.name}`;

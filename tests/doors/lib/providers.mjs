@@ -1,4 +1,4 @@
-// The AI SDK's real provider classes, by the API that they call. They need Node 22, so they are this folder's packages.
+// The AI SDK's real provider classes, by the API that they call.
 
 import { createAnthropic } from "@ai-sdk/anthropic";
 import { createGoogleGenerativeAI } from "@ai-sdk/google";

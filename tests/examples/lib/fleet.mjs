@@ -49,7 +49,7 @@ export class ExampleFleet {
     const [app] = await this.server.ok("GET", "/api/v1/apps", { token: owner.token });
     const { id, secret } = await post(`/apps/${app.id}/keys`, owner.token, { type: "secret" });
     const all = [];
-    for (let since = 0; since !== undefined; ) {
+    for (let since = 0; since !== undefined;) {
       const route = `/v1/channels/runs/progress/history?since=${since}`;
       const { body } = await this.server.request("GET", route, { token: `${id}:${secret}` });
       all.push(...body.messages.map(({ data }) => data));

@@ -1,4 +1,4 @@
-// What the official client of the realtime channels needs in Node 20: a WebSocket, and a peer connection for rooms without media.
+// What the official client of the realtime channels needs: a WebSocket that a test can cut, and a peer connection for rooms without media.
 
 import { WebSocket } from "ws";
 

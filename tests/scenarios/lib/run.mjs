@@ -258,7 +258,7 @@ export class Run {
   /** Waits until nothing more happens without an action. `isBusy` says which tasks still have to change. */
   async settle(isBusy = (task) => this.#isBusy(task)) {
     const begun = Date.now();
-    for (let [last, unchanged, probes] = ["", 0, 0]; ; ) {
+    for (let [last, unchanged, probes] = ["", 0, 0]; ;) {
       await this.#replaceEndedWorkers();
       const observed = [await this.readTasks(), this.cleanups, await this.market?.read(), this.log.length];
       const state = JSON.stringify(observed, withoutCheckTimes);

@@ -115,7 +115,7 @@ export async function shrink(scenario, whichFail, grammar = GRAMMAR) {
     for (const [place, key] of unknown.entries()) verdicts.set(key, fails[place]);
     return keys.map((key) => verdicts.get(key));
   }
-  for (let best = scenario; ; ) {
+  for (let best = scenario; ;) {
     const before = best;
     for (const editsOf of grammar.rounds) best = await applyBest(best, editsOf(best), remembering, grammar);
     if (best === before) return best;

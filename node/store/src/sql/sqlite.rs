@@ -89,7 +89,7 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> StoreError {
         rusqlite::Error::SqliteFailure(failure, _)
             if failure.code == rusqlite::ErrorCode::ConstraintViolation
                 && matches!(
-                    failure.extended_code,
+                    failure.extended_code.get(),
                     rusqlite::ffi::SQLITE_CONSTRAINT_UNIQUE
                         | rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY
                 ) =>

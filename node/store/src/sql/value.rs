@@ -7,7 +7,7 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::Assign;
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
@@ -160,35 +160,24 @@ impl Value<'_> {
 }
 
 impl rusqlite::ToSql for Value<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+    fn to_sql(&self, parameter: Assign<'_>) -> rusqlite::Result<()> {
         use rusqlite::types::Value as Owned;
-        let list = |values: Vec<Owned>| Ok(ToSqlOutput::from_rc(Rc::new(values), c"rarray"));
-        Ok(ToSqlOutput::Borrowed(match self {
-            Self::Null | Self::Column(..) => ValueRef::Null,
-            Self::Int(number) => ValueRef::Integer(*number),
-            Self::Real(number) => ValueRef::Real(*number),
-            Self::Bool(flag) => ValueRef::Integer(i64::from(*flag)),
-            Self::Text(text) => ValueRef::Text(text.as_bytes()),
-            Self::Bytes(bytes) => ValueRef::Blob(bytes),
-            Self::Id(id) => ValueRef::Blob(id),
-            Self::Ids(ids) => return list(ids.iter().map(|id| Owned::Blob(id.to_vec())).collect()),
-            Self::Ints(numbers) => {
-                return list(
-                    numbers
-                        .iter()
-                        .map(|number| Owned::Integer(*number))
-                        .collect(),
-                );
-            }
-            Self::Texts(texts) => {
-                return list(
-                    texts
-                        .iter()
-                        .map(|text| Owned::Text((*text).to_owned()))
-                        .collect(),
-                );
-            }
-        }))
+        let list: Vec<Owned> = match self {
+            Self::Null | Self::Column(..) => return parameter.assign_null(),
+            Self::Int(number) => return parameter.assign_int(*number),
+            Self::Real(number) => return parameter.assign_real(*number),
+            Self::Bool(flag) => return parameter.assign_int(i64::from(*flag)),
+            Self::Text(text) => return parameter.assign_transient_text(&**text),
+            Self::Bytes(bytes) => return parameter.assign_transient_blob(&**bytes),
+            Self::Id(id) => return parameter.assign_transient_blob(id),
+            Self::Ids(ids) => ids.iter().map(|id| Owned::Blob(id.to_vec())).collect(),
+            Self::Ints(numbers) => numbers.iter().copied().map(Owned::Integer).collect(),
+            Self::Texts(texts) => texts
+                .iter()
+                .map(|text| Owned::Text((*text).to_owned()))
+                .collect(),
+        };
+        Rc::new(list).into_sql(parameter)
     }
 }
 

@@ -109,9 +109,9 @@ fn key_at(text: &[u8], comma: usize) -> &[u8] {
 }
 
 fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
-    let blocks = one
-        .chunks_exact(BLOCK_BYTES)
-        .zip(other.chunks_exact(BLOCK_BYTES));
+    let (own_blocks, _) = one.as_chunks::<BLOCK_BYTES>();
+    let (other_blocks, _) = other.as_chunks::<BLOCK_BYTES>();
+    let blocks = own_blocks.iter().zip(other_blocks);
     let block_bytes = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
 
     let bytes = one[block_bytes..].iter().zip(&other[block_bytes..]);

@@ -47,6 +47,7 @@ use super::era::DoubtfulFailover;
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WorkerAction, WorkerIdentity};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::tool_lease::{ToolLease, repeat_warning};
@@ -228,14 +229,7 @@ fn route_event(
                 starts_over,
             },
             None,
-        ) => {
-            leave_queue(state, effects);
-            effects.push(JobEffect::Reassigned {
-                provider,
-                by,
-                starts_over,
-            });
-        }
+        ) => reassign(state, effects, provider, by, starts_over),
         (JobEvent::Answers(request, respondent), _) => {
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
         }
@@ -274,12 +268,23 @@ fn route_event(
     Ok(())
 }
 
-/// Takes a reassigned task out of its old queue. If a rule blocks the task, it also leaves that
-/// queue's wait lane.
-fn leave_queue(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+/// Moves a task to the queue of a new provider. If a rule blocks the task, it leaves the wait lane of
+/// its old queue.
+fn reassign(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    provider: AgentId,
+    by: AgentId,
+    starts_over: bool,
+) {
     state.policy.has_named_provider = true;
     state.claim = None;
     parking::leave_wait_lane(state, effects);
+    effects.push(JobEffect::Reassigned {
+        provider,
+        by,
+        starts_over,
+    });
 }
 
 /// Returns whether this event must be rejected when the job has already ended.

@@ -105,7 +105,7 @@ fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
         .split([',', ' ', '\t', '\r', '\n'])
         .filter_map(|entry| normalized(entry, port));
     let exempt = entries.chain([LOCAL]).collect::<Vec<_>>().join(",");
-    let matcher = Matcher::builder().all("any-proxy").no(exempt).build();
+    let matcher = Matcher::builder().all("any-proxy").no(exempt).build_lossy();
     let host = format!(
         "http://{}",
         target.host().unwrap_or_default().trim_end_matches('.')

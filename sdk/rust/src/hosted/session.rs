@@ -5,7 +5,6 @@
 //! Muster rejects one of this process's agent classes.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -287,11 +286,7 @@ impl Session<'_> {
         }
     }
 
-    async fn write(
-        &self,
-        mut writer: SocketWriter,
-        mut pongs: mpsc::Receiver<Vec<u8>>,
-    ) -> Infallible {
+    async fn write(&self, mut writer: SocketWriter, mut pongs: mpsc::Receiver<Vec<u8>>) -> ! {
         let mut acks = interval(ACK_EVERY);
         acks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -302,7 +297,7 @@ impl Session<'_> {
             if writer.flush().await.is_err() {
                 // Leave it to the reader to report the failure. The reader may still receive a
                 // close frame that says why the socket was closed.
-                return pending().await;
+                pending::<!>().await;
             }
 
             tokio::select! {
@@ -319,7 +314,7 @@ impl Session<'_> {
         &self,
         mut reader: SocketReader,
         pings: mpsc::Sender<Vec<u8>>,
-    ) -> Result<Infallible, SocketEnd> {
+    ) -> Result<!, SocketEnd> {
         loop {
             let since = Instant::now();
             let received = match timeout(SILENCE_MAX, reader.next()).await {

@@ -7,7 +7,6 @@ import { warnOnce } from "../client/warn-once.js";
 import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";
 import type { EventContext } from "./context.js";
-import { Deferred } from "../deferred.js";
 import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
 
@@ -83,7 +82,7 @@ export async function handleCall(
       return reply.doneValue(clone === undefined ? result : await wrapResult(result));
     }
 
-    const ended = new Deferred();
+    const ended = Promise.withResolvers<void>();
     await method.call(agent, new StreamingResponse(reply, name, ended.resolve), ...args);
     if (!reply.isOpen) return;
 

@@ -1,8 +1,6 @@
 // Buffers the messages (frames) that a host sends to Muster. Each frame is kept until Muster acknowledges it, so that
 // it can be sent again after a reconnect.
 
-import { Deferred } from "../deferred.js";
-
 /** The maximum number of unacknowledged characters. Further frames wait for an acknowledgement. */
 const IN_FLIGHT_MAX = 4 * 1024 * 1024;
 
@@ -15,7 +13,7 @@ export class FrameBuffer {
   #acknowledged = 0;
   #inFlightChars = 0;
   #bufferedChars = 0;
-  #capacity: Deferred | undefined;
+  #capacity: PromiseWithResolvers<void> | undefined;
 
   get isEmpty(): boolean {
     return this.#bufferedChars === 0;
@@ -63,7 +61,7 @@ export class FrameBuffer {
   /** Resolves when the backlog is small. */
   waitForCapacity(): Promise<void> {
     if (this.#bufferedChars < IN_FLIGHT_MAX) return Promise.resolve();
-    this.#capacity ??= new Deferred();
+    this.#capacity ??= Promise.withResolvers<void>();
     return this.#capacity.promise;
   }
 

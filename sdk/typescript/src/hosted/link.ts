@@ -13,7 +13,6 @@ import type { Api } from "../client/http/api.js";
 import { readRejection } from "../client/http/handshake-errors.js";
 import { socketOptions } from "../client/http/network.js";
 import { isVersionError, VERSION_HEADER } from "../client/http/version.js";
-import { Deferred } from "../deferred.js";
 import { checkSize, json } from "./encoding.js";
 import type { CountedFrame, Frame, IncomingFrame } from "./frames.js";
 import { FrameBuffer } from "./frame-buffer.js";
@@ -66,8 +65,8 @@ export class Refused extends Error {
 export class Link {
   sizes = INITIAL_SIZES;
   readonly #options: LinkOptions;
-  readonly #ready = new Deferred();
-  readonly #closed = new Deferred();
+  readonly #ready = Promise.withResolvers<void>();
+  readonly #closed = Promise.withResolvers<void>();
   #outbox = new FrameBuffer();
   #socket: WebSocket | undefined;
   #tcp: Socket | undefined;

@@ -1,12 +1,8 @@
 // Node module hooks that let `muster-agents` run code that was written for a bundler. Such code may use TypeScript,
 // decorators and imports without file extensions.
-//
-// The hooks must work both synchronously and asynchronously. On recent Node versions, `registerHooks` runs them in this
-// thread. Older versions run them in a separate thread, where the `next` function that a hook receives returns a
-// promise.
 
 import { readFileSync } from "node:fs";
-import module, { type LoadHook, type ResolveHook } from "node:module";
+import module, { type LoadHookSync, type ResolveHookSync } from "node:module";
 import path from "node:path";
 import { fileURLToPath, pathToFileURL } from "node:url";
 import type * as Esbuild from "esbuild";
@@ -46,7 +42,6 @@ const isImport = ({ conditions = [] }: { conditions?: Iterable<string> }) => ![.
 
 export function installLoader(): void {
   const { Bun: bun } = globalThis as { Bun?: Bun };
-  const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
   if (bun) {
     // Bun compiles TypeScript itself.
     const loadOwn = async (file: string) => ({ loader: "object", exports: (await import(file)) as object });
@@ -54,30 +49,23 @@ export function installLoader(): void {
       name: "muster-agents",
       setup: (build) => OWN_MODULES.forEach((file, name) => build.module(name, () => loadOwn(file))),
     });
-  } else if (registerHooks && parseInt(process.versions.node) >= 25) {
-    registerHooks({ resolve, load });
   } else {
-    module.register(import.meta.url);
+    module.registerHooks({ resolve, load });
   }
 }
 
-export const resolve: ResolveHook = (specifier, context, next) => {
+const resolve: ResolveHookSync = (specifier, context, next) => {
   const ownModule = OWN_MODULES.get(specifier);
   if (!isImport(context)) return next(specifier, context);
   if (ownModule) return next(new URL(ownModule, import.meta.url).href, context);
 
-  const { parentURL } = context;
-  const retry = (error: unknown) => {
+  try {
+    return next(specifier, context);
+  } catch (error) {
+    const { parentURL } = context;
     const found = isProjectFile(parentURL) && resolveAsBundler(specifier, fileURLToPath(parentURL));
     if (!found) throw error;
     return next(pathToFileURL(found).href, context);
-  };
-
-  try {
-    const resolved = next(specifier, context);
-    return resolved instanceof Promise ? resolved.catch(retry) : resolved;
-  } catch (error) {
-    return retry(error);
   }
 };
 
@@ -116,7 +104,7 @@ function needsCompiling(file: string): boolean {
   return file.endsWith(".js") && /^\s*@\w|@callable/m.test(readFileSync(file, "utf8"));
 }
 
-export const load: LoadHook = (url, context, next) => {
+const load: LoadHookSync = (url, context, next) => {
   if (
     !isImport(context) ||
     !isProjectFile(url) ||

@@ -3,7 +3,6 @@
 // A reply consists of JSON messages, called frames: any number of `part` frames, followed by one `done` frame. Each
 // frame names the event by its number, in the field `n`.
 
-import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
 import type { InstanceRun } from "./run.js";
 
@@ -23,7 +22,7 @@ export class Reply {
   #cancelled = false;
   #done = false;
   #unreadBytes = 0;
-  #acknowledgement: Deferred | undefined;
+  #acknowledgement: PromiseWithResolvers<void> | undefined;
   #flushes = 0;
   #confirmedFlushes = 0;
 
@@ -95,7 +94,7 @@ export class Reply {
   }
 
   #nextAcknowledgement(): Promise<void> {
-    this.#acknowledgement ??= new Deferred();
+    this.#acknowledgement ??= Promise.withResolvers<void>();
     return this.#acknowledgement.promise;
   }
 

@@ -3,7 +3,6 @@
 //
 // Each request is a JSON message of the type `ask`. Its field `q` is a number that the response repeats.
 
-import { Deferred } from "../deferred.js";
 import { json } from "./encoding.js";
 import type { Frame } from "./frames.js";
 import type { Link } from "./link.js";
@@ -28,7 +27,7 @@ export type ServerRequest = { what: string } & Record<string, unknown>;
 
 export class ServerRequests {
   readonly #link: Link;
-  readonly #pending = new Map<number, { answer: Deferred<unknown>; i: number | undefined }>();
+  readonly #pending = new Map<number, { answer: PromiseWithResolvers<unknown>; i: number | undefined }>();
   #lastNumber = 0;
 
   constructor(link: Link) {
@@ -44,7 +43,7 @@ export class ServerRequests {
     this.#lastNumber += 1;
     const requestNumber = this.#lastNumber;
     send(json({ t: "ask", q: requestNumber, i: runNumber, ...request }));
-    const response = new Deferred<unknown>();
+    const response = Promise.withResolvers<unknown>();
     this.#pending.set(requestNumber, { answer: response, i: runNumber });
     return response.promise;
   }

@@ -17,9 +17,6 @@ interface Sql {
   readonly databaseSize: number;
 }
 
-/** `Promise.try`, which Node 20 lacks. */
-export const promiseTry = <T>(work: () => T | PromiseLike<T>): Promise<T> => new Promise((resolve) => resolve(work()));
-
 /** The type of `this.ctx.storage`. It provides the SQL database and the key-value store of an instance. */
 export class Storage {
   readonly sql: Sql;
@@ -45,7 +42,7 @@ export class Storage {
   get<T = unknown>(key: string): Promise<T | undefined>;
   get<T = unknown>(keys: string[]): Promise<Map<string, T>>;
   get(keys: string | string[]): Promise<unknown> {
-    return promiseTry(() => {
+    return Promise.try(() => {
       if (!Array.isArray(keys)) return this.kv.get(keys);
       const sorted = keys.map(String).sort((a, b) => Buffer.from(a).compare(Buffer.from(b)));
       return new Map(sorted.map((key) => [key, this.kv.get(key)] as const).filter(([, value]) => value !== undefined));
@@ -56,7 +53,7 @@ export class Storage {
   put(key: string, value: unknown): Promise<void>;
   put(entries: Record<string, unknown>): Promise<void>;
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
-    return promiseTry(() => {
+    return Promise.try(() => {
       if (typeof key === "object") {
         if (!isPlain(key) && !isClassInstance(key)) {
           throw new TypeError("Call put(key, value) with a string key, or call put() with an object of entries.");
@@ -75,18 +72,18 @@ export class Storage {
   delete(key: string): Promise<boolean>;
   delete(keys: string[]): Promise<number>;
   delete(keys: string | string[]): Promise<boolean | number> {
-    return promiseTry(() =>
+    return Promise.try(() =>
       Array.isArray(keys) ? keys.filter((key) => this.kv.delete(key)).length : this.kv.delete(keys),
     );
   }
 
   /** Returns the keys and their values, sorted by the UTF-8 bytes of the keys. */
   list<T = unknown>(options?: ListOptions): Promise<Map<string, T>> {
-    return promiseTry(() => new Map(this.kv.list<T>(options)));
+    return Promise.try(() => new Map(this.kv.list<T>(options)));
   }
 
   /** Deletes all keys and all tables. */
   deleteAll(): Promise<void> {
-    return promiseTry(() => this.#database().clear());
+    return Promise.try(() => this.#database().clear());
   }
 }

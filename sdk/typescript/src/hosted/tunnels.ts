@@ -4,7 +4,6 @@
 // The messages of all tunnels travel over the host's one connection to Muster. Each message therefore carries the
 // number of its tunnel, in the field `s`.
 
-import { Deferred } from "../deferred.js";
 import { decodeBytes, json, messageField } from "./encoding.js";
 import type { TunnelFrame } from "./frames.js";
 import type { Link } from "./link.js";
@@ -38,7 +37,7 @@ class Tunnel implements Sink {
   readonly #unsent: (() => void)[] = [];
   #sentInWindow = 0;
   /** Set while the tunnel is paused and waits for `tunnel_ready`. */
-  #drained: Deferred | undefined;
+  #drained: PromiseWithResolvers<void> | undefined;
   #isClosed = false;
 
   constructor(
@@ -62,7 +61,7 @@ class Tunnel implements Sink {
       this.#sentInWindow += frame.length + MESSAGE_WEIGHT;
       if (this.#sentInWindow < WINDOW) return;
 
-      this.#drained ??= new Deferred();
+      this.#drained ??= Promise.withResolvers<void>();
       this.#link.send(json({ t: "tunnel_wait", s: this.#number }));
     });
 

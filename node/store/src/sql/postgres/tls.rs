@@ -170,8 +170,8 @@ fn parse_certificate(certificate: &CertificateDer<'_>) -> Result<Certificate, Er
 /// 3 certificates.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     let key = parse_certificate(certificate)?
-        .tbs_certificate
-        .subject_public_key_info
+        .tbs_certificate()
+        .subject_public_key_info()
         .to_der();
     key.map(Into::into)
         .map_err(|_| CertificateError::BadEncoding.into())
@@ -190,7 +190,10 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
                 .is_some_and(|(suffix, parent_domain)| suffix.eq_ignore_ascii_case(parent_domain))
     };
 
-    match certificate.tbs_certificate.get::<SubjectAltName>() {
+    match certificate
+        .tbs_certificate()
+        .get_extension::<SubjectAltName>()
+    {
         Ok(Some((_, names))) => names.0.iter().any(|name| match (name, host.parse()) {
             (GeneralName::DnsName(name), _) => is_host(name.as_str()),
             (GeneralName::IpAddress(bytes), Ok(std::net::IpAddr::V4(address))) => {
@@ -202,12 +205,7 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
             _ => false,
         }),
         Ok(None) => {
-            let parts = certificate
-                .tbs_certificate
-                .subject
-                .0
-                .iter()
-                .flat_map(|part| part.0.iter());
+            let parts = certificate.tbs_certificate().subject().iter();
             parts
                 .filter(|part| part.oid == COMMON_NAME)
                 .any(|part| std::str::from_utf8(part.value.value()).is_ok_and(is_host))
@@ -246,7 +244,7 @@ impl ServerCertVerifier for LibpqVerifier {
 
         // PostgreSQL's manual shows how to create a self-signed certificate that is also its own
         // CA. Rustls rejects such a certificate, so it is checked here.
-        let validity = certificate.tbs_certificate.validity;
+        let validity = certificate.tbs_certificate().validity();
         let validity_period = validity.not_before.to_unix_duration().as_secs()
             ..=validity.not_after.to_unix_duration().as_secs();
         let is_trusted =

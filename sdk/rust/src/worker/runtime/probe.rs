@@ -1,7 +1,6 @@
 //! Serves HTTP health probes. This runs on the worker's own thread, so it also responds while the
 //! handlers' runtime is blocked.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -80,7 +79,7 @@ async fn answer(stream: TcpStream, check: Check<'_>) {
         };
         let mut response = Response::new(format!("{status}\n"));
         *response.status_mut() = status;
-        ready(Ok::<_, Infallible>(response))
+        ready(Ok::<_, !>(response))
     });
 
     let connection = http1::Builder::new()

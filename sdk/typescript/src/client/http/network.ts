@@ -112,8 +112,8 @@ function sendBlob(request: http.ClientRequest, blob: Blob): void {
 }
 
 /**
- * Reads a blob in slices. `blob.stream()` is avoided, because in Node 20 it reads a file faster than the data is sent,
- * and buffers the excess in memory.
+ * Reads a blob in slices. `blob.stream()` is avoided, because it can read a file faster than the data is sent,
+ * and buffer the excess in memory.
  */
 async function* slicesOf(blob: Blob): AsyncGenerator<Uint8Array> {
   for (let start = 0; start < blob.size; start += SLICE_BYTES) {

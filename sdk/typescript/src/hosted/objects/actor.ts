@@ -7,7 +7,6 @@
 
 import { setMaxListeners } from "node:events";
 import type { Database } from "../sql/database.js";
-import { promiseTry } from "../storage.js";
 import { AcceptedSockets } from "./accepted-sockets.js";
 import type { Alarm } from "./alarm.js";
 import { type DurableObjectId, exemptSdkAgent } from "./ids.js";
@@ -130,7 +129,7 @@ export class Actor {
     );
 
     try {
-      return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promiseTry<T>, work));
+      return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, () => Promise.try(work)));
     } finally {
       clearTimeout(deadline);
       this.gate.end(section);

@@ -4,7 +4,6 @@
 // An open WebSocket normally keeps the object in memory. The exception is a socket that the object has passed to
 // `ctx.acceptWebSocket`. Muster keeps such a socket open while the object is unloaded, which is called hibernation.
 
-import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
 import type { Frame, ListedConnection } from "../frames.js";
 import { rejectionCloseCode, toHeaders } from "../http.js";
@@ -104,7 +103,7 @@ export class Connections {
         session.receive(packet as string);
         if (!wasIdle || session.isIdle) return undefined;
         // Keep this event open until the RPC session is idle, so that Muster does not move the instance during a call.
-        const idle = new Deferred();
+        const idle = Promise.withResolvers<void>();
         session.onIdle = idle.resolve;
         return idle.promise;
       },

@@ -6,7 +6,6 @@
 
 import { Database } from "../sql/database.js";
 import { PAGE_BYTES } from "../sql/page-file.js";
-import { promiseTry } from "../storage.js";
 import { Actor, type ActorOptions } from "./actor.js";
 import { fetcherOf, localEndpoint } from "./endpoint.js";
 import type { DurableObjectId } from "./ids.js";
@@ -40,7 +39,7 @@ export class Facets {
     this.#parent.signal.throwIfAborted();
     const running = this.#running.get(name);
     if (running && !running.failure && !running.actor?.signal.aborted) return running.stub;
-    const starting = promiseTry(startup).then((options) => this.#start(facet, name, options));
+    const starting = Promise.try(startup).then((options) => this.#start(facet, name, options));
     const facet: Facet = { stub: fetcherOf(localEndpoint(async (event) => (await starting).deliver(event))) };
     starting.catch((reason: unknown) => (facet.failure = { reason }));
     this.#running.set(name, facet);

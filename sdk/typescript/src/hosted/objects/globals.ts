@@ -1,8 +1,6 @@
 // Installs the globals that Cloudflare Workers have and Node lacks.
 
 import { createHash, timingSafeEqual } from "node:crypto";
-import "urlpattern-polyfill";
-import { Deferred } from "../../deferred.js";
 import { toBuffer } from "../encoding.js";
 import { installMessages } from "./messages.js";
 import { withGateClosed } from "./scope.js";
@@ -75,5 +73,4 @@ export function installGlobals(): void {
     configurable: true,
   });
   installCrypto();
-  if (!("withResolvers" in Promise)) Object.assign(Promise, { withResolvers: () => new Deferred() });
 }

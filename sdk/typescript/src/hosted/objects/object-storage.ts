@@ -1,6 +1,6 @@
 // The parts of `ctx.storage` that only a Durable Object has: the alarm and asynchronous transactions.
 
-import { promiseTry, Storage } from "../storage.js";
+import { Storage } from "../storage.js";
 import type { Actor } from "./actor.js";
 import { behaviour } from "./behaviour.js";
 import type { Facets } from "./facets.js";
@@ -51,7 +51,7 @@ export class ObjectStorage extends Storage {
 
   /** Deletes the object's data, and also the data of its facets (child objects). */
   override deleteAll(): Promise<void> {
-    return promiseTry(() => {
+    return Promise.try(() => {
       const { alarm } = this.#actor.options;
       const preservedAlarm = behaviour.deleteAllDeletesAlarm ? undefined : alarm?.get();
       this.#actor.database.clear();
@@ -71,11 +71,11 @@ export class ObjectStorage extends Storage {
   }
 
   getAlarm(): Promise<number | null> {
-    return promiseTry(() => this.#actor.options.alarm?.get() ?? null);
+    return Promise.try(() => this.#actor.options.alarm?.get() ?? null);
   }
 
   setAlarm(time: number | Date): Promise<void> {
-    return promiseTry(() => {
+    return Promise.try(() => {
       const { options, signal } = this.#actor;
       signal.throwIfAborted();
       if (!options.alarm) {
@@ -91,7 +91,7 @@ export class ObjectStorage extends Storage {
   }
 
   deleteAlarm(): Promise<void> {
-    return promiseTry(() => {
+    return Promise.try(() => {
       this.#actor.signal.throwIfAborted();
       this.#actor.options.alarm?.delete();
     });

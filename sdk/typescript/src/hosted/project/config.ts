@@ -171,6 +171,7 @@ export function readSecrets(folder: string, environment: string | undefined): Re
   const parsed = Object.fromEntries(files.flatMap((file) => Object.entries(parseDotenv(readText(file)))));
   if (devVars) return parsed;
 
+  // dotenv-expand must stay at version 13. Its next version runs `$(…)` in a value as a command, which Wrangler does not.
   const processEnv = { ...process.env, ...parsed } as Record<string, string>;
   return expand({ parsed, processEnv }).parsed ?? {};
 }

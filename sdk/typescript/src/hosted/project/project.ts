@@ -16,7 +16,6 @@ import { instanceName, namedId } from "../objects/ids.js";
 import { DurableObjectNamespace } from "../objects/namespace.js";
 import { ObjectRun } from "../objects/object-run.js";
 import { DurableObject, env } from "../objects/workers.js";
-import { promiseTry } from "../storage.js";
 import { Assets } from "./assets.js";
 import { addUserBindings, addVariables, reportMissing, warn } from "./bindings.js";
 import { loadProject } from "./bundle.js";
@@ -53,7 +52,7 @@ const KV_STORED_NAME = toKebabCase(KV_NAMESPACES);
 /** Returns a `fetch` function that never rejects. Errors are logged, and the client gets only a generic response. */
 export function fetchOfExport(exported: unknown): Fetch {
   return (request) =>
-    promiseTry(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
+    Promise.try(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
       if (!request.signal.aborted) console.error("%s %s:", request.method, new URL(request.url).pathname, error);
       return new Response("Internal Server Error", { status: 500 });
     });
@@ -155,7 +154,7 @@ export class Project {
     if (config.assets?.binding) {
       env[config.assets.binding] = {
         fetch: (input: Request | string, init?: RequestInit) =>
-          promiseTry(() => assets.respond(new Request(input, init))),
+          Promise.try(() => assets.respond(new Request(input, init))),
       };
     }
   }

@@ -131,7 +131,7 @@ function prepare(database: number, text: number): { statement: number; rest: num
 /** Runs all statements in the text. The bindings apply to the last statement, whose result is returned. */
 export function query(database: number, sql: string, bindings: Bindable[], hasBigInts: boolean): QueryResult {
   return withCopy(sql, (start, length) => {
-    for (let text = start; ; ) {
+    for (let text = start; ;) {
       const { statement, rest } = prepare(database, text);
       if (statement === 0) return { columnNames: [], rows: [], rowsRead: 0, rowsWritten: 0 };
       try {

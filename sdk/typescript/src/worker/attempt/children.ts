@@ -251,7 +251,7 @@ export class Children {
 
   #takeBatch(): ChildCreation[] {
     const batch: ChildCreation[] = [];
-    for (let chars = 0; batch.length < Math.min(BATCH_MAX, this.#capacity) && chars < BATCH_CHARS; ) {
+    for (let chars = 0; batch.length < Math.min(BATCH_MAX, this.#capacity) && chars < BATCH_CHARS;) {
       const next = this.#queue.shift();
       if (!next) break;
       if (!next.isNeeded()) continue;

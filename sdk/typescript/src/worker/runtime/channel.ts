@@ -10,7 +10,6 @@ import { readRejection } from "../../client/http/handshake-errors.js";
 import { socketOptions } from "../../client/http/network.js";
 import { socketError } from "../../client/http/socket-errors.js";
 import type { Fields } from "../../client/values.js";
-import { Deferred } from "../../deferred.js";
 import { Notifier } from "../notifier.js";
 
 const FIRST_CONNECTS_MAX = 6;
@@ -43,7 +42,7 @@ export class Channel {
   readonly #topic: string;
   readonly #joinPayload: string;
   readonly #listener: ChannelListener;
-  readonly #pendingReplies = new Map<string, Deferred<Reply>>();
+  readonly #pendingReplies = new Map<string, PromiseWithResolvers<Reply>>();
   readonly #changed = new Notifier();
   isReady = false;
   #socket: WebSocket | undefined;
@@ -132,7 +131,7 @@ export class Channel {
 
     this.#lastRef += 1;
     const ref = String(this.#lastRef);
-    const reply = new Deferred<Reply>();
+    const reply = Promise.withResolvers<Reply>();
     this.#pendingReplies.set(ref, reply);
     this.#socket.send(`${JSON.stringify(["1", ref, this.#topic, event]).slice(0, -1)},${payload}]`);
 
@@ -155,7 +154,7 @@ export class Channel {
     const api = this.#api;
     if (this.#isClosed) return api.unreachable("disconnected");
 
-    const { promise, resolve: end } = new Deferred<Error>();
+    const { promise, resolve: end } = Promise.withResolvers<Error>();
     const url = `${api.url.replace("http", "ws")}/socket/agent/websocket?vsn=2.0.0`;
     const socket = new WebSocket(url, {
       ...socketOptions(url),

@@ -9,9 +9,7 @@
 
 import { setImmediate as nextImmediate } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
-import { Deferred } from "../../../deferred.js";
 import { errorText } from "../../encoding.js";
-import { promiseTry } from "../../storage.js";
 import { currentScope, deliver, type ObjectContext, throughInputGate } from "../scope.js";
 import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
 import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
@@ -59,7 +57,7 @@ export class Session {
   onIdle: (() => void) | undefined;
   readonly #write: (packet: string) => unknown;
   readonly #serveRoot: Serve | undefined;
-  readonly #calls = new Map<number, Deferred<unknown>>();
+  readonly #calls = new Map<number, PromiseWithResolvers<unknown>>();
   readonly #servingCallIds = new Set<number>();
   readonly #exports = new Map<number, { target: object; scope: ObjectContext } | StreamSender>();
   readonly #imports = new Map<number, StreamReceiver | undefined>();
@@ -98,7 +96,7 @@ export class Session {
       case "call":
         return void this.#serveCall(id, header[2], header[3], text);
       case "return":
-        this.#calls.get(id)?.resolve(promiseTry(() => this.#decodeResult(text)));
+        this.#calls.get(id)?.resolve(Promise.try(() => this.#decodeResult(text)));
         return void this.#calls.delete(id);
       case "throw":
         this.#calls.get(id)?.reject(Object.assign(deserialize(text) as Error, { remote: true }));
@@ -137,7 +135,7 @@ export class Session {
   async #call(target: number, path: string[], args: unknown[] | undefined): Promise<unknown> {
     this.#lastId += 1;
     const id = this.#lastId;
-    const result = new Deferred<unknown>();
+    const result = Promise.withResolvers<unknown>();
     this.#sendValue(["call", id, target, path], args);
     this.#calls.set(id, result);
     return throughInputGate(result.promise);

@@ -1,7 +1,6 @@
 // The two ends of a byte stream that is passed by RPC. The sender may get ahead of the reader by `WINDOW_BYTES` before
 // it has to wait. A short body is therefore sent completely even if nobody reads it.
 
-import { Deferred } from "../../../deferred.js";
 import { toBuffer } from "../../encoding.js";
 import { releaseWhenCollected } from "./stub.js";
 
@@ -14,7 +13,7 @@ export type Gate = (arrival: Promise<void>) => Promise<void>;
 export class StreamSender {
   readonly #reader: ReadableStreamDefaultReader<unknown>;
   #unreadBytes = 0;
-  #capacity: Deferred | undefined;
+  #capacity: PromiseWithResolvers<void> | undefined;
 
   constructor(stream: ReadableStream) {
     this.#reader = stream.getReader();
@@ -36,7 +35,7 @@ export class StreamSender {
       const bytes = toBuffer(next.value);
       for (let offset = 0; offset < bytes.length; offset += CHUNK_BYTES_MAX) {
         while (this.#unreadBytes >= WINDOW_BYTES) {
-          this.#capacity = new Deferred();
+          this.#capacity = Promise.withResolvers<void>();
           await this.#capacity.promise;
         }
         this.#unreadBytes += Math.min(CHUNK_BYTES_MAX, bytes.length - offset);
@@ -59,7 +58,7 @@ export class StreamSender {
 export class StreamReceiver {
   readonly #chunks: Uint8Array[] = [];
   #outcome: { error: unknown } | undefined;
-  #nextArrival: Deferred | undefined;
+  #nextArrival: PromiseWithResolvers<void> | undefined;
   #unreportedBytes = 0;
 
   push(chunk: string): void {
@@ -80,7 +79,7 @@ export class StreamReceiver {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
       let arrival = Promise.resolve();
       if (this.#chunks.length === 0 && !this.#outcome) {
-        this.#nextArrival = new Deferred();
+        this.#nextArrival = Promise.withResolvers<void>();
         arrival = this.#nextArrival.promise;
       }
 

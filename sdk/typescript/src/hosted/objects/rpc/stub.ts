@@ -1,7 +1,6 @@
 // Implements RPC stubs. A stub is a proxy that forwards every method call and property read to a remote object.
 
 import { isPlain } from "../../clone.js";
-import { promiseTry } from "../../storage.js";
 
 /** Calls the method at `path`. Without `args`, it reads that property instead. */
 export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
@@ -18,7 +17,7 @@ export class ServiceStub {}
 export class RpcStub {
   constructor(target: object) {
     return referenceStub(
-      (path, args) => promiseTry(() => access(target, path, args)),
+      (path, args) => Promise.try(() => access(target, path, args)),
       () => dispose(target),
     );
   }
