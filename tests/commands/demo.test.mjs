@@ -186,7 +186,7 @@ describe("the demo that stays", () => {
     // What `npm install` would bring, without the network.
     home = await mkdtemp(path.join(os.tmpdir(), "muster-test-"));
     await mkdir(path.join(home, "node_modules"));
-    await symlink(path.join(modules, "phoenix-1.8.16"), path.join(home, "node_modules/phoenix"));
+    await symlink(path.join(modules, "phoenix-1.8.17"), path.join(home, "node_modules/phoenix"));
     await symlink(path.join(modules, "ws"), path.join(home, "node_modules/ws"));
   });
 

@@ -173,7 +173,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
 
     test("a poller whose credential is in no address stays with its node too", async () => {
       const [agent] = known.agents;
-      const socket = await connectByPolling("1.8.16", balancer.url, "/socket", {}, { authToken: agent.key });
+      const socket = await connectByPolling("1.8.17", balancer.url, "/socket", {}, { authToken: agent.key });
       const channel = socket.channel("agents:discovery", {});
       assert.equal((await join(channel)).status, "ok");
       for (let n = 0; n < 10; n++)
@@ -420,7 +420,7 @@ describe("nodes that go away", () => {
       try {
         for (const agent of known.agents.slice(0, 2 * NODES)) {
           const socket = await connect(
-            "1.8.16",
+            "1.8.17",
             balancer,
             "/socket/agent",
             { api_key: agent.key },

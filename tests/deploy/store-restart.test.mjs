@@ -47,7 +47,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       for (const _ of range(1, 6)) readers.push(await (await readByFetch(front, client, task)).joined());
       world.open.push(() => readers.forEach((reader) => reader.close()));
       const polling = await connectByPolling(
-        "1.8.16",
+        "1.8.17",
         front.url,
         "/socket",
         { api_key: client.key },

@@ -81,7 +81,7 @@ async function ofCluster() {
     const sockets = [];
     for (let n = 0; n < 2; n++) {
       const agent = await two.agent();
-      const socket = await connect("1.8.16", two, "/socket/agent", { api_key: agent.key });
+      const socket = await connect("1.8.17", two, "/socket/agent", { api_key: agent.key });
       sockets.push(socket);
       assert.equal((await join(socket.channel(`agent:${agent.id}`, {}))).status, "ok");
     }
@@ -133,11 +133,11 @@ describe("alerts and dashboard", () => {
     server = await Server.start({ set });
     const { user, client, provider, task } = await cast(server);
     await server.ok("POST", "/api/v1/tasks", { key: client.key, body: { capability: "queued" } });
-    const socket = await connect("1.8.16", server, "/socket", { api_key: provider.key });
+    const socket = await connect("1.8.17", server, "/socket", { api_key: provider.key });
     const discovery = socket.channel("agents:discovery", {});
     const updates = collect(discovery, "agent_updated");
     assert.equal((await join(discovery)).status, "ok");
-    const agentSocket = await connect("1.8.16", server, "/socket/agent", { api_key: provider.key });
+    const agentSocket = await connect("1.8.17", server, "/socket/agent", { api_key: provider.key });
     const own = agentSocket.channel(`agent:${provider.id}`, {});
     assert.equal((await join(own)).status, "ok");
     assert.equal((await join(agentSocket.channel(`agent:${user.id}`, {}))).status, "error");

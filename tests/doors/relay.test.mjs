@@ -127,7 +127,7 @@ describe("client and server see the same through door and relay as directly", ()
       return withoutIds([agent.messages, agent.state, python.lines.slice(before)]);
     };
     const [expected, { doors }] = [
-      await converse(new HttpAgent({ url, initialState })),
+      await converse(new HttpAgent({ url: `${url}/`, initialState })),
       await behind("ag-ui", { url }),
     ];
     assert.deepEqual(await converse(doors.agent("c", { initialState })), expected);

@@ -6,7 +6,7 @@ import { PATIENCE_MS } from "./server.mjs";
 
 const require = createRequire(import.meta.url);
 
-export const VERSIONS = ["1.7.23", "1.8.15", "1.8.16"];
+export const VERSIONS = ["1.7.23", "1.8.15", "1.8.17"];
 export const LATEST = VERSIONS.at(-1);
 
 /** The client library of a version. */

@@ -9,7 +9,7 @@ import { frames, messages } from "../harness/hosting.mjs";
 import { mountAgent } from "./lib/react.mjs";
 import { until } from "../harness/server.mjs";
 
-/** The first is 0.0.20, the last 0.33.0. */
+/** The first is 0.0.20, the last 0.36.0. */
 const RELEASES = [
   "agents-sdk",
   "agents-sdk-0.0.24",

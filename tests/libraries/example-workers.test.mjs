@@ -9,7 +9,7 @@ import { binary } from "../harness/server.mjs";
 import { Project, PYTHON } from "./lib/project.mjs";
 
 /** By the example's name for a package, the name under which the tests have installed it. */
-const PACKAGES = { "muster-agents": "muster-agents", phoenix: "phoenix-1.8.16", ws: "ws" };
+const PACKAGES = { "muster-agents": "muster-agents", phoenix: "phoenix-1.8.17", ws: "ws" };
 const COMMANDS = {
   "test_worker.py": [PYTHON, "-m", "pytest", "-q", "-p", "muster_agents._pytest_plugin"],
   "worker.test.mjs": [process.execPath, "--test"],

@@ -58,7 +58,7 @@ describe("the REST walkthrough", () => {
     await writeFile(home.file("work.py"), (await walkthrough("python"))[0]);
     await writeFile(home.file("read.mjs"), (await transform((await walkthrough("ts"))[0], { loader: "ts" })).code);
     await mkdir(home.file("node_modules"));
-    for (const [name, installed] of Object.entries({ phoenix: "phoenix-1.8.16", ws: "ws" })) {
+    for (const [name, installed] of Object.entries({ phoenix: "phoenix-1.8.17", ws: "ws" })) {
       await symlink(path.join(import.meta.dirname, "../node_modules", installed), home.file(`node_modules/${name}`));
     }
 

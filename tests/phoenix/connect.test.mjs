@@ -241,7 +241,7 @@ describe("credentials", () => {
     });
   }
 
-  for (const version of ["1.8.15", "1.8.16"]) {
+  for (const version of ["1.8.15", "1.8.17"]) {
     test(`phoenix ${version} with an empty api_key beside its authToken is let in by the token`, async () => {
       const agent = await server.agent();
       const socket = await client(version, server, "/socket/agent", { api_key: "" }, { authToken: agent.key });

@@ -110,7 +110,7 @@ describe("queues by REST, MCP, webhooks and example workers", () => {
       process.execPath,
       "--input-type=module",
       "-e",
-      code.replace('"phoenix"', '"phoenix-1.8.16"'),
+      code.replace('"phoenix"', '"phoenix-1.8.17"'),
     ],
     "examples/workers/worker.py": (code) => ["python3", "-c", code],
     "examples/workers/worker.rs": () => [

@@ -104,7 +104,7 @@ describe("HTTP/2", () => {
   test("WebSockets open beside an HTTP/2 connection", async () => {
     const agent = await server.agent();
     const socket = await connectSocket(
-      "1.8.16",
+      "1.8.17",
       server,
       "/socket/agent",
       { api_key: agent.key },

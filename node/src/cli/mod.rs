@@ -363,7 +363,6 @@ fn trusted_roots(url: &str, ca_file: Option<&Path>) -> Result<RootCertStore, Run
     Ok(roots)
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let matches = help::with_grouped_commands(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

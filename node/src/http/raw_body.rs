@@ -69,7 +69,6 @@ impl RawBody {
         }
     }
 
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
         let next = |(mut remaining_body, mut minimum_rate, environment): (
             DiscardOnDrop,

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import path from "node:path";
 
-const ts = createRequire(new URL("../../../sdk/typescript/package.json", import.meta.url))("typescript");
+const ts = createRequire(import.meta.url)("typescript");
 
 /** Names such as `Agent.setState`. Those of any entry point but the main one begin with it, as in `./client Client.submit`. */
 export function typescriptExports(library) {

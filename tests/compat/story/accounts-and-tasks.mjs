@@ -38,7 +38,7 @@ export async function fillFirst(server) {
   const sockets = [];
   const connections = {
     socket: async (node, mount, key) => {
-      sockets.push(await connect("1.8.16", node, mount, { api_key: key }));
+      sockets.push(await connect("1.8.17", node, mount, { api_key: key }));
       return sockets.at(-1);
     },
   };

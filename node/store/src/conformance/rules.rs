@@ -176,8 +176,7 @@ impl World {
             }
         };
 
-        let rule =
-            Some(Json::from_value(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
+        let rule = (self.below(5) > 0).then(|| Json::from_value(&rule).parse::<Rule>().unwrap());
         self.fixture
             .store
             .change_rule(self.owner, name.into(), rule.clone(), self.now)

@@ -60,6 +60,8 @@ function bodyOf(incoming: IncomingMessage): ReadableStream {
   return new ReadableStream({ pull }, { highWaterMark: 0 });
 }
 
+const asksForWebSocket = ({ headers }: IncomingMessage): boolean => headers.upgrade?.toLowerCase() === "websocket";
+
 function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Request {
   const { method = "GET", url = "/" } = incoming;
   const headers = headersOf(incoming);
@@ -71,6 +73,7 @@ function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Reque
     ?.split(";")
     .filter((cookie) => !MUSTER_COOKIE.test(cookie));
   for (const name of [...HOP_HEADERS, "cookie"]) headers.delete(name);
+  if (!asksForWebSocket(incoming)) headers.delete("upgrade");
   if (cookies?.length) headers.set("cookie", cookies.join(";"));
   headers.set("cf-connecting-ip", incoming.socket.remoteAddress ?? "");
 
@@ -114,7 +117,11 @@ async function write(response: Response, outgoing: ServerResponse): Promise<void
 
 export class Server {
   readonly #fetch: Fetch;
-  readonly #http = createServer({ keepAliveTimeout: 75_000 });
+  readonly #http = createServer({
+    keepAliveTimeout: 75_000,
+    // A request for any other upgrade, such as to HTTP/2, is handled as an ordinary one.
+    shouldUpgradeCallback: asksForWebSocket,
+  });
   readonly #sockets: WebSocketServer;
   /** Protects each `Request` from garbage collection. Otherwise the request's abort signal could stop working. */
   readonly #requests = new WeakMap<IncomingMessage, Request>();
@@ -174,7 +181,6 @@ export class Server {
   }
 
   async #upgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): Promise<void> {
-    if (incoming.headers.upgrade?.toLowerCase() !== "websocket") return this.#declineUpgrade(incoming, tcp, head);
     tcp.on("error", () => tcp.destroy());
     const closed = new Promise((resolve) => tcp.once("close", resolve));
     const response = await this.#respond(incoming);
@@ -192,25 +198,5 @@ export class Server {
     void closed.then(() => port.hasReceiver || port.close(ABNORMAL, ""));
     this.#upgrades.set(incoming, response);
     this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => connectPort(port, accepted));
-  }
-
-  /**
-   * Declines an upgrade to anything other than WebSocket, such as HTTP/2, and handles the request as an ordinary one.
-   * Node does not parse the body of an upgrade request, so the request is fed to the server again without its `upgrade`
-   * header.
-   */
-  #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {
-    const lines = [...headersOf(incoming)]
-      .filter(([name]) => name !== "upgrade")
-      .map(([name, value]) => `${name}: ${value}\r\n`);
-
-    tcp.unshift(
-      Buffer.concat([
-        Buffer.from(`${incoming.method} ${incoming.url} HTTP/1.1\r\n${lines.join("")}\r\n`, "latin1"),
-        head,
-      ]),
-    );
-
-    this.#http.emit("connection", tcp);
   }
 }
