@@ -7,7 +7,6 @@ import { muster } from "../harness/cli.mjs";
 import { act, answers, approval, delegate, textOf, write } from "../harness/conversations.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { onQueues } from "../harness/queues.mjs";
-import { until } from "../harness/server.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
 
 const codesOf = ({ warnings = [] }) => warnings.map(({ code }) => code);

@@ -83,7 +83,7 @@ pub async fn respond(
     let tag = entity_tag(&file);
     let mut response = Response::builder();
     for (name, value) in download::headers(&file) {
-        response = response.header(name, value);
+        response = response.header(name, value.as_bytes());
     }
 
     let internal_error = |_| Refusal::from(ErrorCode::Internal);

@@ -353,7 +353,7 @@ impl HttpClient {
             request = request.header(VERSION_HEADER, HeaderValue::from_static(VERSION));
         }
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
 
         request

@@ -39,11 +39,18 @@ pub fn root() -> PathBuf {
         .unwrap()
 }
 
-/// The binary that was built beside this test.
+/// The node's binary.
 #[must_use]
 pub fn binary() -> PathBuf {
+    program("muster")
+}
+
+/// A program that was built with this test. Cargo puts a test into `build/PACKAGE/HASH/out` of the
+/// folder that has the programs.
+#[must_use]
+pub fn program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let found = test.parent().and_then(Path::parent).unwrap().join("muster");
+    let found = test.ancestors().nth(5).unwrap().join(name);
     assert!(
         found.exists(),
         "{} is missing: run `cargo build` first",

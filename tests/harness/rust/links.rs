@@ -128,13 +128,7 @@ impl Links {
             .open(&path)
             .unwrap();
 
-        let binary = std::env::current_exe().unwrap();
-        let binary = binary
-            .parent()
-            .and_then(Path::parent)
-            .unwrap()
-            .join("link_node");
-
+        let binary = crate::program("link_node");
         let mut words: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         words.push(binary.display().to_string());
         words.push("cluster.heartbeat_ms=200".to_owned());

@@ -176,7 +176,7 @@ mod tests {
     fn read(sent: &[(&'static str, &str)]) -> Result<Option<String>, (String, String)> {
         let mut headers = HeaderMap::new();
         for (name, value) in sent {
-            headers.append(*name, value.parse().unwrap());
+            headers.append(*name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         request_key(&headers, 8).map_err(|refusal| {
             (

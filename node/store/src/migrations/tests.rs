@@ -57,14 +57,16 @@ fn adding_a_column_reads_no_rows() {
             INSERT INTO t VALUES (0); PRAGMA ignore_check_constraints = OFF";
     database.lock().execute_batch(invalid).unwrap();
     without_table_checks(&mut database, |database| {
-        ready(Sql::Sqlite(database).execute_batch("ALTER TABLE t ADD COLUMN b TEXT"))
+        ready(
+            Sql::Sqlite(database).execute_batch("ALTER TABLE t ADD COLUMN b INTEGER CHECK (b > 0)"),
+        )
     })
     .unwrap();
 
     assert!(
         database
             .lock()
-            .execute_batch("ALTER TABLE t ADD COLUMN c TEXT")
+            .execute_batch("ALTER TABLE t ADD COLUMN c INTEGER CHECK (c > 0)")
             .is_err()
     );
 }

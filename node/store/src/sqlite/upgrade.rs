@@ -92,7 +92,7 @@ pub fn without_table_checks(
     migrated
 }
 
-/// After adding a column to a STRICT table, SQLite checks all its rows, which takes over a second
+/// After adding a column with a constraint, SQLite checks all its rows, which takes over a second
 /// for each million rows. The columns that migrations add are valid for every existing row, so this
 /// authorizer skips the check.
 fn skip_table_checks(context: AuthContext<'_>) -> Authorization {

@@ -174,7 +174,7 @@ impl Response {
 
         for (name, value) in &headers {
             HeaderName::try_from(name)?;
-            HeaderValue::try_from(value)?;
+            HeaderValue::from_bytes(value.as_bytes())?;
         }
 
         let with_head =

@@ -68,7 +68,8 @@ export function starterOf(
   });
   if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
 
-  if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream) {
+  const usualAgent = ai.ToolLoopAgent.prototype as { stream: unknown };
+  if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== usualAgent.stream) {
     throw new Fatal(
       "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). If you did " +
         "pass such an agent, the package 'ai' may be installed twice. Check with `npm ls ai`",

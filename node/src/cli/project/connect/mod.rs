@@ -124,8 +124,10 @@ fn parse_server_url(text: &str) -> Result<Uri, &'static str> {
 
 /// Parses a `--header` value. The error does not quote the value, because it may contain a secret.
 fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
-    let parse_parts =
-        |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
+    let parse_parts = |(name, value): (&str, &str)| {
+        let value = HeaderValue::from_bytes(value.trim().as_bytes()).ok()?;
+        Some((name.trim().parse().ok()?, value))
+    };
     text.split_once([':', '='])
         .and_then(parse_parts)
         .ok_or("a header is malformed: write --header as 'Name: value'")

@@ -6,7 +6,6 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_postgres::Config;
@@ -72,11 +71,6 @@ pub(super) fn parse(url: &str) -> Result<(Config, PostgresTls), String> {
         for address in config.get_hostaddrs().to_vec() {
             config.host(address.to_string());
         }
-    }
-
-    // Libpq defines this parameter in milliseconds, but the driver has parsed it as seconds.
-    if let Some(timeout) = config.get_tcp_user_timeout().copied() {
-        config.tcp_user_timeout(Duration::from_millis(timeout.as_secs()));
     }
 
     config.ssl_mode(parser.mode.unwrap_or(SslMode::Prefer));
@@ -304,6 +298,8 @@ impl UrlOptions {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

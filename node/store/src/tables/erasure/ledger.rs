@@ -7,11 +7,10 @@ use muster_actors::ports::store::erasure::{
 use muster_protocol::base::ids::{LedgerEntryId, TaskId};
 use muster_protocol::tasks::refunds::open_dispute_tag_id;
 
-use super::tasks::selection_condition;
+use super::selection::{selection_condition, with_erased_tree};
 use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
-use crate::tables::tasks::boundary;
 use crate::tables::tasks::selection::is_disputed;
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
@@ -57,19 +56,6 @@ pub async fn find_unsettled_money(
         return Ok(None);
     }
     Ok(Some(unsettled))
-}
-
-/// Returns an SQL `WITH` clause that defines `tree` as the tasks that meet `condition`, and their
-/// descendants. Another owner's children are left out, because they outlive the erasure.
-pub(super) fn with_erased_tree(condition: &str) -> String {
-    let root_side = boundary::side("tasks");
-    let child_side = boundary::side("c");
-    format!(
-        "WITH RECURSIVE tree (id, side, escrow, ended_at) AS (
-            SELECT id, {root_side}, escrow, ended_at FROM tasks WHERE {condition}
-            UNION ALL SELECT c.id, tree.side, c.escrow, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
-                WHERE {child_side} = tree.side)"
-    )
 }
 
 /// Returns some of the disputed tasks that erasing the selection would delete.

@@ -9,6 +9,7 @@ pub(super) mod former_owners;
 mod ledger;
 pub(super) mod pending;
 mod reports;
+mod selection;
 pub(super) mod tasks;
 mod teams;
 pub(super) mod undos;

@@ -7,7 +7,7 @@ use muster_actors::ports::store::erasure::{
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 
-use super::tasks::{OF_END_USER, selection_condition};
+use super::selection::{OF_END_USER, selection_condition};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::boundary;
 

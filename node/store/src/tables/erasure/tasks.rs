@@ -12,6 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{WebhookEventKind, without_content};
 
+use super::selection::OF_END_USER;
 use super::{id_list_parameter, undos};
 use crate::catalog::{self, ErasureRule};
 use crate::damage::Damage;
@@ -37,13 +38,6 @@ const WEIGHT_MIN: usize = 1_000;
 pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(output), 0)) / 1024
     + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
-
-/// The condition that a task belongs to the end user `?2` of the client `?1`.
-///
-/// It leaves out the child tasks whose root task has an end user. Such a child inherits the end
-/// user's name from the root task, which another client may have created. That client's "alice" is
-/// not the same person as this client's "alice".
-pub const OF_END_USER: &str = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
 
 /// A task whose retention period has passed.
 pub struct ExpiredTask {
@@ -118,17 +112,6 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Sq
         |row| row.take(),
     )
     .await
-}
-
-/// Returns the SQL condition for the selected rows of `tasks`, and its parameters.
-pub fn selection_condition(selection: &TaskSelection) -> (&'static str, Vec<Value<'_>>) {
-    match selection {
-        TaskSelection::One(id) => ("id = ?1", Vec::from(values![*id])),
-        TaskSelection::OfClients(clients) => {
-            ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
-        }
-        TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
-    }
 }
 
 struct SelectedTask {

@@ -9,8 +9,7 @@ use muster_actors::ports::store::erasure::{AccountId, LISTED_RECORDS_MAX, TaskSe
 use muster_protocol::base::ids::{ConversationId, TaskId};
 
 use super::id_list_parameter;
-use super::ledger::with_erased_tree;
-use super::tasks::selection_condition;
+use super::selection::{selection_condition, with_erased_tree};
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::{boundary, retries};
 

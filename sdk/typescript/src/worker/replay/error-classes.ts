@@ -117,7 +117,8 @@ function withStandIns(names: string[], base: object): object {
   let prototype = base;
   for (const name of names.toReversed()) {
     const StandIn = Object.defineProperty(function () {}, "name", { value: name });
-    prototype = Object.create(prototype, { constructor: { value: StandIn, writable: true } }) as object;
+    prototype = Object.create(prototype) as object;
+    Object.defineProperty(prototype, "constructor", { value: StandIn, writable: true });
     StandIn.prototype = prototype;
   }
   return prototype;
