@@ -163,7 +163,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           );
         }
         for (const n of range(1, 30))
-          assert.deepEqual(await tryRest(front, provider, task, { content: "again", idempotency_key: `k${n}` }), {
+          assert.deepEqual(await tryRest(front, provider, task, { content: `${n} `, idempotency_key: `k${n}` }), {
             seq: n,
           });
         const taken = (await chunksTaken()).map((count, at) => count - takenBefore[at]);

@@ -221,7 +221,8 @@ describe("the Rust library", { concurrency: 4 }, () => {
 
   test("a long response waits for its reader, and is dropped when the reader leaves", async () => {
     const progress = async () => (await world.fetch("echo/flow/progress")).json();
-    const { body } = await world.fetch("echo/flow/long");
+    // Node cancels the unread body of a response that it collects, so the response must stay in use.
+    const response = await world.fetch("echo/flow/long");
     const made = await until("it waits", async () => {
       const before = (await progress()).made;
       await sleep(500);
@@ -231,7 +232,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     assert.ok(made < 50, `${made} MiB were made for nobody`);
     assert.equal((await progress()).bodies, 1);
     let read = 0;
-    for await (const part of body) {
+    for await (const part of response.body) {
       assert.equal(part[0], Math.floor(read / MIB));
       if ((read += part.length) > (made + 4) * MIB) break;
     }

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFile, writeFile } from "node:fs/promises";
 import http from "node:http";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { after, before, describe, test } from "node:test";
 import tls from "node:tls";
 import { Client } from "muster-agents/client";
@@ -109,7 +109,7 @@ describe("workers, hosts and callers", { concurrency: 2 }, () => {
       const project = await open(t, language);
       const { pair, trust } = await certificate(project);
       const front = tls.createServer(pair, (near) =>
-        pipeline(near, net.connect(server.port, "127.0.0.1"), near, () => {}),
+        pipeline(near, net.connect(server.port, "127.0.0.1"), near).catch(() => {}),
       );
       const [plain, secure, port] = [await forwardProxy(t), await forwardProxy(t, pair), await listen(t, front)];
       const proxies = { ...trust, HTTP_PROXY: plain.url, all_proxy: secure.url };

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import http from "node:http";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { describe, test } from "node:test";
 import { build } from "esbuild";
 import { Client, host, Worker } from "muster-agents";
@@ -41,7 +41,7 @@ async function rewritingProxy(t, { port }) {
   const server = http.createServer((request, response) => {
     const options = { host: "127.0.0.1", port, method: request.method, path: request.url, headers: headersOf(request) };
     const onward = http.request(options, (answer) =>
-      pipeline(answer, response.writeHead(answer.statusCode, answer.headers), () => {}),
+      pipeline(answer, response.writeHead(answer.statusCode, answer.headers)).catch(() => {}),
     );
     request.pipe(onward.on("error", () => response.destroy()));
   });
@@ -51,7 +51,7 @@ async function rewritingProxy(t, { port }) {
     const far = net.connect(port, "127.0.0.1");
     far.write(`GET ${request.url} HTTP/1.1\r\n${lines.join("")}\r\n`);
     sockets.push(near);
-    pipeline(near, far, near, () => {});
+    pipeline(near, far, near).catch(() => {});
   });
 
   proxy.url = `http://127.0.0.1:${await listen(t, server)}`;

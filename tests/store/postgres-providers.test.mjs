@@ -5,7 +5,7 @@ import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { chmodSync, chownSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { after, before, describe, test } from "node:test";
 import tls from "node:tls";
 import { promisify } from "node:util";
@@ -244,7 +244,7 @@ describe("a managed PostgreSQL", () => {
       const own = { key: readFileSync(file("own.key")), cert: readFileSync(file("own.pem")) };
       const proxy = tls.createServer({ ...own, ALPNProtocols: ["postgresql"] }, (client) =>
         client.alpnProtocol
-          ? pipeline(client, net.connect(postgres.port, "127.0.0.1"), client, () => {})
+          ? pipeline(client, net.connect(postgres.port, "127.0.0.1"), client).catch(() => {})
           : client.destroy(),
       );
       await once(proxy.listen(0, "127.0.0.1"), "listening");

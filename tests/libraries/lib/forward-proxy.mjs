@@ -4,7 +4,7 @@ import { once } from "node:events";
 import http from "node:http";
 import https from "node:https";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 
 const LOGIN = `Basic ${Buffer.from("ada:p@ss word").toString("base64")}`;
 
@@ -29,7 +29,7 @@ export async function forwardProxy(t, tls) {
     if (headers["proxy-authorization"] !== LOGIN) return response.writeHead(407).end(`No access to ${url}`);
     proxy.requests.push(`${method} ${url}`);
     const onward = http.request(url.replace("muster.test", "127.0.0.1"), { method, headers }, (answer) =>
-      pipeline(answer, response.writeHead(answer.statusCode, answer.headers), () => {}),
+      pipeline(answer, response.writeHead(answer.statusCode, answer.headers)).catch(() => {}),
     );
     request.pipe(onward.on("error", () => response.destroy()));
   });
@@ -38,7 +38,7 @@ export async function forwardProxy(t, tls) {
     if (headers["proxy-authorization"] !== LOGIN) return near.end("HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
     proxy.requests.push(`CONNECT ${url}`);
     near.write("HTTP/1.1 200 OK\r\n\r\n");
-    pipeline(near, net.connect(url.split(":")[1], "127.0.0.1"), near, () => {});
+    pipeline(near, net.connect(url.split(":")[1], "127.0.0.1"), near).catch(() => {});
   });
   proxy.address = `127.0.0.1:${await listen(t, server)}`;
   proxy.url = `${tls ? "https" : "http"}://ada:p%40ss%20word@${proxy.address}`;

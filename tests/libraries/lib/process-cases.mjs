@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import tls from "node:tls";
 import { Client } from "muster-agents/client";
 import { freePort, until } from "../../harness/server.mjs";
@@ -164,7 +164,7 @@ export const PROCESS_CASES = {
       .succeeds();
     const [key, cert] = await Promise.all(["key.pem", "cert.pem"].map((name) => readFile(home.file(name))));
     const front = tls.createServer({ key, cert }, (near) =>
-      pipeline(near, net.connect(port, "127.0.0.1"), near, () => {}),
+      pipeline(near, net.connect(port, "127.0.0.1"), near).catch(() => {}),
     );
     await once(front.listen(0, "127.0.0.1"), "listening");
     t.after(() => front.close());

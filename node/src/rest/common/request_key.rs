@@ -298,7 +298,10 @@ mod tests {
             assert_eq!(field, KEY_HEADERS[0], "{long}");
 
             let mut headers = HeaderMap::new();
-            headers.insert(KEY_HEADERS[0], long.parse().unwrap());
+            headers.insert(
+                KEY_HEADERS[0],
+                HeaderValue::from_bytes(long.as_bytes()).unwrap(),
+            );
             assert_eq!(callback_key(&headers, 8).unwrap().unwrap().len(), 8);
         }
 

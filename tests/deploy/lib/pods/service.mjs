@@ -3,7 +3,7 @@
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
 import net from "node:net";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { authority } from "./network.mjs";
 
 function endpointsOf(service, pods) {
@@ -41,8 +41,8 @@ export async function startProxy({ service, address, currentPods, firstPod }) {
     if (!endpoints.includes(pod)) pod = endpoints[randomInt(endpoints.length)];
     const upstream = net.connect({ host: pod.address, port: pod.port(targetPort), allowHalfOpen: true, noDelay: true });
     // An error closes both sides, and the client has to cope with that.
-    pipeline(client, upstream, () => {});
-    pipeline(upstream, client, () => {});
+    pipeline(client, upstream).catch(() => {});
+    pipeline(upstream, client).catch(() => {});
   });
   await once(proxy.listen(port, address), "listening");
   return `http://${authority(address, port)}`;
