@@ -88,16 +88,16 @@ describe("the image", () => {
       const { stdout: files } = await run(
         "grep",
         [
-          "-roE",
-          'include_(str|bytes)!\\((concat!\\()?"[^"]+"',
+          "-rozE",
+          'include_(str|bytes)!\\((concat!\\(\\s*)?"[^"]+"',
           ...["node", "actors/src", "protocol/src"].map((crate) => path.join(folder, crate)),
         ],
         { maxBuffer: 1 << 22 },
       );
       const included = files
-        .trim()
-        .split("\n")
-        .map((line) => /^([^:]+):.*\("([^"]+)"$/.exec(line))
+        .split("\0")
+        .slice(0, -1)
+        .map((match) => /^([^:]+):[^"]*"([^"]+)"$/.exec(match))
         // What only the tests read, the image's build does not.
         .filter(([, file]) => !/\/tests(\.rs$|\/)/.test(path.relative(folder, file)))
         .map(([, file, name]) => path.resolve(path.dirname(file), name));

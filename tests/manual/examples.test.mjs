@@ -93,7 +93,7 @@ describe("the manual's examples", { concurrency: 2 }, () => {
       return Object.assign(new TlsServer(), { url: `https://127.0.0.1:${terminal.port}`, ca });
     }
     const node = await issue();
-    await terminal.paste(serve);
+    await terminal.paste(`MUSTER_ACCOUNTS_OPEN_REGISTRATION=true ${serve}`);
     await ready(node);
     const { id, key } = await node.agent();
     for (const [origin, allowed] of [

@@ -206,8 +206,7 @@ async function unlist(run, { handler, unregisters, byLibrary }, party) {
   if (unregisters && byLibrary && !party.isRaw) return party.deploy([name]);
   await party.stop();
   if (unregisters) {
-    const { capabilities } = await run.ok("GET /agents/me", undefined, party.asTrader);
-    const change = { handlers: { [name]: null }, capabilities: capabilities.filter((other) => other !== name) };
+    const change = isTrigger ? { handlers: { [name]: null } } : { remove_capabilities: [name] };
     await run.ok("PUT /agents/me", change, party.asTrader);
   }
   return party.deploy();
