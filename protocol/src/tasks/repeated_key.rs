@@ -2,7 +2,7 @@
 //! get the earlier task's result, and its own work would never be done.
 
 use super::record::questions::fingerprint;
-use super::record::{Task, TaskRequest};
+use super::record::{NOBODY, Task, TaskRequest};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
@@ -48,10 +48,10 @@ impl RequestedWork {
         {
             return Some("capability");
         }
-        if self
-            .provider
-            .is_some_and(|provider| provider != earlier.provider)
-        {
+        let is_addressed =
+            (earlier.queue.as_ref()).is_none_or(|record| record.options.policy.has_named_provider);
+        let is_provider_erased = is_addressed && earlier.provider == NOBODY;
+        if !is_provider_erased && self.provider.is_some_and(|id| id != earlier.provider) {
             return Some("provider");
         }
 

@@ -96,6 +96,15 @@ export const ESCROW_CASES = {
     assert.equal(await balanceOf(market, seller), "4,0");
   },
 
+  async "a repeated order returns the first, although its seller was erased"(market) {
+    const { planner, seller } = market;
+    const request = forSeller(market, { price: "4", key: "order" });
+    const { id } = await market.ok(planner, "POST /tasks", request);
+    await market.cancel({ id });
+    await market.ok(seller, `DELETE /agents/${seller.id}`);
+    assert.equal((await market.ok(planner, "POST /tasks", request)).id, id);
+  },
+
   async "no deletion ends a dispute"(market) {
     const { planner, backend, seller, sellers, worker } = market;
     await market.ok(seller, "PUT /agents/me", { handlers: { [sellers.capability]: { disputes: true } } });

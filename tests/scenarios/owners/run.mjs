@@ -33,8 +33,6 @@ export class MarketRun {
   /** The parties that have unregistered their message handler. */
   mailboxes = new Set();
   #suffix = randomBytes(5).toString("hex");
-  /** The input of each task that has been read, by its id. */
-  #inputs = new Map();
   #isAtRest = false;
 
   /**
@@ -136,16 +134,13 @@ export class MarketRun {
 
   async #readTasks() {
     const ordered = new Set([...this.operations.values()].map(({ kind, good }) => kind === "order" && good));
-    let tasks = [];
+    const tasks = [];
     for (const capability of [CHORE, ...GOODS.filter((good) => ordered.has(good))]) {
       tasks.push(...(await this.ok(`GET /tasks?capability=${this.unique(capability)}&descendants=true&limit=100`)));
     }
     // A cleanup outlives its erased task, but loses its input once it has completed.
-    for (const task of tasks) {
-      task.input ??= this.#inputs.get(task.id);
-      this.#inputs.set(task.id, task.input);
-    }
-    tasks = tasks.filter(({ input, status }) => input || status !== "completed");
+    const startOf = ({ id }) => this.log.find(({ type, task }) => type === "started" && task === id);
+    for (const task of tasks) task.input ??= { op: startOf(task).op };
     this.tasks = new Map(tasks.map((task) => [task.input.op, task]));
 
     const shown = [];

@@ -11,7 +11,7 @@ export const isUnpaid = (order) => order.view?.escrow === "none";
 
 /**
  * Whether an order costs more than its buyer may spend. A handler that works for another owner spends at most what that
- * owner has offered, unless the owner has paid a price that the seller lists.
+ * owner has offered, unless the owner has paid a price that the seller lists. An `upTo` counts only for a metered handler.
  */
 export function exceedsPayment(model, order) {
   const sale = model.parentOf(order);
@@ -19,7 +19,8 @@ export function exceedsPayment(model, order) {
   const seller = model.providerOf(sale);
   const { price, metered } = seller.termsOf(sale.op.good);
   const hasListedPrice = price !== undefined || (!metered && !seller.setup.free);
-  return (costOf(sale) === 0 || !hasListedPrice) && costOf(order) > costOf(sale);
+  const offered = sale.op.upTo && !metered ? 0 : costOf(sale);
+  return (costOf(sale) === 0 || !hasListedPrice) && costOf(order) > offered;
 }
 
 /** The operation with which an order's handler charges, if the buyer's limit has room for it. */
