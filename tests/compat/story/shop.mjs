@@ -11,7 +11,8 @@ export class Shop {
   /** The buyer has 100, and the seller allows disputes. */
   static async make(server) {
     const buyer = await server.agent({ owner: await server.user() });
-    const seller = await server.agent({ owner: await server.user(), capabilities: [CAPABILITY], price: PRICE });
+    const more = { visible_to: "everybody", takes_work_from: "everybody" };
+    const seller = await server.agent({ owner: await server.user(), capabilities: [CAPABILITY], price: PRICE, more });
     await credit(server, buyer, "100");
 
     const shop = new Shop(server, { buyer: identity(buyer), seller: identity(seller) });
