@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use super::data_urls::{DataUrl, STORED_BYTES_MIN};
@@ -261,7 +260,7 @@ fn extracted(body: &str, piece: usize) -> (Value, Vec<String>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn any_name_gives_a_short_header_of_plain_characters(name in "(?s).{0,1200}") {

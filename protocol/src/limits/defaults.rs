@@ -242,6 +242,13 @@ impl Limits {
     )*};
 }
 
+        // `muster config` prints these limits, and TOML has no larger integer.
+        macro_rules! derive_size {
+    ($($field:ident = $value:expr;)*) => {$(
+        set_if_default! { $field = $value.min(isize::MAX.unsigned_abs()); }
+    )*};
+}
+
         inherit! {
             owned_requests_per_credential = requests_per_credential;
             owned_streams_per_credential_max = streams_per_credential_max;
@@ -310,7 +317,7 @@ impl Limits {
             })
             .min();
 
-        set_if_default! {
+        derive_size! {
             hosted_unstored_bytes_max = self.hosted_database_bytes_max.saturating_add(self.hosted_message_bytes_max.saturating_mul(4).max(64 * MIB));
             http_body_bytes_max = request_bytes;
             message_bytes_max = request_bytes;

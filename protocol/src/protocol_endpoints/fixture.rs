@@ -10,7 +10,6 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -410,11 +409,10 @@ pub fn any_outputs(has_crashes: bool) -> impl Strategy<Value = Vec<Value>> {
     })
 }
 
-/// Uses the same cases in every run, and few enough of them for an unoptimised build.
-pub fn seeded_config() -> ProptestConfig {
+/// Uses few enough cases for an unoptimised build.
+pub fn quick_config() -> ProptestConfig {
     ProptestConfig {
         cases: 48,
-        rng_seed: RngSeed::Fixed(1),
         failure_persistence: None,
         ..ProptestConfig::default()
     }

@@ -559,7 +559,6 @@ impl ScanPlanner {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -676,7 +675,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 1_000, rng_seed: RngSeed::Fixed(16), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig::with_cases(1_000))]
 
         /// Each row is for the workers whose bits it has.
         #[test]

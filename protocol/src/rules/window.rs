@@ -157,7 +157,6 @@ impl UsageWindow {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -192,8 +191,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(55), ..ProptestConfig::default() })]
-
         #[test]
         fn no_window_has_more_than_its_limit_and_it_opens_when_it_says(max in 1..300_i64, pauses in vec(0..30_i64, 0..600)) {
             let (every_ms, mut window) = (1_000, UsageWindow::default());

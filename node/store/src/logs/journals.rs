@@ -404,7 +404,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::with_cases(64) })]
+        #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
         fn records_come_back_as_they_were(texts in prop::collection::vec("[ab é]{0,700}", 1..12), size in 1..4_usize) {

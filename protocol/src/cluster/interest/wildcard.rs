@@ -281,8 +281,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(39), ..ProptestConfig::default() })]
-
         #[test]
         fn every_peer_sends_a_topic_once_its_join_is_complete(steps in prop::collection::vec((0..40, 0..PEERS_MIN), 200)) {
             let mut world = World::new();

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use sha2::{Digest, Sha256};
 
 use super::{StoredState, decode_state, delta, encode_state};
@@ -172,8 +171,6 @@ fn only_the_present_attempt_may_keep_a_state() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
     #[test]
     fn any_text_comes_back_from_its_delta(
         pieces in prop::collection::vec("[ab,é]{0,150}", 6),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::agents::agent::AgentRegistration;
@@ -223,8 +222,6 @@ fn a_direct_task_joins_a_queue_only_by_its_providers_claim() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(32), ..ProptestConfig::default() })]
-
     #[test]
     fn free_slots_go_to_the_oldest_tasks_within_every_limit(
         slots in vec(0..4_usize, 0..5), waiting in 0..12_u8, new in 0..12_u8, claims_max in 1..12_usize,

@@ -1,7 +1,6 @@
 //! Declaring, pausing and advancing a schedule.
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::*;
@@ -214,7 +213,7 @@ fn a_refusal_names_its_field() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(56), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn advancing_runs_the_last_time_that_has_come_and_waits_for_the_first_that_has_not(

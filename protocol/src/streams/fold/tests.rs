@@ -3,7 +3,6 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use super::*;
@@ -88,8 +87,6 @@ fn without_losses(outputs: &[Value]) -> Vec<Value> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
-
     #[test]
     fn a_restart_discards_exactly_the_unfinished_step(mut outputs in vec(output(), 0..40)) {
         let continued_from = fold(&outputs).into_committed_parts();

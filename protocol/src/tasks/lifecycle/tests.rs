@@ -3,7 +3,6 @@
 use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::event::{
     JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity, WorkerSocket,
@@ -129,7 +128,7 @@ fn work() -> impl Strategy<Value = JobState> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1_000, rng_seed: RngSeed::Fixed(16), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
     fn work_keeps_to_its_table_and_ends_once(mut work in work(), steps in vec((0..8_000_i64, event(), any::<u8>()), 0..80)) {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::base::ids::{TaskId, UserId};
@@ -139,7 +138,7 @@ fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(8), cases: 64, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(64))]
 
     /// Each request comes back a little after the time that it was told.
     #[test]

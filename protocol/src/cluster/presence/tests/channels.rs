@@ -116,8 +116,6 @@ fn only_watchers_get_entries_and_all_get_their_count() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(39), ..ProptestConfig::default() })]
-
     #[test]
     fn a_watcher_converges_after_losses_and_one_sided_failures(steps in prop::collection::vec((0..7_u8, 0..6_u64), 0..60)) {
         let mut trio = Trio::new();

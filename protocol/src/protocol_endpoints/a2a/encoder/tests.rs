@@ -243,7 +243,7 @@ fn a_relayed_servers_last_message_that_repeats_its_artifact_is_only_a_status() {
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn early_and_late_clients_have_the_kept_text(outputs in any_outputs(true), missed in 1..24_usize) {

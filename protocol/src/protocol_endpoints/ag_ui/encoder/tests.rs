@@ -408,7 +408,7 @@ fn a_client_is_up_to_date_if_it_has_the_last_message_and_nothing_follows_the_wai
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn early_and_late_clients_show_the_kept_output(outputs in any_outputs(true), missed in 1..24_usize) {

@@ -338,7 +338,7 @@ fn a_model_servers_token_limit_is_the_finish_reason() {
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn early_and_late_clients_and_the_history_show_the_kept_output(outputs in any_outputs(true), missed in 1..24_usize) {

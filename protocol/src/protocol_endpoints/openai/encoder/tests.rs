@@ -195,7 +195,7 @@ fn a_relayed_refusal_is_in_its_own_field_and_another_protocols_token_limit_is_th
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn a_whole_completion_has_the_kept_text_and_a_stream_has_the_same_or_fails(outputs in any_outputs(true)) {

@@ -299,7 +299,7 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn any_conversation_obeys_each_apis_rules_and_has_once_what_the_user_said(

@@ -7,7 +7,7 @@ use super::*;
 use crate::base::json::Json;
 use crate::protocol_endpoints::fixture::{
     DecodedResponse, PNG, TASK_ID, Transcript, answered, any_outputs, claimed, claimed_after,
-    parsed, response_of, seeded_config, task_asking, text, turn, types, value, wait,
+    parsed, quick_config, response_of, task_asking, text, turn, types, value, wait,
 };
 use crate::protocol_endpoints::openai;
 use crate::protocol_endpoints::responses::encoder::ResponseEncoder;
@@ -258,7 +258,7 @@ fn a_response_that_is_not_whole_fails_the_attempt_or_the_task() {
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn the_endpoints_events_give_their_text_back_or_fail_the_attempt(outputs in any_outputs(true)) {

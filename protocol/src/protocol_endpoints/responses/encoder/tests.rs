@@ -7,7 +7,7 @@ use super::*;
 use crate::base::json::Json;
 use crate::protocol_endpoints::fixture::{
     PNG, TASK_ID, Transcript, answered, any_outputs, approval, call, chunks_of, client_tool,
-    completed, failed, follow, input, output_of, parsed, result, seeded_config, step, string,
+    completed, failed, follow, input, output_of, parsed, quick_config, result, step, string,
     task_asking, types, value, wait,
 };
 use crate::protocol_endpoints::follower::StreamFollower;
@@ -238,7 +238,7 @@ fn an_end_has_its_status_and_the_reported_tokens() {
 }
 
 proptest! {
-    #![proptest_config(seeded_config())]
+    #![proptest_config(quick_config())]
 
     #[test]
     fn every_reading_has_the_same_events_and_only_the_kept_text(outputs in any_outputs(true), after in 0..20_usize) {
