@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use muster_protocol::tasks::record::warnings::{KNOWN_CODES, OTHER_CODE};
+use muster_protocol::tasks::record::warnings::{OTHER_CODE, known_codes};
 use muster_protocol::wire::websocket::CloseCode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -68,7 +68,7 @@ pub fn histogram(first: f64, buckets: u16) -> Histogram {
 /// Returns counters that all start at zero, so that a rate also shows a code's first warning.
 fn warning_counters() -> Family<Label, Counter> {
     let counters = Family::<Label, Counter>::default();
-    for code in KNOWN_CODES.iter().copied().chain([OTHER_CODE]) {
+    for code in known_codes().chain([OTHER_CODE]) {
         counters.get_or_create(&[("code", code)]).inc_by(0);
     }
     counters

@@ -25,6 +25,7 @@ use muster_protocol::tasks::lifecycle::event::{
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
 use muster_protocol::tasks::record::private_error::PrivateError;
+use muster_protocol::tasks::record::task_hold::Divergence;
 use muster_protocol::tasks::record::warnings::TaskWarning;
 
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
@@ -308,7 +309,13 @@ impl TaskCalls {
                 .await?;
             }
         }
-        if let WorkerAction::Fail { error, .. } | WorkerAction::GiveUp(error) = &mut action
+        if let WorkerAction::Diverge { error, divergence } = &mut action {
+            let worker = Box::pin(self.state.context.side_of(caller.agent)).await?;
+            *divergence = Some(Box::new(Divergence::from_error(worker, error)));
+        }
+        if let WorkerAction::Fail { error, .. }
+        | WorkerAction::GiveUp(error)
+        | WorkerAction::Diverge { error, .. } = &mut action
             && let Some(private_error) =
                 Box::pin(self.split_error(caller.agent, task_id, error)).await?
         {

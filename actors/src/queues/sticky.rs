@@ -9,6 +9,7 @@ use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::idempotency::short_hash;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::queues::batch::StickyWorkers;
+use muster_protocol::tasks::lifecycle::processes::{Keeper, ProcessKey};
 use muster_protocol::tasks::record::last_worker::LastWorker;
 use muster_protocol::wire::topic::{agent_topic, subtopic};
 
@@ -20,6 +21,14 @@ use crate::pubsub::PubSub;
 pub fn sticky_topic(agent: AgentId, name: &str, capability: &str) -> String {
     let hash = short_hash(&[name.as_bytes(), normalized(capability).as_bytes()]);
     subtopic(&agent_topic(agent), &format!("sticky:{hash:x}"))
+}
+
+/// Returns a worker process's topic for one capability. A subscription shows that the process takes
+/// tasks, and brings it `task.revoked` for the parked tasks that it keeps in its memory.
+#[must_use]
+pub fn process_topic(agent: AgentId, ProcessKey(key): ProcessKey, capability: &str) -> String {
+    let hash = short_hash(&[&key.to_be_bytes(), normalized(capability).as_bytes()]);
+    subtopic(&agent_topic(agent), &format!("process:{hash:x}"))
 }
 
 pub(super) struct StickyTopics(pub Arc<PubSub>);
@@ -34,5 +43,10 @@ impl StickyWorkers for StickyTopics {
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool {
         self.0
             .has_subscribers(&sticky_topic(worker.agent, &worker.name, capability))
+    }
+
+    fn is_keeper_connected(&self, keeper: Keeper, capability: &str) -> bool {
+        self.0
+            .has_subscribers(&process_topic(keeper.agent, keeper.process, capability))
     }
 }

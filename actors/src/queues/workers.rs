@@ -20,6 +20,7 @@ use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::request::{ClaimRef, UnbegunWorkRequest, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEvent, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::processes::ProcessKey;
 use muster_protocol::tasks::record::queue_record::Lane;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -214,6 +215,32 @@ impl WorkerHandle {
         }
 
         reasons
+    }
+
+    /// Returns those of the tasks that this worker's process should no longer keep in its memory. A
+    /// task that cannot be read now stays.
+    pub async fn no_longer_kept(
+        &self,
+        process: Option<ProcessKey>,
+        task_ids: &[TaskId],
+    ) -> Vec<TaskId> {
+        let ticks = task_ids.iter().map(|task_id| (*task_id, JobEvent::Tick));
+        let results = self.calls.apply_all(ticks.collect()).await;
+
+        let mut dropped = Vec::new();
+        for (task_id, result) in task_ids.iter().zip(results) {
+            let is_kept = match result {
+                Ok((job, _)) => {
+                    let keeper = job.state.processes.keeper;
+                    keeper.is_some_and(|keeper| Some(keeper.process) == process)
+                }
+                Err(refusal) => refusal.code.retryable(),
+            };
+            if !is_kept {
+                dropped.push(*task_id);
+            }
+        }
+        dropped
     }
 }
 

@@ -85,6 +85,8 @@ impl Assignments {
             None => None,
         };
         Ok(Json::from_value(&Assignment {
+            key_seed: task.key_seed(),
+            is_kept: false,
             task: task.worker_view(),
             attempt: record.attempt + 1,
             lease_expires_at: None,

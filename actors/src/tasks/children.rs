@@ -30,6 +30,7 @@ use muster_protocol::limit;
 use muster_protocol::outsiders::child::outline_of_child;
 use muster_protocol::outsiders::user::user_for_child;
 use muster_protocol::step_records::record::StepStatus;
+use muster_protocol::tasks::record::key_seed::derive_key_seed;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
@@ -686,10 +687,17 @@ impl ChildTasks {
         } else {
             None
         };
+        let key_seed = request
+            .key
+            .as_ref()
+            .map(|key| derive_key_seed(parent.key_seed(), key.as_bytes()));
         let span = self.traces.span_for_child(parent);
-        let child = span
+        let mut child = span
             .instrument(self.factory.build(worker, request, key, Some(links)))
             .await?;
+        if let Some(key_seed) = key_seed {
+            child.set_key_seed(key_seed);
+        }
 
         if let Some((child_budget, _)) = child.budget()
             && let Some(budget_root) = budget_root

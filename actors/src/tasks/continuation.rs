@@ -158,6 +158,7 @@ impl TaskContinuation {
         mut child: Task,
         previous: &Task,
     ) -> Result<Submission, Refusal> {
+        child.set_key_seed(child.id);
         child.deduct_charges_of(previous);
         Box::pin(self.wait_for_cleanups(&mut child, previous, &RetryRequest::default())).await?;
 

@@ -41,7 +41,7 @@ use super::assignments::Assignments;
 use super::channel;
 use super::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_changed, notify_turn};
 use crate::context::Context;
-use crate::queues::{BatchListener, revoked_payload};
+use crate::queues::{BatchListener, process_topic, revoked_payload};
 use crate::reports::analytics::Analytics;
 use crate::runtime;
 use crate::streams::StreamService;
@@ -245,6 +245,13 @@ impl BatchListener for EffectPublisher {
                     &agent_topic(*agent),
                     event::TASK_REVOKED,
                     revoked_payload(task.id, *attempt, *reason),
+                );
+            }
+            JobEffect::KeeperDismissed(keeper, reason) => {
+                pubsub.publish(
+                    &process_topic(keeper.agent, keeper.process, &task.capability),
+                    event::TASK_REVOKED,
+                    revoked_payload(task.id, keeper.attempt, *reason),
                 );
             }
             JobEffect::Requeued(_, reason, retry_at, message) if policy.are_claims_visible() => {

@@ -11,6 +11,7 @@ use crate::conversations::request::TurnInput;
 use crate::tasks::record::payment::Payment;
 use crate::tasks::record::queue_record::QueueRecord;
 use crate::tasks::record::tags::Tags;
+use crate::tasks::record::task_hold::TaskHold;
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::{NOBODY, Task, TaskMessage};
 
@@ -107,6 +108,12 @@ fn shown_record(record: QueueRecord) -> Box<QueueRecord> {
     shown.is_dead_letter = record.is_dead_letter;
     shown.is_instruction = record.is_instruction;
     shown.waits.is_blocked = record.waits.is_blocked;
+    shown.waits.task_hold = record.waits.task_hold.map(|hold| {
+        Box::new(TaskHold {
+            since: hold.since,
+            cause: None,
+        })
+    });
     // A turn's view derives from these two whether the turn waits for a larger budget.
     shown.options.budget = record.options.budget;
     shown.waits.budget.stopped_tasks = record.waits.budget.stopped_tasks;

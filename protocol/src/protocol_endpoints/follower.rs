@@ -250,8 +250,8 @@ impl<E: Encoder> StreamFollower<E> {
     /// Adds a chunk. `prepare_part` may change the chunk's part before the encoder sees it, for
     /// example to sign a file's URL.
     pub fn add_chunk_with(&mut self, chunk: &Chunk, prepare_part: &dyn Fn(&mut StreamPart)) {
-        if ChunkHeader::parse(&chunk.body).restart.is_some() {
-            self.restart();
+        if let Some(keep_seq) = ChunkHeader::parse(&chunk.body).restart {
+            self.restart(keep_seq);
         }
 
         let (TaskOutput::Open(fold), ResponseFlow::Continue) = (&mut self.output, self.flow) else {
@@ -288,10 +288,10 @@ impl<E: Encoder> StreamFollower<E> {
         }
     }
 
-    fn restart(&mut self) {
+    fn restart(&mut self, keep_seq: u64) {
         self.flush_pending_part();
         if let (TaskOutput::Open(fold), ResponseFlow::Continue) = (&mut self.output, self.flow) {
-            let discarded = fold.restart();
+            let discarded = fold.restart(keep_seq);
             self.flow = self
                 .encoder
                 .restart(fold.parts(), &discarded, &mut self.events);

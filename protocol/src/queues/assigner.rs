@@ -289,6 +289,7 @@ impl<'a> Assigner<'a> {
         {
             let is_user_untrusted = has_untrusted_user(task, &candidate.agent);
             job.set_untrusted_user(is_user_untrusted);
+            job.set_process(None);
         }
 
         self.admission.count_claim(job);
@@ -358,6 +359,7 @@ impl<'a> Assigner<'a> {
                 .get(&worker_key(free_worker.worker))
                 .is_none_or(|load| load.can_take(job.state.suspect_limit()))
             && !job.state.excludes(free_worker.worker, self.batch.now)
+            && self.suits_process(job, free_worker.filter.process(free_worker.worker.agent))
             && job
                 .task()
                 .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
@@ -447,6 +449,7 @@ impl<'a> Assigner<'a> {
 
         let replay_support = chosen_worker.filter.records.as_ref();
         job.state.version = replay_support.and_then(|reader| reader.version);
+        job.set_process(chosen_worker.filter.process(chosen_worker.worker.agent));
         job.state.is_strict = chosen_worker.filter.is_strict();
         job.state.reports_stops = replay_support.map(|reader| reader.reports_stops);
         if let Some(name) = &chosen_worker.filter.name {

@@ -30,6 +30,7 @@ use crate::tasks::events::inbox::EventDelivery;
 use crate::tasks::lifecycle::era::DoubtfulFailover;
 use crate::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
+use crate::tasks::lifecycle::processes::Keeper;
 use crate::tasks::lifecycle::state::ServingPeriod;
 use crate::tasks::lifecycle::suspects::WorkerLoad;
 use crate::tasks::record::last_worker::LastWorker;
@@ -54,6 +55,9 @@ pub struct FreeWorker {
 pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
     /// Returns whether the worker is connected to any node as a sticky worker for this capability.
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
+
+    /// Returns whether the keeper takes tasks of this capability on any node.
+    fn is_keeper_connected(&self, keeper: Keeper, capability: &str) -> bool;
 }
 
 /// Reports, without I/O, the newest database failover that may have lost commits. The batch's own

@@ -15,6 +15,7 @@ use crate::base::amount::Amount;
 use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::processes::ProcessKey;
 use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::{Lane, QueueAudience};
 use crate::tasks::record::warnings::TaskWarning;
@@ -57,6 +58,8 @@ pub struct WorkFilter {
     pub records: Option<ReplaySupport>,
     /// The name of the worker's process.
     pub name: Option<String>,
+    /// A random id that no other process has.
+    pub process_id: Option<String>,
     /// How long a task that this worker has run before stays reserved for this worker.
     pub sticky_ms: Option<i64>,
 }
@@ -78,7 +81,14 @@ impl WorkFilter {
         })
     }
 
-    /// Returns whether the worker avoids every effect that may be repeated or skipped.
+    /// Returns the worker's process. Only a worker that replays step records needs to be told apart.
+    #[must_use]
+    pub fn process(&self, agent: AgentId) -> Option<ProcessKey> {
+        self.records.as_ref()?;
+        Some(ProcessKey::new(agent, self.process_id.as_deref()?))
+    }
+
+    /// Returns whether a replay that does not match fails the task, instead of holding it.
     #[must_use]
     pub fn is_strict(&self) -> bool {
         self.records.as_ref().is_some_and(|reader| reader.strict)

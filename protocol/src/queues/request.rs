@@ -37,6 +37,7 @@ use crate::tasks::steps::versions::ReplaySupport;
 /// Maximum slots per connection.
 pub const SLOTS_MAX: usize = 100;
 const REPORTED_CLAIMS_MAX: usize = 1_000;
+const KEPT_TASKS_MAX: usize = 5_000;
 const NAME_CHARS_MAX: usize = 200;
 const PROCESS_ID_BYTES_MAX: usize = 64;
 const HOUR_MS: i64 = 3_600_000;
@@ -63,6 +64,8 @@ pub struct ReadyRequest {
     pub silence_ms: Option<i64>,
     /// The claims that the worker's process is still working on, for example after a reconnect.
     pub holding: Option<Vec<HeldClaim>>,
+    /// The parked tasks that the worker's process keeps in its memory.
+    pub keeping: Option<Vec<TaskId>>,
 }
 
 /// The worker process that a socket belongs to, as the worker has stated it in `work.ready`.
@@ -113,11 +116,13 @@ impl ReadyRequest {
             ));
         }
 
-        if let Some(id) = &self.process_id
-            && !(1..=PROCESS_ID_BYTES_MAX).contains(&id.len())
+        if self
+            .keeping
+            .as_ref()
+            .is_some_and(|tasks| tasks.len() > KEPT_TASKS_MAX)
         {
-            let message = format!("must have 1 to {PROCESS_ID_BYTES_MAX} bytes");
-            return Err(invalid_field("process_id", message));
+            let message = format!("must list at most {KEPT_TASKS_MAX} tasks");
+            return Err(invalid_field("keeping", message));
         }
 
         check_range("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
@@ -134,6 +139,7 @@ impl ReadyRequest {
             self.min_price,
             self.records.clone(),
             self.name.clone(),
+            self.process_id.clone(),
             limits,
         )?;
 
@@ -180,8 +186,16 @@ fn build_filter(
     min_price: Option<Amount>,
     records: Option<ReplaySupport>,
     name: Option<String>,
+    process_id: Option<String>,
     limits: &Limits,
 ) -> Result<WorkFilter, Refusal> {
+    if let Some(id) = &process_id
+        && !(1..=PROCESS_ID_BYTES_MAX).contains(&id.len())
+    {
+        let message = format!("must have 1 to {PROCESS_ID_BYTES_MAX} bytes");
+        return Err(invalid_field("process_id", message));
+    }
+
     let is_valid = |name: &str| {
         (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control)
     };
@@ -205,6 +219,7 @@ fn build_filter(
         min_price,
         records,
         name,
+        process_id,
         sticky_ms: None,
     })
 }
@@ -220,6 +235,8 @@ pub struct WorkRequest {
     pub records: Option<ReplaySupport>,
     /// The name of the worker's process, which the task's timeline shows.
     pub name: Option<String>,
+    /// A random id of the worker's process. A worker without one can neither hold a task nor continue a held one.
+    pub process_id: Option<String>,
     /// Maximum number of tasks; defaults to 1.
     #[schema(minimum = 1, maximum = 10)]
     pub max: Option<i64>,
@@ -243,6 +260,7 @@ impl WorkRequest {
             self.min_price,
             self.records.clone(),
             self.name.clone(),
+            self.process_id.clone(),
             limits,
         )?;
         Ok((max as usize, wait_ms.unsigned_abs(), filter))
@@ -407,6 +425,9 @@ pub struct ReleaseRequest {
     /// Whether a steering message also wakes the task. If a message arrived during this attempt, the task wakes
     /// immediately. Used with `wake_at_first`.
     pub wake_at_message: Option<bool>,
+    /// Whether the worker keeps the parked task in its memory. While that process stays connected, no other process can
+    /// claim the task. This needs a socket with a `process_id`.
+    pub keep: Option<bool>,
 }
 
 impl ReleaseRequest {
@@ -458,6 +479,7 @@ impl ReleaseRequest {
                 .then(|| self.unanswered.unwrap_or_default()),
             wakes_on_steering: self.wake_at_first == Some(true)
                 && self.wake_at_message == Some(true),
+            is_kept: self.keep == Some(true),
             ..WaitRequest::new(WorkerAction::Release {
                 delay_ms: check_range("delay_ms", self.delay_ms, DELAY_MS_RANGE)?,
                 message,

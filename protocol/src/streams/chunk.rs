@@ -66,6 +66,9 @@ pub struct ChunkPart {
     /// Step records to commit together with a `step` part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<StepWrites>,
+    /// Whether this `step` part discards all earlier output, even that of finished steps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_all: bool,
 }
 
 impl ChunkPart {
@@ -75,6 +78,7 @@ impl ChunkPart {
             part,
             checkpoint: None,
             steps: None,
+            discards_all: false,
         })
     }
 }
@@ -392,14 +396,16 @@ impl Chunk {
         let is_new_attempt = new
             .claim
             .is_some_and(|claim| claim.attempt > previous.attempt.max(1) && !claim.resume);
-        // A restart is needed only if there is output after the last finished step.
-        let is_restart = is_new_attempt && previous.keep_seq < previous.last_seq;
+        let discards_all = new.part.as_ref().is_some_and(|part| part.discards_all);
+        let keep_seq = if discards_all { 0 } else { previous.keep_seq };
+        // A restart is needed only if there is output to discard.
+        let is_restart = (is_new_attempt || discards_all) && keep_seq < previous.last_seq;
         let header = ChunkHeader {
             attempt: new
                 .claim
                 .map_or(0, |claim| claim.attempt)
                 .max(previous.attempt),
-            restart: is_restart.then_some(previous.keep_seq),
+            restart: is_restart.then_some(keep_seq),
             kind: new
                 .part
                 .as_ref()

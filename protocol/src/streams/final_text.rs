@@ -40,8 +40,8 @@ impl FinalText {
         }
 
         let header = ChunkHeader::parse(&chunk.body);
-        if header.restart.is_some() {
-            self.fold.restart();
+        if let Some(keep_seq) = header.restart {
+            self.fold.restart(keep_seq);
         }
 
         // The parts that end a text also decide which text survives a restart.

@@ -103,15 +103,20 @@ impl PartFolder {
 
     /// Adds the next chunk.
     pub fn add(&mut self, chunk: &Chunk) {
-        if ChunkHeader::parse(&chunk.body).restart.is_some() {
-            self.restart();
+        if let Some(keep_seq) = ChunkHeader::parse(&chunk.body).restart {
+            self.restart(keep_seq);
         }
         self.append(chunk);
     }
 
-    /// Discards the output of the unfinished step. Returns the parts that were removed or rolled
-    /// back.
-    pub fn restart(&mut self) -> Vec<StreamPart> {
+    /// Discards the output of the unfinished step, or all output if `keep_seq` is 0. Returns the parts
+    /// that were removed or rolled back.
+    pub fn restart(&mut self, keep_seq: u64) -> Vec<StreamPart> {
+        if keep_seq == 0 {
+            self.committed_count = 0;
+            self.savepoints.clear();
+        }
+
         // Keep the parts that the server wrote (questions and answers), because a question stays
         // open even if the attempt that asked it has ended.
         let mut discarded: Vec<StreamPart> = self
@@ -205,7 +210,7 @@ impl PartFolder {
     /// Returns the parts of all finished steps. A new attempt continues from these parts.
     #[must_use]
     pub fn into_committed_parts(mut self) -> Vec<StreamPart> {
-        self.restart();
+        self.restart(self.keep_seq);
         self.parts.truncate(self.committed_count);
         self.parts
     }
@@ -342,7 +347,10 @@ impl CommittedText {
     /// Adds the next chunk.
     pub fn add(&mut self, chunk: &Chunk) {
         let header = ChunkHeader::parse(&chunk.body);
-        if header.restart.is_some() {
+        if let Some(keep_seq) = header.restart {
+            if keep_seq == 0 {
+                self.committed_bytes = 0;
+            }
             self.text.truncate(self.committed_bytes);
         }
 

@@ -44,6 +44,8 @@ pub struct ChunkRequest {
     /// Set this on the first chunk of an attempt to continue the output of earlier attempts.
     /// Without it, readers are told that the output starts over.
     pub resume: Option<bool>,
+    /// Set this on a `step` part to make readers discard all earlier output, even that of finished steps.
+    pub restart: Option<bool>,
     /// An object whose `type` is `text`, `reasoning`, `tool_call`, `tool_result`, `file`, `data`, `task`, `step`, `message`
     /// or `raw`. Only text has `content`.
     #[schema(value_type = Option<Object>)]
@@ -109,7 +111,12 @@ impl ChunkRequest {
             .ok_or_else(invalid)?;
 
         let steps = StepWrites::from_request(self.records, self.logs, limits)?;
-        let part = parse_part(self.part, self.checkpoint, steps, &mut content, limits)?;
+        let step_fields = StepFields {
+            checkpoint: self.checkpoint,
+            steps,
+            discards_all: self.restart == Some(true),
+        };
+        let part = parse_part(self.part, step_fields, &mut content, limits)?;
 
         let kind = match self.kind {
             None => ChunkKind::default(),
@@ -158,12 +165,33 @@ impl ChunkRequest {
     }
 }
 
+/// The fields of a request that need a `step` part.
+struct StepFields {
+    checkpoint: Option<Json>,
+    steps: Option<StepWrites>,
+    discards_all: bool,
+}
+
+impl StepFields {
+    /// Returns the name of a field that the request has.
+    const fn first_name(&self) -> Option<&'static str> {
+        if self.checkpoint.is_some() {
+            Some("checkpoint")
+        } else if self.steps.is_some() {
+            Some("records")
+        } else if self.discards_all {
+            Some("restart")
+        } else {
+            None
+        }
+    }
+}
+
 /// Validates the structured part of a chunk, together with its checkpoint and step records. The
 /// `text` of a text part is moved to `content`.
 fn parse_part(
     sent: Option<Json>,
-    checkpoint: Option<Json>,
-    steps: Option<StepWrites>,
+    step_fields: StepFields,
     content: &mut TextPiece,
     limits: &Limits,
 ) -> Result<Option<Box<ChunkPart>>, Refusal> {
@@ -177,12 +205,7 @@ fn parse_part(
     let is_step_part = part
         .as_ref()
         .is_some_and(|part| part.kind == PartKind::Step);
-    if !is_step_part && (checkpoint.is_some() || steps.is_some()) {
-        let field = if checkpoint.is_some() {
-            "checkpoint"
-        } else {
-            "records"
-        };
+    if !is_step_part && let Some(field) = step_fields.first_name() {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             field,
@@ -214,13 +237,15 @@ fn parse_part(
         _ => {}
     }
 
-    let checkpoint = checkpoint
+    let checkpoint = step_fields
+        .checkpoint
         .map(|sent| NewCheckpoint::parse(sent, limits))
         .transpose()?;
     Ok(Some(Box::new(ChunkPart {
         part: Json::from_value(&part),
         checkpoint,
-        steps,
+        steps: step_fields.steps,
+        discards_all: step_fields.discards_all,
     })))
 }
 

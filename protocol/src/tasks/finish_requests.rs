@@ -70,6 +70,9 @@ pub struct FailRequest {
     /// If so, the task fails permanently and becomes a dead letter, even if the task itself could
     /// still be retried.
     exhausted: Option<bool>,
+    /// Whether the worker's code does not match the task's step records. Muster then holds the task for another worker
+    /// process. It fails the task instead if the worker is strict, or if this process has written all of the records.
+    diverged: Option<bool>,
 }
 
 impl FailRequest {
@@ -82,6 +85,7 @@ impl FailRequest {
             retry: self.retry,
             retry_in_ms: self.retry_in_ms,
             is_exhausted,
+            has_diverged: matches!(self.diverged, Some(true)),
         }
     }
 
@@ -237,6 +241,8 @@ pub struct FinishOptions {
     /// Whether a step has used all of its tries, so that the task must fail for good.
     #[serde(skip)]
     pub is_exhausted: bool,
+    #[serde(skip)]
+    pub has_diverged: bool,
 }
 
 impl FinishOptions {
@@ -245,6 +251,12 @@ impl FinishOptions {
     pub fn into_action(self, outcome: TaskOutcome) -> Result<WorkerAction, Refusal> {
         if outcome.status == TaskStatus::Completed {
             return Ok(WorkerAction::Complete(outcome.document));
+        }
+        if self.has_diverged {
+            return Ok(WorkerAction::Diverge {
+                error: outcome.document,
+                divergence: None,
+            });
         }
         if self.is_exhausted {
             return Ok(WorkerAction::GiveUp(outcome.document));

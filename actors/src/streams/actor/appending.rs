@@ -23,7 +23,6 @@ use muster_protocol::streams::chunk::{Chunk, ChunkClaim, ChunkPart, NewChunk, Se
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::tasks::record::TaskAction;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use smol_str::SmolStr;
 
 use super::LoadedStream;
@@ -33,7 +32,6 @@ use crate::context::Context;
 use crate::context::settings::Acknowledge;
 use crate::files::holding::hold_in_background;
 use crate::ports::store::{CommitUrgency, StepData, StoreResult, TaskSteps};
-use crate::runtime;
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 
@@ -414,17 +412,22 @@ impl ChunkAppender<'_> {
 
     /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
     fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
-        let mut keeps_doubtful_output = false;
         if self.task.check_claim(by, claim).is_ok() {
             if self.abandons_unfinished_output(claim) {
                 // If the earlier attempt had set `resume`, this one may mean to continue too. If this
                 // actor started after the last chunk was written, it cannot know whether the worker
-                // had set `resume`. In both cases, it keeps the output to be safe.
-                keeps_doubtful_output = self.writer.resuming_attempt >= self.log.attempt()
+                // had set `resume`.
+                let may_mean_to_resume = self.writer.resuming_attempt >= self.log.attempt()
                     || self.writer.appended_at_ms.is_none();
-                if !keeps_doubtful_output {
-                    self.discard_unfinished_output(claim);
+                if may_mean_to_resume {
+                    return ack.refuse(&Refusal::field(
+                        ErrorCode::InvalidPayload,
+                        "attempt",
+                        "has written nothing, and an earlier attempt has left unfinished output. Write a \
+                         part of the type `step` first, with `resume` set to keep that output",
+                    ));
                 }
+                self.discard_unfinished_output(claim);
             }
             self.complete_last_character();
         }
@@ -432,8 +435,6 @@ impl ChunkAppender<'_> {
         let seq = self.log.last_seq();
         if seq > self.log.durable_seq() {
             self.writer.acks.push((seq, ack));
-        } else if keeps_doubtful_output {
-            self.acknowledge_after_warning(ack, seq);
         } else {
             ack.ok(seq);
         }
@@ -455,30 +456,6 @@ impl ChunkAppender<'_> {
         self.append(NewChunk {
             part: Some(ChunkPart::plain(step)),
             ..NewChunk::empty().with_claim(claim)
-        });
-    }
-
-    /// Warns the task that it keeps an earlier attempt's output. The acknowledgement has to wait,
-    /// because it lets the task complete, and a completed task takes no warning. This runs in the
-    /// background, because the queue may need the task's stream.
-    fn acknowledge_after_warning(&self, ack: ChunkAck, seq: u64) {
-        let Some(queues) = self.io.registry.queues() else {
-            return ack.ok(seq);
-        };
-        let task = self.task.record.id;
-        let warning = TaskWarning::from_server(
-            "output_not_taken_back",
-            "The last attempt wrote no output, and the unfinished output of an earlier attempt was kept. \
-             Muster could not tell whether that output was meant to be continued.",
-            "Begin each attempt with a part of the type `step`. Set `resume` on it to keep the earlier output.",
-            self.io.context().environment.now(),
-        );
-
-        runtime::spawn(async move {
-            match queues.warn(task, warning).await {
-                Ok(()) => ack.ok(seq),
-                Err(refusal) => ack.refuse(&refusal),
-            }
         });
     }
 }

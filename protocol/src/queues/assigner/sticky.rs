@@ -14,6 +14,7 @@
 use super::Assigner;
 use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::lifecycle::job::Job;
+use crate::tasks::lifecycle::processes::ProcessKey;
 use crate::tasks::record::last_worker::LastWorker;
 
 impl Assigner<'_> {
@@ -44,6 +45,26 @@ impl Assigner<'_> {
             .is_some_and(|until| self.batch.now < until)
             && (!job.state.policy.has_named_provider || task.provider == worker.agent)
             && workers.is_connected(worker, &task.capability)
+    }
+
+    /// Returns whether a worker of this process may take the job. A job that a process keeps in its
+    /// memory waits for that process. If the process is not connected, it gets time to come back.
+    pub(super) fn suits_process(&self, job: &Job, process: Option<ProcessKey>) -> bool {
+        let processes = &job.state.processes;
+        let Some((keeper, (task, record))) = processes.keeper.zip(job.task().zip(job.record()))
+        else {
+            return !processes.excludes(process);
+        };
+
+        let serving = self.batch.serving;
+        let grace_ends_at = record
+            .available_at
+            .max(serving.since)
+            .plus_ms(serving.grace_ms);
+        let workers = self.batch.sticky_workers.as_ref();
+        let is_reserved = self.batch.now < grace_ends_at
+            || workers.is_some_and(|workers| workers.is_keeper_connected(keeper, &task.capability));
+        process == Some(keeper.process) || !is_reserved
     }
 
     pub(super) fn is_same_worker(&self, worker_id: u64, worker: &LastWorker) -> bool {

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::era::TaskLoss;
+use super::processes::Keeper;
 use super::suspects::WorkerLoad;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
@@ -36,6 +37,7 @@ use crate::tasks::record::questions::{
     AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::task_hold::Divergence;
 use crate::tasks::record::tool_lease::ToolRun;
 use crate::tasks::record::warnings::{NewWarning, TaskWarning};
 use crate::tasks::record::{TaskMessage, TaskOutcome};
@@ -86,6 +88,13 @@ pub enum WorkerAction {
     },
     /// Fails the job permanently with this error, even if the job has tries left.
     GiveUp(Json),
+    /// Reports that the worker's code does not match the task's step records.
+    Diverge {
+        /// The task's error, in case it cannot be held.
+        error: Json,
+        /// What the worker's side may read. The server adds this before the action is applied.
+        divergence: Option<Box<Divergence>>,
+    },
     /// Reports that the worker passed the job to a host process, and then lost that host. The
     /// worker itself is still alive.
     HostLost(WorkerLoad),
@@ -117,6 +126,8 @@ pub struct WaitRequest {
     /// Whether a steering message (an extra instruction from the client) also wakes the task. This
     /// applies only if `until_any` is set.
     pub wakes_on_steering: bool,
+    /// Whether the worker's process keeps the parked task in its memory.
+    pub is_kept: bool,
     /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
     pub warnings: Vec<NewWarning>,
@@ -143,6 +154,7 @@ impl WaitRequest {
             needs_ms: None,
             until_any: None,
             wakes_on_steering: false,
+            is_kept: false,
             charged: None,
             warnings: Vec::new(),
             worker_owner: None,
@@ -245,8 +257,16 @@ impl WorkerAction {
             Self::Wait(wait) => wait.action.reports_outcome(),
             _ => matches!(
                 self,
-                Self::Complete(_) | Self::Fail { .. } | Self::GiveUp(_)
+                Self::Complete(_) | Self::Fail { .. } | Self::GiveUp(_) | Self::Diverge { .. }
             ),
+        }
+    }
+
+    #[must_use]
+    pub fn reports_divergence(&self) -> bool {
+        match self {
+            Self::Wait(wait) => wait.action.reports_divergence(),
+            _ => matches!(self, Self::Diverge { .. }),
         }
     }
 
@@ -259,6 +279,7 @@ impl WorkerAction {
             | Self::Complete(_)
             | Self::Fail { .. }
             | Self::GiveUp(_)
+            | Self::Diverge { .. }
             | Self::HostLost(_) => true,
             Self::Renew(_) | Self::Reattach | Self::Output { .. } => false,
         }
@@ -449,6 +470,9 @@ impl JobEvent {
                 | WorkerAction::Fail {
                     error: document, ..
                 }
+                | WorkerAction::Diverge {
+                    error: document, ..
+                }
                 | WorkerAction::GiveUp(document),
             ) => document.as_bytes().len(),
             Self::WorkerCall(_, _, WorkerAction::Wait(wait)) => {
@@ -520,6 +544,10 @@ pub enum JobEffect {
     /// This effect is emitted only for a worker without a socket. A worker with a socket is
     /// notified by the node that serves the socket.
     Revoked(AgentId, u32, ClaimEndReason),
+    /// The process that keeps the parked task must drop the task, for this reason.
+    KeeperDismissed(Keeper, ClaimEndReason),
+    /// The task is now held.
+    Held,
     /// This agent lost or released the job. Muster counts these incidents, called strikes, for each
     /// agent.
     Strike(AgentId),

@@ -41,6 +41,7 @@ use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::money::ledger::LedgerEntry;
 use crate::tasks::position;
+use crate::tasks::record::key_seed::derive_key_seed;
 use crate::tasks::record::links::TaskLinks;
 use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
@@ -703,6 +704,7 @@ impl Job {
                         task.provider = NOBODY;
                     }
                 }
+                JobEffect::Held => task.status = TaskStatus::Pending,
                 JobEffect::Reassigned { provider, .. } => {
                     task.provider = *provider;
                     self.lane = *provider.as_bytes();
@@ -792,6 +794,10 @@ impl Job {
                     if !keeps_progress {
                         self.has_discarded_progress = true;
                         record.replay = None;
+                        record.key_seed = Some(derive_key_seed(
+                            task.id,
+                            &task.updated_at.unix_ms_unsigned().to_be_bytes(),
+                        ));
                         record.progress_owner = None;
                         self.state.completed_steps = None;
                         // The task's step records are gone, so it no longer continues the work of

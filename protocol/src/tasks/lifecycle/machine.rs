@@ -16,6 +16,7 @@
 //! A module may use the modules that are listed below it.
 //! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets`, `failover` and `restore` handle one
 //!   kind of event each.
+//! * `divergence` holds a task whose replay does not match.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
 //! * `ending` ends a job.
@@ -25,6 +26,7 @@ mod budget;
 mod budget_grants;
 mod claims;
 mod deadline;
+mod divergence;
 mod ending;
 mod failover;
 mod failures;
@@ -38,6 +40,7 @@ mod timeouts;
 mod worker_calls;
 
 pub use self::claims::claim_lost;
+pub(super) use self::claims::dismiss_keeper;
 pub use self::failover::COMMITS_LOST;
 pub use self::timeouts::{DEADLINE_EXCEEDED, INPUT_EXPIRED};
 pub use self::worker_calls::GRACE_MS;
@@ -279,6 +282,8 @@ fn reassign(
 ) {
     state.policy.has_named_provider = true;
     state.claim = None;
+    claims::dismiss_keeper(state, effects, ClaimEndReason::Released);
+    divergence::lift_hold(state);
     parking::leave_wait_lane(state, effects);
     effects.push(JobEffect::Reassigned {
         provider,

@@ -14,6 +14,7 @@
 //! * [`job`] is the entry point. It keeps a task's record consistent with its state.
 //! * [`state`], [`event`] and [`machine`] define the state machine.
 //! * [`signals`] derives the notifications for related tasks from a task's changes.
+//! * [`processes`] tracks the worker processes that have run a task.
 //! * [`era`] describes what a task knows about a database failover.
 //! * `stream_doubt` decides whether readers may resume a task's stream after a failover.
 //! * [`suspects`] decides which of a lost worker's jobs uses up a try.
@@ -30,6 +31,7 @@ pub mod history;
 pub mod job;
 pub mod machine;
 pub mod periods;
+pub mod processes;
 pub mod signals;
 pub mod state;
 mod stream_doubt;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::era::EraEntry;
 use super::event::{ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity};
+use super::processes::TaskProcesses;
 use super::suspects::{WorkerLoad, suspect_limit_after_loss};
 use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::{Json, is_default};
@@ -206,8 +207,10 @@ pub struct JobState {
     /// The handler version that the newest claim's worker declared.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
-    /// Whether the newest claim's worker wants the task to fail instead of getting a warning about
-    /// a repeated or skipped effect.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub processes: TaskProcesses,
+    /// Whether the newest claim's worker wants a replay that does not match to fail the task, instead
+    /// of holding it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_strict: bool,
     /// Whether the newest claim's worker reports when its steps have stopped. It is `None` if the
@@ -258,6 +261,7 @@ impl JobState {
             has_external_events: false,
             cancellation: None,
             version: None,
+            processes: TaskProcesses::default(),
             is_strict: false,
             reports_stops: None,
             completed_steps: None,

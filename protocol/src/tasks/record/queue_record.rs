@@ -196,6 +196,9 @@ pub struct QueueRecord {
     /// forgotten that task. Read it through [`super::Task::first_task`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_task: Option<TaskId>,
+    /// Set if the task's key seed is not its id. Read it through [`super::Task::key_seed`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_seed: Option<TaskId>,
     /// Whether the task is waiting for the client's input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub input_needed: bool,
@@ -342,6 +345,7 @@ impl QueueRecord {
             recent_workers: Vec::new(),
             retry_of: None,
             first_task: None,
+            key_seed: None,
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,

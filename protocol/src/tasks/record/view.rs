@@ -16,6 +16,7 @@ use super::payment::EscrowState;
 use super::questions::TaskQuestion;
 use super::queue_record::{Priority, QueueRecord, ScheduledBy};
 use super::tags::Tags;
+use super::task_hold::HoldView;
 use super::trigger::Trigger;
 use super::waits::WaitingFor;
 use super::warnings::WarningView;
@@ -121,6 +122,9 @@ pub struct TaskView<'a> {
     /// The name of the rule that is keeping the task queued. Visible only to the client's owner and its agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<&'a str>,
+    /// Present while the task is held, because running it could repeat, skip or mismatch an effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold: Option<HoldView<'a>>,
     /// The cleanup of an earlier task that must end before this retry starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for_cleanup: Option<&'a AwaitedCleanup>,
@@ -218,6 +222,7 @@ impl Task {
         TaskView {
             max_price: self.max_price,
             held_by: self.blocking_rule(),
+            hold: self.hold_view(|worker| worker.trusts(&self.client_viewer())),
             warnings: self.warnings(|author| author.trusts(&self.client_viewer())),
             ..self.view()
         }
@@ -258,6 +263,7 @@ impl Task {
             self.view()
         };
         view.warnings = self.warnings(|author| reader.is_on(author));
+        view.hold = self.hold_view(|worker| reader.is_on(worker));
         view.held_by = self
             .blocking_rule()
             .filter(|_| reader.is_on(self.client_side()));
@@ -306,6 +312,9 @@ impl Task {
         }
         earlier_task_ids.reverse();
         let questions: Vec<_> = self.open_questions().collect();
+        let is_on_both_sides = |author: Side| {
+            [author.agent, NOBODY].contains(provider) && author.trusts(&self.client_viewer())
+        };
 
         TaskView {
             id: *id,
@@ -355,6 +364,7 @@ impl Task {
             questions: queue.map(|_| questions),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
             held_by: None,
+            hold: self.hold_view(is_on_both_sides),
             waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),
             is_private: self.has_foreign_ancestor(),
@@ -371,9 +381,7 @@ impl Task {
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
             possible_loss_at: queue.and_then(|queue| queue.possible_loss_at),
-            warnings: self.warnings(|author| {
-                [author.agent, NOBODY].contains(provider) && author.trusts(&self.client_viewer())
-            }),
+            warnings: self.warnings(is_on_both_sides),
             existed: false,
         }
     }

@@ -17,6 +17,7 @@ use super::budget::BudgetState;
 use super::hold::Hold;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use super::side::Side;
+use super::task_hold::TaskHold;
 use super::tool_lease::ToolLease;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
@@ -145,6 +146,9 @@ pub struct TaskWaits {
     /// The earlier work that must be over before the task first starts.
     #[serde(skip_serializing_if = "is_default")]
     pub hold: Option<Box<Hold>>,
+    /// Set from when the task is held until a worker has continued it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub task_hold: Option<Box<TaskHold>>,
     /// The name of the rule (an owner's limit, such as on concurrency) that has delayed the task.
     /// It is cleared when a worker claims the task.
     #[serde(skip_serializing_if = "is_default")]

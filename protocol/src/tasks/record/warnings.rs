@@ -1,19 +1,18 @@
-//! The warnings that are stored with a task. A warning reports something that Muster has noticed
-//! but cannot judge, such as a step that may have been repeated. It has a stable code, a sentence
-//! and a remedy.
+//! The warnings that are stored with a task. A warning is a diagnostic: it reports something that may
+//! need attention, but that Muster could not have prevented. It has a stable code, a sentence and a
+//! remedy.
 //!
 //! Either the server or a worker raises a warning. A worker's text is as private as its log, so
 //! only the worker's owner and the operator see that text. Other readers see the code.
-//!
-//! A *strict* worker fails the task instead of continuing after a warning about a repeated or
-//! skipped effect. The worker's library does that for its own warnings, and the server does it for
-//! the server's warnings.
 
+mod codes;
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::codes::known_codes;
+use self::codes::{SERIOUS_CODES, text_for_worker};
 use super::side::Side;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, LossyString};
@@ -26,82 +25,7 @@ pub const STRICT_STOP: &str = "strict_stop";
 /// task even if the worker is not strict.
 pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
-/// The codes that have a series of their own in the metric. A worker may send any other code.
-pub const KNOWN_CODES: &[&str] = &[
-    "agent_not_found",
-    "answer_truncated",
-    "background_error",
-    "child_blocked",
-    "child_input_changed",
-    "child_left_running",
-    "cleanup_failed",
-    "cleanup_repeated",
-    "cleanup_skipped",
-    "cleanup_started_early",
-    "cleanup_withdrawn",
-    "commits_lost",
-    "credential_stored",
-    "descendant_not_cancelled",
-    "error_not_restored",
-    "event_not_returned",
-    "event_unread",
-    "handler_restarted",
-    "handoff_overlaps",
-    "history_shortened",
-    "input_varies",
-    "limit_restarted",
-    "listener_unbound",
-    "memory_conflict",
-    "message_ignored",
-    "message_repeated",
-    "message_unhandled",
-    "message_unread",
-    "no_progress",
-    "option_ignored",
-    "output_not_replayed",
-    "output_not_taken_back",
-    "possible_loss",
-    "question_not_in_chat",
-    "race_uncertain",
-    "result_keys_changed",
-    "rule_not_enforced",
-    "run_state_changed",
-    "step_after_failure",
-    "step_input_changed",
-    "step_not_replayed",
-    "step_restarted",
-    "step_still_running",
-    "store_restored",
-    "summary_unusable",
-    "task_restarted",
-    "tool_repeated",
-    "undo_not_run",
-    "usage_missing",
-];
-/// The codes of the warnings about an effect that may be repeated or skipped. A task stores
-/// the first warning with such a code even if it is full, so that lesser ones cannot hide it.
-const SERIOUS_CODES: &[&str] = &[
-    "child_input_changed",
-    "cleanup_failed",
-    "cleanup_skipped",
-    "cleanup_started_early",
-    "cleanup_withdrawn",
-    "commits_lost",
-    "handler_restarted",
-    "message_repeated",
-    "possible_loss",
-    "rule_not_enforced",
-    "run_state_changed",
-    "step_after_failure",
-    "step_not_replayed",
-    "step_restarted",
-    "step_still_running",
-    "store_restored",
-    "task_restarted",
-    "tool_repeated",
-    "undo_not_run",
-];
-/// The metric's label for all codes that are not in [`KNOWN_CODES`].
+/// The metric's label for the codes that a worker has made up.
 pub const OTHER_CODE: &str = "other";
 
 /// The workers and the server each have these allowances, so a worker cannot displace a warning of
@@ -119,17 +43,20 @@ const HIDDEN_REMEDY: &str = "The worker's owner can read the details with `muste
 pub struct NewWarning {
     /// A stable name of up to 64 lowercase letters, digits and underscores.
     code: String,
-    /// What happened. A warning with the same code and message as an earlier one is dropped.
-    message: LossyString,
+    /// The name of what the warning concerns, such as a step or a model.
+    subject: Option<LossyString>,
+    /// What happened. Muster has a text for each code that its libraries send. A warning with the same code and text as an
+    /// earlier one is dropped.
+    message: Option<LossyString>,
     /// What to do about it.
-    remedy: LossyString,
+    remedy: Option<LossyString>,
 }
 
 impl NewWarning {
     /// Validates the warnings of a request, and drops those that no task could store.
     pub fn check_all(mut warnings: Vec<Self>) -> Result<Vec<Self>, Refusal> {
         warnings.truncate(WARNINGS_MAX);
-        for warning in &mut warnings {
+        for warning in &warnings {
             if !is_valid_code(&warning.code) {
                 let message = format!(
                     "each `code` must begin with a letter, and have at most {CODE_BYTES_MAX} lowercase \
@@ -141,18 +68,32 @@ impl NewWarning {
                     message,
                 ));
             }
-            warning.message.0 = to_short_line(&warning.message.0);
-            warning.remedy.0 = to_short_line(&warning.remedy.0);
+            if warning.message.is_none() && text_for_worker(&warning.code).is_none() {
+                let message = "must have a `message`, unless Muster has a text for the `code`";
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "warnings",
+                    message,
+                ));
+            }
         }
         Ok(warnings)
     }
 
     #[must_use]
     pub fn to_stored(&self, author: Side, at: Timestamp) -> TaskWarning {
+        let (usual_message, usual_remedy) = text_for_worker(&self.code).unwrap_or_default();
+        let message = match (&self.message, &self.subject) {
+            (Some(message), _) => message.0.clone(),
+            (None, Some(subject)) => format!("'{}': {usual_message}", subject.0),
+            (None, None) => usual_message.to_owned(),
+        };
+        let remedy = self.remedy.as_ref().map_or(usual_remedy, |text| &text.0);
+
         TaskWarning {
             code: self.code.clone(),
-            message: self.message.0.clone(),
-            remedy: self.remedy.0.clone(),
+            message: to_short_line(&message),
+            remedy: to_short_line(remedy),
             at,
             author: Some(author),
         }
@@ -248,8 +189,8 @@ impl TaskWarning {
     /// Returns the warning's label in the metric. Workers choose their codes, but cannot add series.
     #[must_use]
     pub fn metric_label(&self) -> &'static str {
-        let known_code = KNOWN_CODES.iter().find(|code| **code == self.code);
-        known_code.copied().unwrap_or(OTHER_CODE)
+        let known_code = known_codes().find(|code| *code == self.code);
+        known_code.unwrap_or(OTHER_CODE)
     }
 
     /// Returns the error of a task that this warning stops.
@@ -302,7 +243,7 @@ pub fn is_stop_before_claim(error: &Json) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = TaskWarning)]
 pub struct WarningView {
-    /// A stable name, such as `step_after_failure`.
+    /// A stable name, such as `step_input_changed`.
     pub code: String,
     /// What happened. If another owner's worker raised the warning, this is a generic sentence.
     pub message: String,

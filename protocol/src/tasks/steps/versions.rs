@@ -17,7 +17,7 @@ pub struct ReplaySupport {
     /// Other versions whose tasks the worker can continue; at most 16.
     #[serde(default)]
     pub continues: Vec<u32>,
-    /// Whether the server fails a task instead of warning that the task may have repeated or skipped an effect.
+    /// Whether a replay that does not match fails the task, instead of holding it.
     #[serde(default)]
     pub strict: bool,
     /// Whether the worker calls `POST /tasks/{id}/stopped` after it has lost a claim.

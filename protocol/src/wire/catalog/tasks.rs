@@ -31,7 +31,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         client_request(
             event::TASK_STREAM_CHUNK,
             "Appends a chunk to a task's stream. Only the provider can send it. The server replies once the chunk is stored.",
-            r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"},"part":{"type":"object","required":["type"]},"checkpoint":{},"records":{"type":"array","items":{"type":"object"}},"logs":{"type":"array","items":{"type":"object"}}}}"#,
+            r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"},"restart":{"type":"boolean"},"part":{"type":"object","required":["type"]},"checkpoint":{},"records":{"type":"array","items":{"type":"object"}},"logs":{"type":"array","items":{"type":"object"}}}}"#,
             r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer","minimum":0,"description":"The chunk's seq. Empty content creates no chunk and returns the latest seq."}}}"#,
         ),
         queues::WORK_READY,

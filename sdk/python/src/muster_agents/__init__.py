@@ -15,7 +15,7 @@ from ._operations.steps import Step
 from ._operations.undos import Undoing
 from ._rest.schedules import ScheduledBy
 from ._shared.channels import ChannelEvent, ChannelMessage, DirectMessage, Gap, Peer, PeerChange, Publication
-from ._shared.documents import TaskWarning
+from ._shared.documents import TaskHold, TaskWarning
 from ._shared.errors import (
     Conflict,
     Fatal,
@@ -149,6 +149,7 @@ __all__ = [
     "TaskFile",
     "TaskFilter",
     "TaskHandle",
+    "TaskHold",
     "TaskOptions",
     "TaskOutcome",
     "TaskPart",

@@ -37,8 +37,8 @@ use crate::files::attaching::attach_output;
 use crate::phoenix::channels::ClientPush;
 use crate::pubsub::Subscription;
 use crate::queues::{
-    AppliedEvent, ClaimCaller, WorkerEvent, WorkerHandle, pool_topic, revoked_payload,
-    sticky_topic, version_topic,
+    AppliedEvent, ClaimCaller, WorkerEvent, WorkerHandle, pool_topic, process_topic,
+    revoked_payload, sticky_topic, version_topic,
 };
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
@@ -442,6 +442,11 @@ impl AgentChannel {
                 for version in filter.versions() {
                     topics.push(version_topic(agent, capability, version));
                 }
+                topics.extend(
+                    filter
+                        .process(agent)
+                        .map(|key| process_topic(agent, key, capability)),
+                );
             }
             if filter.sticky_ms.is_some()
                 && let Some(name) = &filter.name
@@ -466,13 +471,21 @@ impl AgentChannel {
             None => Ok(Vec::new()),
         };
         if let Ok(lost_task_ids) = &lost_task_ids {
-            let mut reply = json!({ "lost": lost_task_ids, "connection": worker.connection() });
+            let mut reply = json!({
+                "lost": lost_task_ids,
+                "connection": worker.connection(),
+                "now": core.environment.now(),
+            });
             if reads_records {
                 reply["records"] = true.into();
             }
             if filter.name.is_some() && !lost_task_ids.is_empty() {
                 let reasons = worker.revocation_reasons(lost_task_ids).await;
                 reply["reasons"] = json!(reasons);
+            }
+            if let Some(kept_task_ids) = &ready.keeping {
+                let dropped = worker.no_longer_kept(filter.process(agent), kept_task_ids);
+                reply["dropped"] = json!(Box::pin(dropped).await);
             }
 
             // Send the reply before `set_slots` allows new assignments. The reply lists the tasks

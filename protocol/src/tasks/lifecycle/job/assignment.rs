@@ -7,8 +7,12 @@
 use serde::Serialize;
 
 use super::{Job, JobSubject};
+use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::step_records::record::RecordPage;
+use crate::tasks::lifecycle::event::ClaimEndReason;
+use crate::tasks::lifecycle::machine::dismiss_keeper;
+use crate::tasks::lifecycle::processes::ProcessKey;
 use crate::tasks::record::TaskView;
 use crate::tasks::record::progress::Checkpoint;
 
@@ -28,6 +32,13 @@ pub struct Assignment<'a> {
     /// The first page of the task's step records, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records: Option<RecordPage>,
+    /// The value from which a worker derives its steps' idempotency keys. It changes only if somebody asks for finished
+    /// steps to run again.
+    pub key_seed: TaskId,
+    /// True if the claim's process parked the task with `keep`, and no other process has had the task since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_kept: bool,
     /// The name of a turn's conversation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conversation: Option<&'a str>,
@@ -53,6 +64,14 @@ pub struct Assignment<'a> {
 }
 
 impl Job {
+    /// Records the process of the worker that has just claimed the task.
+    pub(crate) fn set_process(&mut self, process: Option<ProcessKey>) {
+        self.state.processes.current = process;
+        if !self.state.processes.is_with_keeper() {
+            dismiss_keeper(&mut self.state, &mut self.effects, ClaimEndReason::Lease);
+        }
+    }
+
     /// Records whether the worker that has just claimed the task must distrust its end user. A replay
     /// must get the same user as the attempt that wrote its step records, so they fix the value.
     pub fn set_untrusted_user(&mut self, is_untrusted: bool) {
@@ -78,6 +97,8 @@ impl Job {
             },
             checkpoint: self.checkpoint.as_ref(),
             records: None,
+            key_seed: self.task()?.key_seed(),
+            is_kept: self.state.processes.is_with_keeper(),
             moved: self.has_changed_worker,
             has_untrusted_user: self.record()?.has_untrusted_user,
             conversation: self.conversation_name.as_deref(),

@@ -91,6 +91,13 @@ impl Job {
         self.is_waiting_in_lane() && !self.is_direct() && self.position().is_none()
     }
 
+    /// Returns whether the job gets a position at the front of its lane. A held task does not, because
+    /// the workers that do not match it would then have to read all earlier held tasks again.
+    #[must_use]
+    pub const fn belongs_at_front(&self) -> bool {
+        (self.state.attempt > 0 || self.goes_first) && self.state.waits.task_hold.is_none()
+    }
+
     /// Discards the job's stored position, so that it gets a new position at the front of its lane.
     pub(crate) fn move_to_front(&mut self) {
         if let QueuePlacement::Stored(entry) = &mut self.placement

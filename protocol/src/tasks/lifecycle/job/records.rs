@@ -30,8 +30,14 @@ impl Job {
         last_writing_attempt: u32,
         now: Timestamp,
     ) {
-        let needs_newer_version = self.state.claim.is_some()
-            && last_writing_attempt == self.state.attempt
+        let has_attempt_written =
+            self.state.claim.is_some() && last_writing_attempt == self.state.attempt;
+        if has_attempt_written {
+            let had_records = self.record().is_some_and(|record| record.replay.is_some());
+            self.state.processes.note_writer(had_records);
+        }
+
+        let needs_newer_version = has_attempt_written
             && self
                 .record()
                 .is_some_and(|record| self.state.version > record.version());

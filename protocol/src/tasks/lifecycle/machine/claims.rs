@@ -48,6 +48,7 @@ pub(super) fn begin(
     // Reset the fields that describe the previous attempt.
     state.output_rejection = None;
     state.version = None;
+    state.processes.current = None;
     state.is_strict = false;
     state.reports_stops = None;
     state.waits.has_deferred_wakeup = false;
@@ -108,6 +109,17 @@ pub(super) fn announce_revocation(
         && matches!(claim.liveness, ClaimLiveness::Lease(_))
     {
         effects.push(JobEffect::Revoked(claim.agent, state.attempt, reason));
+    }
+}
+
+/// Tells the process that keeps the parked task, if there is one, to drop the task.
+pub(in crate::tasks::lifecycle) fn dismiss_keeper(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    reason: ClaimEndReason,
+) {
+    if let Some(keeper) = state.processes.keeper.take() {
+        effects.push(JobEffect::KeeperDismissed(keeper, reason));
     }
 }
 

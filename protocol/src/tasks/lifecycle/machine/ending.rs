@@ -50,6 +50,11 @@ pub(super) fn end(
     let status = outcome.status;
     state.input_needed = false;
     clear_waits(&mut state.waits, effects);
+    let reason = match status {
+        TaskStatus::Cancelled => ClaimEndReason::Cancelled,
+        _ => ClaimEndReason::Deadline,
+    };
+    claims::dismiss_keeper(state, effects, reason);
     effects.push(JobEffect::Ended(outcome, ended_by));
 
     let review_ms = state.policy.review_ms;
@@ -126,7 +131,9 @@ fn dead_letter_message(state: &JobState, cause: &str) -> String {
         None => cause.to_owned(),
     };
 
-    if let Some(last_attempt) = state.failed_attempts.last() {
+    if state.waits.task_hold.is_some() {
+        format!("{cause} while the task was held")
+    } else if let Some(last_attempt) = state.failed_attempts.last() {
         let FailedAttempt {
             attempt,
             agent_id,
@@ -159,6 +166,7 @@ fn clear_waits(waits: &mut TaskWaits, effects: &mut Vec<JobEffect>) {
     }
 
     waits.budget.declined_at = None;
+    waits.task_hold = None;
     waits.open_questions.clear();
     waits.asking_descendants.clear();
     waits.awaited_children.clear();

@@ -76,6 +76,8 @@ pub(super) fn take_from_worker(
     now: Timestamp,
     cause: &str,
 ) {
+    // The handler in a keeper's memory may be ahead of the store.
+    claims::dismiss_keeper(state, effects, ClaimEndReason::Released);
     match state.active_claim() {
         Some(claim) if state.is_attempt_awaiting_answers() => {
             parking::park_after_losing_worker(state, effects, claim);

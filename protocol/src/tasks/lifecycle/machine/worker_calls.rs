@@ -10,7 +10,7 @@
 //! the stored result of one step. A *cleanup* is a task that runs after this task has ended.
 
 use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
-use super::{claims, deadline, ending, parking, questions, restore, stream_parts};
+use super::{claims, deadline, divergence, ending, parking, questions, restore, stream_parts};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
@@ -18,6 +18,7 @@ use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
 };
+use crate::tasks::lifecycle::processes::Keeper;
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::tasks::record::{Side, TaskOutcome, TaskStatus};
 
@@ -58,6 +59,18 @@ impl IncomingCall {
 
         let claim = claims::find_for_caller(state, self.worker, attempt)?;
         let claim = self.renew_claim(state, effects, claim, action);
+        if action.ends_claim() {
+            let is_kept = matches!(action, WorkerAction::Wait(request) if request.is_kept);
+            let keeping_process = state.processes.current.filter(|_| is_kept);
+            state.processes.keeper = keeping_process.map(|process| Keeper {
+                agent: claim.agent,
+                process,
+                attempt: state.attempt,
+            });
+            if !action.reports_divergence() {
+                divergence::lift_hold(state);
+            }
+        }
         self.perform(state, effects, claim, action);
 
         Ok(())
@@ -289,6 +302,10 @@ impl IncomingCall {
                     ending::end(state, effects, now, outcome, Some(claim.agent));
                 }
             }
+            WorkerAction::Diverge { error, divergence } => {
+                let divergence = divergence.as_deref();
+                divergence::hold_or_fail(state, effects, now, claim, error, divergence);
+            }
             WorkerAction::GiveUp(error) => {
                 failures::record_reported_error(state, now, claim, error);
                 let cause = "a step has used all of its tries";
@@ -340,12 +357,11 @@ impl IncomingCall {
         effects.extend(request.checkpoint.clone().map(JobEffect::Checkpoint));
         effects.extend(request.charged.map(JobEffect::Charge));
         effects.extend(request.cleanup.clone().map(JobEffect::Cleanup));
-        // A run that uses an undo is always strict. Its worker must also report its stops, even if
-        // the worker took the task without a claim, and so could not declare that.
+        // A worker that uses an undo reports its stops, even if the worker took the task without a
+        // claim, and so could not declare that.
         if let Some(CleanupChange::Defer(cleanup)) = request.cleanup.as_deref()
             && cleanup.undoes.is_some()
         {
-            state.is_strict = true;
             state.reports_stops = Some(true);
         }
         if let Some(writes) = &request.steps {

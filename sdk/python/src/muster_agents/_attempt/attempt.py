@@ -34,27 +34,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from .._old_records.checkpoint import records_with_checkpoint
 from .._replay.event_queues import EventQueues
 from .._replay.foreign_records import foreign_record_error
-from .._replay.frames import Action, Assignment, Claim, FrameFields, Seen
-from .._replay.records import Record, RecordChanges, Records, state_of
+from .._replay.frames import Action, Assignment, Claim, FrameFields, Seen, WarningCode
+from .._replay.records import Record, RecordChanges, Records, is_finished, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.testimony import note_acknowledgement, note_request
 from .._rest.api import path_of
-from .._shared import warnings
+from .._shared import stops
 from .._shared.amounts import micros_of
 from .._shared.documents import TaskRequest, TaskView, UsageReport, UsageResponse
 from .._shared.encoding import checked_name
-from .._shared.errors import Fatal, MusterError, ReplayDiverged, StrictStop, error_for_system_exit
+from .._shared.errors import Fatal, MusterError, ReplayDiverged, error_for_system_exit
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
 from . import going_on
 from .children import ChildCreator
+from .keeping import Keeping
 from .outcomes import Outcomes
 from .start_order import FixedStartWindow, is_started_by_as_completed
 from .stop_reports import StopReports
 from .stopping import CLAIM_ENDED_CODES, StopReason, StopState, to_stop_reason
 from .transport import Transport, server_clock, with_step_name
-from .unstopped_steps import UnstoppedSteps
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -109,11 +109,17 @@ node_started: ContextVar[Callable[[TaskRequest], None] | None] = ContextVar(
 )
 
 
+def current_step() -> Scope | None:
+    """Returns the step or the branch of a race in which the caller runs."""
+    context = current_context.get()
+    return context.scope if context and context.scope.parent else None
+
+
 class Attempt:
     # Whether the attempt only checks that a replay works, and so must not change anything on the server.
     is_check = False
 
-    def __init__(self, transport: Transport, claim: Assignment, *, is_strict: bool = False) -> None:
+    def __init__(self, transport: Transport, claim: Assignment) -> None:
         self.transport = transport
         self.api = transport.api
         self.negotiator = transport.negotiator
@@ -124,11 +130,10 @@ class Attempt:
         self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
         self.seen: Seen = {}
+        self.key_seed = claim["key_seed"]
 
-        # Whether a warning about a possibly repeated or skipped effect fails the task.
-        self.is_strict = is_strict
-
-        self.replay = Replay(Records([], {}), self.number, server_clock(self.task), _ids_of_work(self.task))
+        clock = server_clock(self.task, transport.clock_lead_ms)
+        self.replay = Replay(Records([], {}), self.number, clock, _ids_of_work(self.task))
         self.outcomes = Outcomes(self)
         self.children = ChildCreator(self)
         self.event_queues = EventQueues()
@@ -164,7 +169,7 @@ class Attempt:
         self._progress_at = self.sent_at
         self.stop = StopState(self.loop)
         self.stop_reports = StopReports(self)
-        self.unstopped_steps = UnstoppedSteps(self)
+        self.keeping = Keeping(self)
         # Whether the server has ended the claim.
         self.is_lost = False
         self.has_moved: bool = claim.get("moved", False)
@@ -191,7 +196,7 @@ class Attempt:
         self._is_replay = self.number > 1 or bool(claim.get("records"))
         self._thread_id = threading.get_ident()
         self._written = Notifier()
-        self._warnings_by_code: defaultdict[str, set[str]] = defaultdict(set)
+        self._warned_subjects: defaultdict[str, set[str | None]] = defaultdict(set)
         self._is_rejected = False
         self.fixed_start_window = FixedStartWindow(self.loop, self._wake_next_to_leave)
 
@@ -284,26 +289,26 @@ class Attempt:
         self.fatal_error = self.fatal_error or error
         self.end("lost")
 
-    def warn(self, warning: warnings.WorkerWarning) -> None:
-        """Logs a warning and stores it with the task. Any thread may call this.
+    def stop_from_any_thread(self, error: Exception) -> None:
+        """Like `fail_with`. The attempt counts as ended at once, so that the calling thread gets no further."""
+        self.fatal_error = self.fatal_error or error
+        self.stop.mark_ended("lost")
+        self.loop.call_soon_threadsafe(self.fail_with, error)
 
-        A strict attempt ends if the warning `stops`. The caller must then not go on to the effect.
-        """
+    def warn(self, code: WarningCode, subject: str | None = None) -> None:
+        """Stores a warning with the task. Any thread may call this."""
         if not self.is_own_thread():
             # The loop is closed if the thread has outlived its worker.
             with suppress(RuntimeError):
-                self.loop.call_soon_threadsafe(self.warn, warning)
+                self.loop.call_soon_threadsafe(self.warn, code, subject)
             return
 
-        code, message, remedy, stops = warning
-        reported = self._warnings_by_code[code]
-        if message not in reported and len(reported) < _WARNINGS_PER_CODE_MAX and not self.is_check:
-            reported.add(message)
-            log.warning("task %s: %s %s [%s]", self.task["id"], message, remedy, code)
-            self.replay.outbox.add_warning({"code": code, "message": message, "remedy": remedy})
+        subjects = self._warned_subjects[code]
+        if subject not in subjects and len(subjects) < _WARNINGS_PER_CODE_MAX and not self.is_check:
+            subjects.add(subject)
+            log.warning("task %s has the warning %s. `muster task show` explains it.", self.task["id"], code)
+            self.replay.outbox.add_warning({"code": code, "subject": subject})
             self.send_outbox()
-        if stops and self.is_strict:
-            self.fail_with(StrictStop(f"{message} {remedy}", code))
 
     def raise_if_ended(self, scope: Scope | None = None) -> None:
         if self.has_ended:
@@ -319,8 +324,6 @@ class Attempt:
         # The caller belongs to a try that was abandoned, for example after a timeout.
         if own_context and own_context.generation != own_context.scope.generation:
             raise asyncio.CancelledError
-        if own_context and own_context.scope.step_try:
-            own_context.scope.step_try.has_used_task = True
         if node_output.get():
             raise Fatal(
                 "a graph node can only write output, and cannot call other task operations. Replace task.step() "
@@ -336,14 +339,14 @@ class Attempt:
             self.running_steps.add(context)
 
         token = current_context.set(context)
-        is_step = scope.parent is not None
-        self.stop.enter(is_step=is_step)
+        step = scope if scope.parent else None
+        self.stop.enter(step)
         try:
             return await work()
         except SystemExit as error:
             raise error_for_system_exit(error) from error
         finally:
-            self.stop.leave(is_step=is_step)
+            self.stop.leave(step)
             self.running_steps.discard(context)
             # `reset` fails if the garbage collector closes this coroutine, because that happens in another
             # context.
@@ -356,6 +359,7 @@ class Attempt:
     ) -> AsyncIterator[tuple[Scope, Record]]:
         """Opens a scope for an operation, and yields the scope together with its record, which may be empty."""
         replay = self.replay
+        await self.keeping.until_thawed()
         parent = within or self.scope()
         checked_name(operation.name)
         if self.is_failing and parent is replay.root:
@@ -365,8 +369,9 @@ class Attempt:
         # is the case if it begins right after another operation began or ended. An effect (a charge or a
         # message) is also assumed to have a fixed start, unless it runs in a parallel branch.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
-        is_sequential_effect = operation.is_effect and not _is_in_branch()
-        scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
+        is_in_branch = _is_in_branch()
+        scope = replay.enter(parent, operation, has_fixed_start or (operation.is_effect and not is_in_branch))
+        scope.is_in_branch = is_in_branch
         self.fixed_start_window.open()
         self.changed.notify()
 
@@ -380,12 +385,20 @@ class Attempt:
             self.raise_if_ended(scope)
             await going_on.before_operation(self, scope)
             if not scope.is_restored and operation.kind not in ("", "branch"):
-                await self.check_new_operation(scope, scope.key, operation.kind, operation.label)
+                await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
+            if operation.kind in ("question", "approval"):
+                replay.written.check_question(scope, replay.records.get(scope.key))
+            if not is_finished(replay.records.get(scope.key)):
+                await going_on.restart_outdated_stream(self, scope)
             has_ended_before = scope.order is not None
             yield scope, replay.records.get(scope.key)
             await self.until(scope, lambda: replay.may_leave(scope))
+        except asyncio.CancelledError:
+            parent.was_in_operation = True
+            raise
         except Exception as error:
             if isinstance(error, ReplayDiverged):
+                error.step = error.step or operation.label or None
                 self.fail_with(error)
             elif not has_ended_before:
                 await self._await_other_branches(scope)
@@ -394,9 +407,6 @@ class Attempt:
         finally:
             replay.leave(scope)
             self._wake_others()
-
-    async def check_new_operation(self, scope: Scope, key: str, kind: str, name: str) -> None:
-        await going_on.check_new_operation(self, scope, key, kind, name)
 
     def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
@@ -412,7 +422,7 @@ class Attempt:
     async def until(self, scope: Scope, condition: Callable[[], object]) -> None:
         """Waits until the condition holds. The condition is checked again whenever `wake` is called for the scope."""
         self.raise_if_ended(scope)
-        while not condition():
+        while self.keeping.is_frozen or not condition():
             self._wakers[scope] = self.loop.create_future()
             await self._wakers[scope]
             self.raise_if_ended(scope)
@@ -429,6 +439,10 @@ class Attempt:
         for scope in scopes:
             if (waker := self._wakers.pop(scope, None)) and not waker.done():
                 waker.set_result(None)
+
+    def wake_all(self) -> None:
+        self.wake(*self._wakers)
+        self.changed.notify()
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
         """Like `until`, but the task may be parked during the wait."""
@@ -454,6 +468,7 @@ class Attempt:
         scope = self.scope()
         await going_on.before_write(self, scope)
         self.replay.write(scope, part)
+        self.replay.written.note_write(scope, part)
         self.send_outbox()
         if outbox.is_full:
             await self.changed.until(lambda: self.has_ended or not outbox.is_full)
@@ -479,10 +494,7 @@ class Attempt:
             self._blocked[scope] = None
             await self.until(scope, lambda: scope not in self._blocked)
         self.raise_if_ended(scope)
-        partly_streamed = replay.partly_streamed
         number = replay.commit(scope, write())
-        if partly_streamed and not replay.partly_streamed:
-            self.warn(warnings.output_not_taken_back(partly_streamed[0].operation.label))
         self._wake_blocked()
         await self.wait_until_stored(scope, number)
 
@@ -503,8 +515,9 @@ class Attempt:
 
         Output that is already in the task's stream is not written again.
         """
-        if state_of(record).get("output_omitted") and not record["attempt"]:
-            self.warn(warnings.output_not_replayed(record["name"]))
+        if state_of(record).get("output_omitted") and "marks" not in record:
+            self.fail_with(stops.output_not_replayed(record["name"]))
+            self.raise_if_ended()
         if self.replay.restore_output(scope, record):
             await self.commit(scope, lambda: [scope.key])
         self.send_outbox()
@@ -513,21 +526,6 @@ class Attempt:
         """Stores the pending records without making any output permanent."""
         self._wake_blocked()
         await self.wait_until_stored(scope, self.replay.save(charged))
-
-    def report_skipped_records(self, scope: Scope) -> None:
-        """Reports the records that a scope has ended without reaching. A strict attempt may end."""
-        replay = self.replay
-        if not (skipped := replay.skipped_records(scope)):
-            return
-
-        path = replay.recorded_path_of(scope)
-        if expected := [record for record in skipped if path.is_expected(record["key"])]:
-            names = [record["name"] or record["key"] for record in expected]
-            self.warn(warnings.step_not_replayed(names, stops=bool(path.skipped_effects())))
-        # After a stop, the flags would let a retry pass the same check.
-        if not self.fatal_error:
-            replay.flag_skipped_records(scope)
-            replay.save()
 
     def report_progress(self) -> None:
         """Sends log lines and the records of long steps, so that people can follow the task while a step runs."""
@@ -547,9 +545,10 @@ class Attempt:
         if self.has_ended or self.replay.is_waiting:
             self._progress_at = time.monotonic()
         elif self._progress_at + _NO_PROGRESS_SECONDS < time.monotonic():
-            self.warn(warnings.no_progress())
+            self.warn("no_progress")
 
     async def send(self, action: Action, **fields: "Unpack[FrameFields]") -> None:
+        await self.keeping.until_thawed()
         if self.is_lost:
             return
         self.sent_at = time.monotonic()
@@ -569,6 +568,7 @@ class Attempt:
             await self.send("renew", seen=self.seen)
 
     async def report_usage(self, report: UsageReport) -> UsageResponse:
+        await self.keeping.until_thawed()
         path = f"{path_of('tasks', self.task['id'])}/usage"
         return cast(UsageResponse, await self.api.request("POST", path, report))
 
@@ -589,6 +589,7 @@ class Attempt:
         outbox = self.replay.outbox
         while True:
             await self._written.until(lambda: outbox.backlog)
+            await self.keeping.until_thawed()
             was_full = outbox.is_full
             action, fields = outbox.take()
             try:
@@ -626,8 +627,8 @@ class Attempt:
         """Matches a step to a record after giving other steps with the same name time to begin."""
         await self.fixed_start_window.wait_closed()
         matcher = scope.matcher
-        is_in_branch = not has_fixed_start and _is_in_branch()
-        if matcher and is_in_branch and not matcher.is_decided and self._match_waits < _MATCH_WAITS_MAX:
+        may_be_reordered = not has_fixed_start and scope.is_in_branch
+        if matcher and may_be_reordered and not matcher.is_decided and self._match_waits < _MATCH_WAITS_MAX:
             self._match_waits += 1
             await self.changed.until(lambda: matcher.is_decided, _MATCH_WAIT_SECONDS)
             if matcher.is_decided:

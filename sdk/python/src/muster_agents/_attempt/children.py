@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
 from .._rest.targets import agent_id
-from .._shared import warnings
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal, TaskRequest
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class
@@ -181,6 +180,12 @@ class ChildCreator:
         self._capacity += 1
         self._start_sending()
 
+    def ask_again(self) -> None:
+        """Forgets what the server has said about blocked children and about the limit on open children."""
+        self._blocked_ids = set()
+        self._capacity = math.inf
+        self._start_sending()
+
     async def _watch(self) -> None:
         attempt = self._attempt
         replay = self._attempt.replay
@@ -192,10 +197,11 @@ class ChildCreator:
 
         last_unblocked_ms = replay.now()
         while True:
+            await attempt.keeping.until_thawed()
             if not self.are_blocked:
                 last_unblocked_ms = replay.now()
             elif replay.now() > last_unblocked_ms + _BLOCKED_MS_MAX:
-                attempt.warn(warnings.child_blocked())
+                attempt.warn("child_blocked")
 
             if any(wait.children for wait in replay.waits):
                 await self._check_blocked_children()
@@ -243,6 +249,7 @@ class ChildCreator:
     async def _send_all(self) -> None:
         # Yielding once lets all calls that begin together join the first batch.
         await asyncio.sleep(0)
+        await self._attempt.keeping.until_thawed()
         while not self._attempt.has_ended and (batch := self._take_batch()):
             try:
                 await self._send(batch)

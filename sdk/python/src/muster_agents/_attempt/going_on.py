@@ -4,7 +4,7 @@ A scope (the handler or a step) *goes on* when it begins an operation, writes ou
 must happen first.
 
 If the scope has caught a failure, the failure must be stored, and its partial output must be discarded. Only
-a new attempt can discard output, so the task is parked for a moment.
+a new attempt can discard output or restart an outdated stream, so the task is parked for a moment.
 
 If the operation has no record, the replay must not have left the recorded path (_replay/recorded_path.py).
 """
@@ -14,21 +14,22 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from .._replay.failures import Blame
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath
-from .._replay.records import state_of
+from .._replay.records import Record, state_of
 from .._replay.scope import Scope, Wait
 from .._replay.thrown import OmittedValueUsed
-from .._shared import warnings
-from .._shared.errors import ReplayDiverged, StrictStop, describe_error
+from .._shared import stops
+from .._shared.errors import ReplayDiverged, describe_error
 
 if TYPE_CHECKING:
     from .attempt import Attempt
 
-# A parallel branch may still reach the records that a new operation seems to skip. The operation is held until
-# the replay has made no progress for this long. The longer time applies if the task would otherwise fail, and
-# is known to have parallel branches.
+# A parallel branch may still reach the records that a new operation seems to skip. The operation waits until the
+# replay has made no progress for this long, and the task then stops. The longer time applies if the task is known
+# to have parallel branches.
 _QUIET_SECONDS = 1
-_QUIET_SECONDS_BEFORE_STOPPING = 10
+_QUIET_SECONDS_IF_PARALLEL = 10
 
 
 async def before_operation(attempt: "Attempt", scope: Scope) -> None:
@@ -42,12 +43,24 @@ async def before_operation(attempt: "Attempt", scope: Scope) -> None:
         await _await_new_attempt(attempt, scope)
 
 
+async def restart_outdated_stream(attempt: "Attempt", scope: Scope) -> None:
+    """Ends the attempt if the stream is outdated, as soon as no step would have to run again for that."""
+    replay = attempt.replay
+    if replay.written.is_outdated and not replay.unrepeatable_steps and not attempt.is_check:
+        await _await_new_attempt(attempt, scope)
+
+
 async def before_write(attempt: "Attempt", scope: Scope) -> None:
     if scope.recorded_path:
         scope.recorded_path.go_on(NEXT_WRITE)
-    if attempt.replay.has_partial_output(scope) and not scope.open_children:
+    if scope.open_children:
+        return
+    if attempt.replay.has_partial_output(scope):
         _note_caught_failures(attempt, scope, NEXT_WRITE)
         await _await_new_attempt(attempt, scope)
+    if any(failed.has_permanent_text for failed in scope.new_failures):
+        _note_caught_failures(attempt, scope, NEXT_WRITE)
+        await restart_outdated_stream(attempt, scope)
 
 
 def prepare_return(attempt: "Attempt", scope: Scope) -> bool:
@@ -59,13 +72,26 @@ def prepare_return(attempt: "Attempt", scope: Scope) -> bool:
             return True
 
     has_partial_output = attempt.replay.has_partial_output(scope)
-    _note_caught_failures(attempt, scope, NEXT_RETURN if has_partial_output else None)
+    has_invalid_text = has_partial_output or any(failed.has_permanent_text for failed in scope.new_failures)
+    _note_caught_failures(attempt, scope, NEXT_RETURN if has_invalid_text else None)
     return has_partial_output
+
+
+def check_end(attempt: "Attempt", scope: Scope) -> None:
+    """Call this when a scope has returned. The attempt ends if the scope has skipped recorded work."""
+    replay = attempt.replay
+    scope.check_effects()
+    if skipped := replay.recorded_path_of(scope).skipped_effects():
+        return attempt.fail_with(stops.step_not_replayed(_names(skipped)))
+    replay.leave_skipped_records(scope)
+    replay.written.settle_mark(scope)
 
 
 async def before_step_returns(attempt: "Attempt", scope: Scope) -> None:
     if prepare_return(attempt, scope):
         await _await_new_attempt(attempt, scope)
+    check_end(attempt, scope)
+    attempt.raise_if_ended(scope)
 
 
 def divergence_behind(scope: Scope, error: BaseException) -> ReplayDiverged | None:
@@ -78,78 +104,74 @@ def divergence_behind(scope: Scope, error: BaseException) -> ReplayDiverged | No
 
 
 def before_next_try(attempt: "Attempt", blame: Blame, error: BaseException) -> None:
-    """Warns if a step ran after the failure, because the step may have undone what the next try relies on.
-
-    The step may also be harmless, such as a notification. Only a strict attempt therefore stops.
-    This also warns if the failed step's function is still running.
-    """
+    """Stops the task if a step ran after the failure, because it may have reversed what the next try relies on."""
     # A failed child is not run again, so the next try takes the same path.
     repeated = [
         record for record in blame.failed if record["kind"] != "call" or "rejected" in state_of(record)
     ]
-    attempt.unstopped_steps.warn_before_next_try(repeated)
     later = blame.later or blame.failed_later
-    if not repeated or not later:
-        return
-
-    attempt.warn(warnings.step_after_failure(later[-1]["name"]))
-    if isinstance(stop := attempt.fatal_error, StrictStop):
-        stop.add_cause(describe_error(error), repeated[0]["name"])
+    if repeated and later:
         attempt.replay.failures.flag_cleanups(later)
+        cause = describe_error(error)
+        attempt.fail_with(stops.step_after_failure(later[-1]["name"], repeated[0]["name"], cause))
 
 
 async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: str, name: str) -> None:
-    """Warns or stops if an operation that has no record shows that the replay has left the recorded path."""
-    path = attempt.replay.recorded_path_of(scope.path[-2])
+    """Stops the task if an operation that has no record shows that the replay has left the recorded path."""
+    parent = scope.path[-2]
+    path = attempt.replay.recorded_path_of(parent)
+    operation = scope.operation
 
-    def has_changed_input() -> bool:
-        return scope.operation.target is not None and path.has_unmatched_child_like(key)
-
-    def skips_effects() -> bool:
-        if not attempt.is_strict:
+    def may_be_other_item() -> bool:
+        """Returns whether the operation may belong to a loop that visits its items in another order."""
+        if not path.has_name(kind, name):
             return False
-        # A recorded operation of the same name may belong to a reordered loop. But a charge or a message that stays
-        # unmatched fails the task later anyway, so stop before the duplicate.
-        may_duplicate = bool(scope.matcher and scope.matcher.unmatched_effects())
-        return (may_duplicate or not path.has_name(kind, name)) and bool(path.skipped_effects())
+        if kind != "step":
+            return True
+        # With the arguments of a recorded step, this is the same work under another id.
+        is_partial = (operation.digest or PARTIAL_PREFIX).startswith(PARTIAL_PREFIX)
+        is_same_work = not is_partial and path.has_unmatched_step(name, operation.digest)
+        return operation.matching != "step" and not is_same_work
 
-    if await _persists(attempt, scope, path, has_changed_input, stops=attempt.is_strict):
-        path.excuse_children_like(key)
-        attempt.warn(warnings.child_input_changed(str(scope.operation.target)))
-        attempt.raise_if_ended(scope)
-        await attempt.save(scope)
-    elif await _persists(attempt, scope, path, lambda: path.owing_copy(kind, name), stops=True):
+    def mismatch() -> Exception | None:
+        if operation.target is not None and path.has_unmatched_child_like(key):
+            return stops.child_input_changed(operation.target)
         if copy := path.owing_copy(kind, name):
-            attempt.fail_with(copy.divergence())
-    elif await _persists(attempt, scope, path, skips_effects, stops=True):
-        attempt.warn(
-            warnings.step_not_replayed([skipped["name"] for skipped in path.skipped_effects()], stops=True)
-        )
+            return copy.divergence()
+        if not may_be_other_item() and (skipped := path.skipped_effects()):
+            return stops.step_not_replayed(_names(skipped))
+        return None
+
+    if mismatch():
+        await _await_other_branches(attempt, scope, path, mismatch)
+    if error := mismatch():
+        attempt.fail_with(error)
     attempt.raise_if_ended(scope)
+    parent.has_new_operation = True
 
 
-async def _persists(
-    attempt: "Attempt", scope: Scope, path: RecordedPath, problem: Callable[[], object], *, stops: bool
-) -> bool:
-    """Returns whether a problem remains after the other branches have had time to reach their records."""
-    if not problem():
-        return False
+def _names(records: list[Record]) -> list[str]:
+    return [record["name"] for record in records]
 
+
+async def _await_other_branches(
+    attempt: "Attempt", scope: Scope, path: RecordedPath, mismatch: Callable[[], object]
+) -> None:
+    """Gives the other branches time to reach their records."""
     replay = attempt.replay
-    is_parallel = path.has_overlapped or len(scope.path[-2].open_children) > 1
-    quiet_seconds = _QUIET_SECONDS_BEFORE_STOPPING if stops and is_parallel else _QUIET_SECONDS
+    is_parallel = path.has_overlapped or len(scope.path[-2].open_children) > 1 or scope.is_in_branch
+    quiet_seconds = _QUIET_SECONDS_IF_PARALLEL if is_parallel else _QUIET_SECONDS
     progress = replay.progress
     deadline = time.monotonic() + quiet_seconds
 
     scope.is_held = True
-    while problem() and (seconds := deadline - time.monotonic()) > 0:
+    while mismatch() and (seconds := deadline - time.monotonic()) > 0:
         await attempt.changed.wait(seconds)
         attempt.raise_if_ended(scope)
         if replay.progress != progress:
             progress = replay.progress
             deadline = time.monotonic() + quiet_seconds
     scope.is_held = False
-    return bool(problem())
 
 
 def _note_caught_failures(attempt: "Attempt", scope: Scope, next: str | None) -> bool:
@@ -161,13 +183,17 @@ def _note_caught_failures(attempt: "Attempt", scope: Scope, next: str | None) ->
         if next and failed.operation.kind in ("step", "race"):
             records.put(failed.key, {"state": {**state_of(records.get(failed.key)), "next": next}})
         if failed.has_permanent_text:
-            attempt.warn(warnings.output_not_taken_back(failed.operation.label))
+            attempt.replay.written.mark_outdated()
     return bool(caught)
 
 
 async def _await_new_attempt(attempt: "Attempt", scope: Scope) -> None:
-    """Ends the attempt without using a try. Running steps of other branches finish first."""
+    """Ends the attempt without using a try. Running steps of other branches finish first.
+
+    This returns if the worker keeps the task, instead of dropping the handler.
+    """
     if not scope.parent:
         attempt.park_for(1)
+    thawed = attempt.keeping.thawed
     wait = Wait(until=attempt.replay.now(), is_backoff=True, needs_new_attempt=True)
-    await attempt.wait(scope, wait, lambda: False)
+    await attempt.wait(scope, wait, thawed.done)

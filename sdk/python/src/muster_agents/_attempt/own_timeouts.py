@@ -1,4 +1,4 @@
-"""Reports an `asyncio.wait_for` or `asyncio.timeout` that parking a task defeats.
+"""Finds an `asyncio.wait_for` or `asyncio.timeout` that parking a task defeats.
 
 Such a timer exists only in the worker's memory, so it cannot wake a parked task, and a replay starts it again.
 asyncio has no public list of timers. If its private attributes are missing, this module finds nothing.
@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Iterator
 
-from .._shared import warnings
+from .._shared.errors import Fatal
 from .attempt import Attempt
 
 _WAIT_FOR_CODE = asyncio.tasks.wait_for.__code__
@@ -16,13 +16,18 @@ _WAIT_FOR_CODE = asyncio.tasks.wait_for.__code__
 _TIMEOUT_CLASS = getattr(asyncio, "Timeout", ())
 
 
-def warn_of_own_timeouts(attempt: Attempt, sleep_ms: float) -> None:
+def fail_if_timeout_is_defeated(attempt: Attempt, sleep_ms: float) -> None:
     """Call this before the task is parked for at most `sleep_ms`. A timeout that is longer makes no difference."""
     # A connection's background task may also have a timeout, but that one does not enclose a wait.
     tasks = attempt.waiting_tasks()
     timeouts = [*_seconds_of_wait_for(tasks), *_seconds_of_timeout_blocks(attempt.loop, tasks)]
     if min(timeouts, default=math.inf) * 1000 < sleep_ms:
-        attempt.warn(warnings.own_timeout_ignored())
+        attempt.fail_with(
+            Fatal(
+                "the handler has put an asyncio timeout around a wait, but that timeout cannot wake a parked task. "
+                "To limit a wait, pass it and a `task.sleep` to `task.race`"
+            )
+        )
 
 
 def _seconds_of_wait_for(tasks: set[object]) -> Iterator[float]:

@@ -10,7 +10,6 @@ the server gives a task that has cleanups a warning.
 import asyncio
 import math
 import time
-import traceback
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -27,31 +26,6 @@ _REPORT_SECONDS = 60
 # An async step that has just been cancelled gets this long to exit, which usually saves both reports.
 _EXIT_SECONDS = 0.05
 _RESULTS_MAX = 100
-_CAUSES_MAX = 10
-
-
-def may_have_awaited_request(interruption: asyncio.CancelledError) -> bool:
-    """Returns False if the interrupted code was only sleeping, or waiting for an operation of this library."""
-    for frame, _ in reversed(list(traceback.walk_tb(interruption.__traceback__))):
-        module = frame.f_globals.get("__name__", "")
-        if frame.f_code is asyncio.sleep.__code__:
-            return False
-        # Both the library and the application wait through the helpers in these modules.
-        if module not in ("asyncio.tasks", "asyncio.locks", "asyncio.taskgroups", "contextlib"):
-            return not module.startswith("muster_agents.")
-    return True
-
-
-def is_timeout(error: BaseException) -> bool:
-    """Returns whether a client has given up waiting for a response. Each client has its own classes for that."""
-    cause: BaseException | None = error
-    for _ in range(_CAUSES_MAX):
-        if cause is None:
-            break
-        if any("Timeout" in cls.__name__ for cls in type(cause).__mro__):
-            return True
-        cause = cause.__cause__ or cause.__context__
-    return False
 
 
 class StopReports:

@@ -5,10 +5,12 @@ running.
 import asyncio
 import math
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Literal, TypeVar
 
+from .._replay.scope import Scope
 from .._shared.notifier import Notifier
 from .._shared.threads import in_thread
 
@@ -55,8 +57,8 @@ class StopState:
         # How many pieces of application code are still running: the handler, step functions, and their
         # threads.
         self._running_count = 0
-        # How many of those pieces belong to steps.
-        self._step_count = 0
+        # How many of those pieces belong to each step.
+        self.running_by_step: Counter[Scope] = Counter()
         self._exited = Notifier()
 
     def mark_ended(self, reason: StopReason | None) -> None:
@@ -93,42 +95,49 @@ class StopState:
 
     @property
     def has_running_steps(self) -> bool:
-        return self._step_count > 0
+        return bool(self.running_by_step)
 
-    def enter(self, *, is_step: bool) -> None:
+    def enter(self, step: Scope | None) -> None:
+        """Counts a piece of code, which belongs to `step` or to the handler."""
         self._running_count += 1
-        self._step_count += is_step
+        if step:
+            self.running_by_step[step] += 1
 
-    def leave(self, *, is_step: bool) -> None:
+    def leave(self, step: Scope | None) -> None:
         self._running_count -= 1
-        self._step_count -= is_step
-        if not self._step_count:
-            self._exited.notify()
+        if step:
+            self.running_by_step[step] -= 1
+            if not self.running_by_step[step]:
+                del self.running_by_step[step]
+        self._exited.notify()
 
-    def enter_thread(self, *, is_step: bool) -> Callable[[], None]:
+    def enter_thread(self, step: Scope | None) -> Callable[[], None]:
         """Counts code that runs in another thread. That thread must call the returned function afterwards."""
 
         def leave_soon() -> None:
             # The loop is closed if the thread has outlived its worker.
             with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(lambda: self.leave(is_step=is_step))
+                self._loop.call_soon_threadsafe(self.leave, step)
 
-        self.enter(is_step=is_step)
+        self.enter(step)
         return leave_soon
 
-    async def in_thread(self, function: Callable[[], T], *, is_step: bool) -> T:
+    async def in_thread(self, function: Callable[[], T], step: Scope | None) -> T:
         """Runs the application's code in a thread.
 
         The thread counts as running until the function returns, even if the caller is cancelled earlier.
         """
-        return await in_thread(function, self.enter_thread(is_step=is_step))
+        return await in_thread(function, self.enter_thread(step))
+
+    async def wait_until(self, has_exited: Callable[[], bool], seconds: float) -> bool:
+        """Checks the condition whenever a piece of code exits. Returns False if it does not hold in time."""
+        await self._exited.until(has_exited, seconds)
+        return has_exited()
 
     async def wait_until_exited(self, seconds: float = UNWIND_SECONDS) -> bool:
         """Returns False if some of the application's code still runs after this long."""
-        await self._exited.until(lambda: not self._running_count, seconds)
-        return not self._running_count
+        return await self.wait_until(lambda: not self._running_count, seconds)
 
     async def wait_for_steps(self, seconds: float) -> bool:
         """Returns False if the code of a step still runs after this long."""
-        await self._exited.until(lambda: not self._step_count, seconds)
-        return not self._step_count
+        return await self.wait_until(lambda: not self.running_by_step, seconds)

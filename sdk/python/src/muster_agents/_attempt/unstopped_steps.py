@@ -1,48 +1,42 @@
-"""Reports a step whose function may overlap with the step's next try.
+"""Keeps a step's next try from overlapping with a function that could not be stopped.
 
 A thread cannot be interrupted, and the function of a step with an undo is allowed to finish.
 """
 
-import asyncio
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
 
-from .._replay.records import Record
+from .._replay.records import state_of
 from .._replay.scope import Scope
-from .._shared import warnings
+from .._shared import stops
+from .attempt import Attempt
 
-if TYPE_CHECKING:
-    from .attempt import Attempt
-
-# A thread that checks `task.cancelled` gets this long to return.
-_GRACE_SECONDS = 1
+_RETURN_SECONDS = 60
 
 
-class UnstoppedSteps:
-    def __init__(self, attempt: "Attempt") -> None:
-        self._attempt = attempt
-        # The functions that run on after their step's timeout, by record key.
-        self._timed_out: dict[str, asyncio.Task[Any]] = {}
-        # The names of the steps that the end of the attempt could not interrupt.
-        self._uninterrupted_names: list[str] = []
+async def await_earlier_try(attempt: Attempt, step: Scope) -> None:
+    """Call this before a step's own next try."""
+    await _await_functions(attempt, lambda scope: step in scope.path)
 
-    def note_timeout(self, scope: Scope, running: asyncio.Task[Any]) -> None:
-        self._timed_out[scope.key] = running
-        running.add_done_callback(lambda _: self._timed_out.pop(scope.key, None))
 
-    def note_end_of_attempt(self, scope: Scope) -> None:
-        self._uninterrupted_names.append(scope.operation.label)
+async def await_failed_steps(attempt: Attempt) -> None:
+    """Call this before the task gets another try, in which its failed and cancelled steps run again."""
 
-    def warn_before_next_try(self, repeated: Iterable[Record]) -> None:
-        for record in repeated:
-            if record["key"] in self._timed_out:
-                self._attempt.warn(warnings.step_still_running(record["name"]))
+    def runs_again(scope: Scope) -> bool:
+        records = (attempt.replay.records.get(outer.key) for outer in scope.path[1:])
+        return any(
+            record.get("status") == "failed" or "cancelled_after" in state_of(record) for record in records
+        )
 
-    async def warn_before_next_attempt(self) -> None:
-        """Call this after the attempt has ended, and before the server learns of that."""
-        stop = self._attempt.stop
-        if stop.reason not in ("timed_out", "shutdown") or not self._uninterrupted_names:
-            return
-        if not await stop.wait_for_steps(_GRACE_SECONDS):
-            for name in self._uninterrupted_names:
-                self._attempt.warn(warnings.step_outlives_attempt(name))
+    await _await_functions(attempt, runs_again)
+
+
+async def _await_functions(attempt: Attempt, runs_again: Callable[[Scope], bool]) -> None:
+    """Stops the task if such a step does not return in time, unless its idempotency key makes an overlap safe."""
+
+    def running() -> list[Scope]:
+        return list(filter(runs_again, attempt.stop.running_by_step))
+
+    await attempt.stop.wait_until(lambda: not running(), _RETURN_SECONDS)
+    for scope in running():
+        if not scope.has_taken_key:
+            attempt.fail_with(stops.step_still_running(scope.operation.label))

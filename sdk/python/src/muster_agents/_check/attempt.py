@@ -24,7 +24,6 @@ from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.documents import UsageReport, UsageResponse
 from .._shared.errors import MusterError
-from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
@@ -55,6 +54,7 @@ class ReadOnlyApi(Api):
 class _NoTransport:
     api: Api
     negotiator: Negotiator
+    clock_lead_ms: int = 0
 
     async def send(self, action: Action, payload: Frame) -> None:
         pass
@@ -64,6 +64,12 @@ class _NoTransport:
 
     def chunk_interval(self) -> float:
         return 0
+
+    def can_keep(self) -> bool:
+        return False
+
+    async def keep(self, attempt: Attempt) -> None:
+        pass
 
 
 def has_function(scope: Scope) -> bool:
@@ -84,20 +90,13 @@ def _must_be_reached(record: Record) -> bool:
 class CheckAttempt(Attempt):
     is_check = True
 
-    def __init__(
-        self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any], *, is_strict: bool
-    ) -> None:
+    def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
         """`added` maps the name of each step that the new code has added to a mock result."""
-        super().__init__(_NoTransport(api, Negotiator(api)), claim, is_strict=is_strict)
+        super().__init__(_NoTransport(api, Negotiator(api)), claim)
         # The records as the server stores them, by key.
         self.stored_records: dict[str, Record] = {}
-        # The output that the handler wrote during the dry run. A replay does not send this output, because it
-        # assumes that an earlier attempt already did.
-        self.dropped_parts: list[Part] = []
         self.has_returned = False
         self.error: BaseException | None = None
-        # The operation that has raised `ReplayDiverged`.
-        self.diverged_operation: Operation | None = None
         self._mock_results = added
         self._stopped_scopes: list[Scope] = []
         self._handler_task: asyncio.Task[None] | None = None
@@ -166,36 +165,20 @@ class CheckAttempt(Attempt):
     async def operation(
         self, operation: Operation, within: Scope | None = None
     ) -> AsyncIterator[tuple[Scope, Record]]:
-        try:
-            async with super().operation(operation, within) as (scope, record):
-                # The dry run stops before an unfinished step, sleep or wait for an event. It does not stop
-                # here for a question or a call, because those must first be compared with their records. They
-                # stop later, in `wait`.
-                needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
-                if needs_stop and not is_finished(record) and not self._may_pass(scope):
-                    await self._stop(scope, Wait())
-                yield scope, record
-        finally:
-            # Remember which operation caused the fatal error. It is the first operation to end after the
-            # error is set.
-            if self.fatal_error and not self.diverged_operation:
-                self.diverged_operation = operation
-
-    async def check_new_operation(self, scope: Scope, key: str, kind: str, name: str) -> None:
-        # The dry run stops at any other new operation, and the finding then names the records that were skipped.
-        if self._may_pass(scope):
-            await super().check_new_operation(scope, key, kind, name)
+        async with super().operation(operation, within) as (scope, record):
+            # The dry run stops before an unfinished step, sleep or wait for an event. It does not stop
+            # here for a question or a call, because those must first be compared with their records. They
+            # stop later, in `wait`.
+            needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
+            if needs_stop and not is_finished(record) and not self._may_pass(scope):
+                await self._stop(scope, Wait())
+            yield scope, record
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
         if self._may_pass(scope):
             await super().wait(scope, wait, condition)
         else:
             await self._stop(scope, wait)
-
-    async def write(self, part: WorkerPart) -> None:
-        if self.scope().is_replaying:
-            self.dropped_parts.append(part)
-        await super().write(part)
 
     @property
     def _is_over(self) -> bool:

@@ -75,8 +75,7 @@ class Check:
             # compare the handler with.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
-            streamed = (await api.turn(id))["parts"]
-            attempt = CheckAttempt(api, claim, self._added, is_strict=registration.is_strict)
+            attempt = CheckAttempt(api, claim, self._added)
             await attempt.start(lambda: call_handler(registration, attempt))
             deadline = time.monotonic() + self._timeout_seconds
             await attempt.until_stopped(deadline)
@@ -85,12 +84,12 @@ class Check:
             # This call mostly waits, so it runs outside the semaphore and does not delay the checks of other
             # tasks.
             await attempt.await_other_branches(deadline)
-            finding = judge(attempt, streamed)
+            finding = judge(attempt, is_strict=registration.is_strict)
         finally:
             attempt.close()
 
-        # A real worker may have resumed the task during the check. In that case, the check may have compared
-        # old records with newer output, or one of its reads may have failed. So a problem that it found
+        # A real worker may have resumed the task during the check. In that case, one of the check's reads
+        # may have failed. So a problem that it found
         # cannot be trusted.
         if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
             return RESUMED

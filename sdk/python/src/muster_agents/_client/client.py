@@ -78,11 +78,10 @@ class AsyncTaskHandle(Generic[Output]):
         self._queue_notices = QueueNotices(api, id)
 
     async def _events(self, route: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
-        """Yields the events of the task's stream, and meanwhile logs why the task is queued."""
+        """Yields the events of the task's stream, and meanwhile logs why the task is queued or held."""
         with self._queue_notices.watching():
             async with aclosing(self._api.events(f"{self._path}/{route}", after)) as events:
                 async for name, data in events:
-                    self._queue_notices.has_started |= name == "stream.chunk"
                     yield name, data
 
     async def parts(self) -> AsyncGenerator[Part, None]:

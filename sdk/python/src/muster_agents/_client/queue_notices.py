@@ -1,4 +1,4 @@
-"""Logs why no worker may claim a task while a client waits for that task."""
+"""Logs why a task is held, or why no worker may claim it, while a client waits for that task."""
 
 import asyncio
 import logging
@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from weakref import WeakKeyDictionary
 
 from .._rest.api import Api, path_of
+from .._shared.documents import TaskHold
 from .._shared.errors import MusterError
 
 log = logging.getLogger("muster_agents")
@@ -24,7 +25,6 @@ class QueueNotices:
     def __init__(self, api: Api, task_id: str) -> None:
         # The reason and the remedy that the server gave last, or an empty string.
         self.latest = ""
-        self.has_started = False
         self._api = api
         self._task_id = task_id
         self._logged: set[str] = set()
@@ -39,21 +39,32 @@ class QueueNotices:
 
     async def _watch(self) -> None:
         pauses = iter(_FIRST_PAUSES_SECONDS)
-        while not self.has_started:
+        while True:
             await asyncio.sleep(next(pauses, _LATER_PAUSE_SECONDS))
             now = time.monotonic()
-            if not self.has_started and now - _last_request_times.get(self._api, 0) >= _REQUEST_GAP_SECONDS:
+            if now - _last_request_times.get(self._api, 0) >= _REQUEST_GAP_SECONDS:
                 _last_request_times[self._api] = now
                 with suppress(MusterError):
                     await self._ask()
 
     async def _ask(self) -> None:
         task = await self._api.request("GET", path_of("tasks", self._task_id))
-        self.has_started |= task["status"] != "pending"
         self.latest = ""
+        if hold := task.get("hold"):
+            self._report(describe_hold(hold), "held")
         for warning in task.get("warnings", ()):
             if warning["code"].startswith("no_worker"):
-                self.latest = f"{warning['message']} {warning['remedy']}"
-                if self.latest not in self._logged:
-                    self._logged.add(self.latest)
-                    log.warning("task %s: %s [%s]", self._task_id, self.latest, warning["code"])
+                self._report(f"{warning['message']} {warning['remedy']}", warning["code"])
+
+    def _report(self, text: str, code: str) -> None:
+        self.latest = text
+        if text not in self._logged:
+            self._logged.add(text)
+            log.warning("task %s: %s [%s]", self._task_id, text, code)
+
+
+def describe_hold(hold: TaskHold) -> str:
+    if hold.get("reason") != "replay_diverged":
+        return f"The task is held. {hold.get('message', '')}".strip()
+    place = f" at '{hold['step']}'" if "step" in hold else ""
+    return f"The task is held{place}, because its code has changed or is not deterministic: {hold['message']}"

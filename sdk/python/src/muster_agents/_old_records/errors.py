@@ -11,4 +11,4 @@ def restore_old_error(thrown: str, nearby: Iterable[object], on_gap: Callable[[]
     stored = json.loads(thrown)
     if "copy" in stored:
         return restore_error(thrown, nearby, on_gap)
-    return Copy(restore_by_class(stored, stored.get("attributes", {}), on_gap), is_exact=False)
+    return Copy(restore_by_class(stored, stored.get("attributes", {})), is_exact=False)

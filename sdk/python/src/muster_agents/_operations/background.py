@@ -18,6 +18,7 @@ from .._attempt.attempt import Attempt, node_output, node_started
 from .._attempt.new_mistakes import check_options
 from .._replay.digests import digest_of_arguments
 from .._replay.results import UNDECLARED
+from .._replay.scope import Scope
 from .._rest import schedules as rest_schedules
 from .._rest.api import path_of
 from .._rest.submissions import task_request, turn_request
@@ -50,6 +51,7 @@ async def run_once(
     is_effect: bool = False,
     earlier_digests: tuple[str, ...] = (),
     target: str | None = None,
+    on_replayed: Callable[[Scope, Any], Awaitable[None]] | None = None,
 ) -> Any:
     """Runs one of the library's own requests as a step, so that a replay does not repeat it."""
     # A LangGraph node cannot contain steps. It does not need them, because a finished node never runs again.
@@ -63,7 +65,7 @@ async def run_once(
         earlier_digests=earlier_digests,
         target=target,
     )
-    return await StepRun(attempt, step, work, UNDECLARED).run(operation)
+    return await StepRun(attempt, step, work, UNDECLARED, on_replayed=on_replayed).run(operation)
 
 
 def has_step_record(attempt: Attempt, step: Step) -> bool:
@@ -187,7 +189,7 @@ async def set_title(attempt: Attempt, raw_title: str) -> None:
             raise Fatal(f"this task is not part of a conversation: {advice}") from error
 
     with exempt_from_budget():
-        await run_once(attempt, Step("set the title"), patch, title)
+        await run_once(attempt, Step("set the title", reverses_nothing=True), patch, title)
 
 
 async def schedule(
@@ -215,7 +217,7 @@ async def schedules(attempt: Attempt) -> list[Object]:
     read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
     # A replay normally tells parallel calls apart by their arguments, but these calls have none. So the step
     # gets an id, which makes the replay match the calls to their records by position.
-    return list(await run_once(attempt, Step("list schedules", id="schedules"), read))
+    return list(await run_once(attempt, Step("list schedules", id="schedules", reverses_nothing=True), read))
 
 
 async def delete_schedule(attempt: Attempt, name: str) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, Generic
 
 from .._attempt.attempt import Attempt
 from .._attempt.children import PendingChild, has_ended
+from .._attempt.going_on import check_new_operation
 from .._messages.history import text_of
 from .._old_records.checkpoint import is_from_checkpoint
 from .._replay.records import Record, RecordChanges, RecordState, state_of
@@ -201,6 +202,7 @@ async def _run_child(
         # Readers never see the part of a failed child's output that has not been sent yet.
         scope.buffered_parts = []
         scope.is_new_failure = True
+        attempt.replay.take_back_text(scope)
 
     if scope.is_new_failure and scope.unfinished_parts:
         attempt.replay.record_failed_stream(scope, end, _task_part(outcomes.child(child_id), is_streamed))
@@ -340,7 +342,7 @@ class _MapRun:
             if number <= self._last_recorded_pull:
                 return await self._replay_pull(scope, number)
             if number == 1 and self._is_new and not rejection:
-                await self._attempt.check_new_operation(scope, self._key_of(0), "call", f"{self._label}[0]")
+                await check_new_operation(self._attempt, scope, self._key_of(0), "call", f"{self._label}[0]")
             return await self._run_pull(scope, number)
 
     def _key_of(self, index: int) -> str:

@@ -4,13 +4,14 @@ A *cleanup* is a separate task that the server submits when this task ends, for 
 The handler can unregister a cleanup with `withdraw`.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from .._attempt.attempt import Attempt
+from .._replay.scope import Scope
 from .._rest.api import path_of
 from .._rest.submissions import task_request
-from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import checked_depth, checked_json
 from .._shared.errors import Fatal, refusals_as_fatal
@@ -56,7 +57,7 @@ class Cleanup:
     async def withdraw(self) -> None:
         """Prevents the cleanup from running."""
         step = Step(f"withdraw {self._capability}", id=self.id)
-        await _request_in_step(self._attempt, step, "cleanups/withdraw", {"id": self.id})
+        await _request_in_step(self._attempt, step, "cleanups/withdraw", {"id": self.id}, lambda *_: True)
 
 
 class SyncCleanup:
@@ -93,39 +94,46 @@ async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: C
     # step may create a resource, fail, and create another resource in its next try. Each resource then gets
     # its own cleanup.
     def step_for(input: Any) -> Step:
-        return Step(f"defer {capability}", id=digest([input, when]))
+        return Step(f"defer {capability}", id=digest([input, when]), reverses_nothing=True)
 
     _, input = as_recorded(attempt, None, input, lambda _, input: has_step_record(attempt, step_for(input)))
-    id = await _request_in_step(
-        attempt, step_for(input), "cleanups", {"capability": capability, "input": input, "when": when}
-    )
-    _warn_if_withdrawn(attempt, capability, id)
+
+    def was_withdrawn(step: Scope, id: str) -> bool:
+        return bool(attempt.replay.records.with_stem(f"{step.key}/step:withdraw {capability}@{id}"))
+
+    fields = {"capability": capability, "input": input, "when": when}
+    id = await _request_in_step(attempt, step_for(input), "cleanups", fields, was_withdrawn)
     return Cleanup(attempt, capability, id)
 
 
-def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
-    """Warns if a retried step registers a cleanup that the same step withdrew in an earlier try.
+async def _request_in_step(
+    attempt: Attempt, step: Step, route: str, fields: Object, needs_repeat: Callable[[Scope, str], bool]
+) -> Any:
+    """Sends a request about a cleanup once.
 
-    The cleanup stays withdrawn, even though the step may have created the resource again. Restoring the
-    cleanup would be unsafe, because the handler withdrew it on purpose.
+    A new try of an enclosing step may create its resource again, although an earlier try has withdrawn the
+    cleanup. So inside a step, a recorded request is sent again if `needs_repeat(enclosing step, id)` holds.
     """
-    scope = attempt.scope()
-    # The caller is inside a step, and an earlier try of that step recorded a `withdraw` of this cleanup.
-    if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
-        attempt.warn(warnings.cleanup_withdrawn(capability))
-        attempt.raise_if_ended()
 
-
-async def _request_in_step(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:
-    async def send() -> Any:
-        body = {**fields, "attempt": attempt.number, "step": attempt.scope().key}
+    async def send(record_key: str) -> Any:
+        body = {**fields, "attempt": attempt.number, "step": record_key}
         with attempt.end_if_claim_lost():
             path = f"{path_of('tasks', attempt.task['id'])}/{route}"
             return (await attempt.api.request("POST", path, body)).get("id")
         raise attempt.stop.interruption()
 
+    async def repeat_if_needed(scope: Scope, id: Any) -> None:
+        if scope.parent and scope.parent.parent and needs_repeat(scope.parent, id) and not attempt.is_check:
+            await send(scope.key)
+
     with refusals_as_fatal(), exempt_from_budget():
-        return await run_once(attempt, step, send)
+        return await run_once(
+            attempt,
+            step,
+            lambda: send(attempt.scope().key),
+            target=fields.get("capability"),
+            on_replayed=repeat_if_needed,
+        )
 
 
 pin_class_paths(__name__, "muster_agents._cleanups")

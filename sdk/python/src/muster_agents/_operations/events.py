@@ -198,7 +198,7 @@ async def _await_event(attempt: Attempt, scope: Scope, queue: EventQueue, until:
 
     An event that arrived after the timeout also ends this wait.
     """
-    now = attempt.replay.now
+    replay = attempt.replay
     timer_fired = asyncio.Event()
 
     def on_timer() -> None:
@@ -206,9 +206,9 @@ async def _await_event(attempt: Attempt, scope: Scope, queue: EventQueue, until:
         attempt.wake(scope)
 
     def is_over() -> bool:
-        return until is not None and (timer_fired.is_set() or now() >= until)
+        return until is not None and (timer_fired.is_set() or replay.now() >= until)
 
-    timer = None if until is None else attempt.loop.call_later((until - now()) / 1000, on_timer)
+    timer = None if until is None else attempt.loop.call_later((until - replay.now()) / 1000, on_timer)
     wait = Wait(event=scope.operation.label, until=until)
     try:
         while True:
@@ -270,7 +270,7 @@ async def url(attempt: Attempt, name: str) -> str:
             raise
         raise asyncio.CancelledError
 
-    step = Step(f"url of {name}", id="url")
+    step = Step(f"url of {name}", id="url", reverses_nothing=True)
     return str(await StepRun(attempt, step, create_url, UNDECLARED).run(step.operation("")))
 
 

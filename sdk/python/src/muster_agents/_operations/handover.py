@@ -8,6 +8,7 @@ worker then replays the handler and runs the blocked steps.
 import asyncio
 
 from .._attempt.attempt import Attempt
+from .._replay.records import RecordState
 from .._replay.scope import Scope, Wait
 
 
@@ -49,3 +50,18 @@ async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
             # recorded, so that the next worker still runs the step.
             attempt.end("shutdown")
         raise
+
+
+def stop_race_clocks(attempt: Attempt) -> None:
+    """Records when each unfinished step of a race began, so that the time until the next worker does not count."""
+    replay = attempt.replay
+    for race_operation, scope in list(replay.scopes_in_races.items()):
+        is_backing_off = scope.wait is not None and scope.wait.is_backoff
+        if (
+            scope.operation.kind == "step"
+            and scope.order is None
+            and not scope.is_held
+            and not is_backing_off
+        ):
+            state: RecordState = {"at": race_operation.clock.position.time}
+            replay.record(scope, {"status": "running", "state": state})

@@ -6,8 +6,7 @@ interchangeable if their arguments are equal.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
@@ -16,7 +15,7 @@ from .._replay.digests import digest_of_arguments
 from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
-from .._shared import warnings
+from .._shared import stops
 from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
 from .._shared.errors import MusterError, RetryLater, refusals_as_fatal
@@ -27,6 +26,8 @@ from .meters import exempt_from_budget
 from .steps import Step
 
 T = TypeVar("T")
+
+_TIMEOUT_MS_MIN = 1_000
 
 # Sends a realtime message. The argument says whether an interrupted try may already have sent it.
 _Send = Callable[[bool], Awaitable[None]]
@@ -47,15 +48,11 @@ def _wait_at_limit_ms(error: MusterError) -> int | None:
     return error.details.get("retry_after_ms") if error.code == "limit_reached" else None
 
 
-@contextmanager
-def warning_of_delayed_timeout(attempt: Attempt) -> Iterator[None]:
-    """Warns if a limit makes a vote or a negotiation wait before its timeout starts."""
-    try:
-        yield
-    except MusterError as error:
-        if _wait_at_limit_ms(error):
-            attempt.warn(warnings.timeout_delayed())
-        raise
+def remaining_ms(attempt: Attempt, timeout_ms: int) -> int:
+    """Returns what is left of a timeout that began with the caller's step, which may have waited at a limit."""
+    scope = attempt.scope()
+    waited_ms = attempt.replay.now() - scope.started_ms if scope.tries > 1 else 0
+    return max(timeout_ms - waited_ms, min(timeout_ms, _TIMEOUT_MS_MIN))
 
 
 async def request_once(
@@ -85,7 +82,7 @@ async def request_once(
 
 async def discover(attempt: Attempt, capability: str, raw_filter: AgentFilter) -> list[DiscoveredAgent]:
     filter = checked_json("a filter", raw_filter)
-    step = Step(f"discover {checked_str('a capability', capability)}")
+    step = Step(f"discover {checked_str('a capability', capability)}", reverses_nothing=True)
     return await request_once(attempt, step, lambda: agents.discover(attempt.api, capability, filter), filter)
 
 
@@ -100,14 +97,14 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-def _warning_of_repeat(attempt: Attempt, step_name: str) -> Callable[[], None]:
-    """A step that fails is repeated anyway, so the message is sent again at once, but not silently."""
+def _stop_before_repeat(attempt: Attempt, step_name: str) -> Callable[[], None]:
+    """Returns the function to call if a message may have been sent, and the server cannot drop a repeat."""
 
-    def warn() -> None:
-        attempt.warn(warnings.message_repeated(step_name))
+    def stop() -> None:
+        attempt.fail_with(stops.message_repeated(step_name))
         attempt.raise_if_ended()
 
-    return warn
+    return stop
 
 
 async def _send_message(attempt: Attempt, key: str, send: _Send) -> None:
@@ -124,7 +121,7 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        on_doubt = _warning_of_repeat(attempt, name)
+        on_doubt = _stop_before_repeat(attempt, name)
 
         async def send(may_have_been_sent: bool) -> None:
             try:
@@ -145,7 +142,7 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, peer, data)
-        on_doubt = _warning_of_repeat(attempt, name)
+        on_doubt = _stop_before_repeat(attempt, name)
 
         async def send(may_have_been_sent: bool) -> None:
             if may_have_been_sent:
@@ -158,5 +155,5 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
 
 
 async def peers(attempt: Attempt, channel: str) -> list[Peer]:
-    step = Step(f"peers of {checked_str('a channel', channel)}")
+    step = Step(f"peers of {checked_str('a channel', channel)}", reverses_nothing=True)
     return await request_once(attempt, step, lambda: realtime.peers(attempt.api, channel))

@@ -3,11 +3,11 @@
 Usage is added to *meters*, which are named counters such as `tokens`. A handler can report usage afterwards,
 or *acquire* it in advance and wait until the limits allow it.
 
-A long wait *parks* the task: the task leaves the worker, and its handler is replayed later. A task is not
-parked if the replay would repeat work that has already been done or paid for.
+A long wait *parks* the task. The task is not parked if the replay would repeat work that was paid for.
 
-A replay must not count the same usage twice. A report is therefore identified by its position in the handler:
-the enclosing step (`scope`), and the last operation that ended in that step (`last_order`).
+A replay repeats the code outside steps, so a report from there counts in every attempt. Inside a step, a report
+that follows a finished operation counts once. It is identified by the step (`scope`), and the last operation that
+ended in that step (`last_order`).
 """
 
 import asyncio
@@ -17,13 +17,12 @@ from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
-from .._attempt.attempt import Attempt, current_context
+from .._attempt.attempt import Attempt
 from .._replay.scope import Scope, UsageReports, Wait
-from .._shared import warnings
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
-from .._shared.values import digest, now_ms
+from .._shared.values import digest
 from .waits import wait_until
 
 # If a wait for capacity is no longer than this, the task stays on the worker. A task that cannot be parked
@@ -31,12 +30,6 @@ from .waits import wait_until
 _SHORT_WAIT_MS = 2_000
 # How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
-# The longest wait that the server returns for a rate limit. So if the server returns a longer wait, the cause
-# is a budget that has asked a person whether to continue.
-_RULE_WAIT_MS_MAX = 60_000
-# The longest time for which a request in the middle of a step waits for a rate limit. The task occupies the
-# worker during that wait.
-_MID_STEP_WAIT_MS_MAX = 300_000
 
 # True for the library's steps that only record or deliver other work. A budget does not stop these steps,
 # because that would lose work that is already paid for.
@@ -87,7 +80,7 @@ def _warn_of_missing_amounts(attempt: Attempt, amounts: Mapping[str, Amount | No
     """An amount of None is accepted, because model providers sometimes omit their token counts."""
     for meter, amount in amounts.items():
         if amount is None and meter not in _TOKEN_DETAILS:
-            attempt.warn(warnings.amount_missing(meter))
+            attempt.warn("usage_missing", meter)
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
@@ -102,13 +95,9 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     attempt.raise_if_ended()
     _warn_of_missing_amounts(attempt, amounts)
     scope = _current_scope(attempt)
-    if scope and scope.step_try:
-        scope.step_try.end_stretch()
-    parkable_scope = None if scope and _follows_other_work(attempt, scope) else _if_parkable(scope)
+    parkable_scope = _if_parkable(scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
-    if scope and scope.step_try and not scope.open_children:
-        scope.step_try.begin_stretch()
 
 
 async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
@@ -118,29 +107,9 @@ async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) ->
 
 
 async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Waits for capacity under the rate limits, in the middle of a step.
-
-    Parking the task here would make a replay repeat the step's earlier work. So the task stays on the worker,
-    and is parked only once it has waited for `_MID_STEP_WAIT_MS_MAX`. If a budget asks a person whether to
-    continue, the step goes on without waiting for the answer, and the task gets a warning.
-    """
+    """Waits for capacity on the worker, because parking would make a replay repeat the step's earlier work."""
     attempt.raise_if_ended()
-    report = _new_report(attempt, amounts)
-    end_ms = now_ms() + _MID_STEP_WAIT_MS_MAX
-
-    while ms := await _try_acquire(attempt, report):
-        if ms > _RULE_WAIT_MS_MAX:
-            attempt.warn(warnings.budget_passed_mid_step())
-            await attempt.report_usage(report)
-            return
-        if now_ms() < end_ms:
-            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
-        else:
-            context = current_context.get()
-            if context and context.scope.parent:
-                attempt.warn(warnings.step_restarted(context.scope.operation.label, stops=False))
-            attempt.park_for(ms)
-        attempt.raise_if_ended()
+    await _wait_for_capacity(attempt, None, _new_report(attempt, amounts))
 
 
 async def check_budget(attempt: Attempt, scope: Scope) -> None:
@@ -188,47 +157,14 @@ def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> U
     return {"id": str(uuid.uuid4()), "amounts": _amounts_as_text(raw_amounts), "step": step}
 
 
-def _would_pay_again(scope: Scope) -> bool:
-    """Returns whether a replay would repeat work whose usage was already reported.
-
-    Inside a step, the answer is yes if the step has reported any usage, because a replay runs an unfinished
-    step again from its start. Outside steps, the answer is yes only if usage was reported after the last
-    operation ended.
-    """
-    last_order = _reports_of(scope).last_order
-    return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
-
-
-def _would_repeat_work(scope: Scope) -> bool:
-    step_try = scope.step_try
-    has_worked = bool(step_try and (step_try.has_awaited_other_work or step_try.has_slow_stretch))
-    return has_worked or _would_pay_again(scope)
-
-
-def _follows_other_work(attempt: Attempt, scope: Scope) -> bool:
-    """Returns whether a step's function has awaited something else since its last operation ended."""
-    # A function in a thread always reaches the event loop with a delay.
-    if not scope.step_try or not scope.step_try.is_awaited or scope.step_try.running_agent_count:
-        return False
-    return scope.last_order > 0 and not attempt.fixed_start_window.is_open
-
-
 def _if_parkable(scope: Scope | None) -> Scope | None:
-    return None if not scope or any(map(_would_repeat_work, scope.path)) else scope
+    """Returns None if parking would repeat usage that the handler has reported since its last operation.
 
-
-def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
-    """Returns whether the code at the scope's current position is known to have run before.
-
-    It may have run in an earlier attempt, or in the original task if this task is a retry.
+    A step needs no such check, because the worker keeps a task that waits inside a step.
     """
-    if scope.last_order:
-        # This code has run before if the last operation was copied from the original task of a retry. It has
-        # also run before if the handler is still replaying an earlier attempt.
-        return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
-    return any(
-        record["attempt"] != attempt.number for record in attempt.replay.records.children_of(scope.key)
-    )
+    if not scope or scope.parent:
+        return scope
+    return None if _reports_of(scope).last_order == scope.last_order else scope
 
 
 def _report_unless_replayed(
@@ -242,11 +178,11 @@ def _report_unless_replayed(
 
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # Code often runs an operation, and then reports what the operation used. A replay skips the operation but
-    # still reaches the report, which would count the usage twice. Inside a step, we can rule that out in two
-    # cases: the step has acquired capacity, or no operation has ended in the step yet.
-    is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
-    if not is_new_usage and _was_passed_before(attempt, scope):
+    # A step often runs an operation, and then reports what the operation used. A replay skips the operation but
+    # still reaches the report, which would count the usage twice. That is ruled out if the step has acquired
+    # capacity, or if no operation has ended in the step yet.
+    is_new_usage = not scope.parent or reports.has_acquired or not scope.last_order
+    if not is_new_usage and scope.last_order <= attempt.last_inherited_order:
         return None
 
     if reports.last_order != scope.last_order:
@@ -258,7 +194,7 @@ def _report_unless_replayed(
     # The ticket is the same when a replay makes this report again, so a waiting request keeps its position in
     # the server's queue.
     report["ticket"] = f"{report_hash}-{reports.counts[report_hash]}"
-    if scope.last_order and not is_new_usage:
+    if not is_new_usage:
         report["id"] = report["ticket"]
     return report | {"step": scope.operation.label if scope.parent else None}
 

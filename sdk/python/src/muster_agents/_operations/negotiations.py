@@ -22,7 +22,7 @@ from .._shared.marketplace import AgentTarget, Deal
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
 from .events import DEAL_PREFIX, receive
-from .messaging import request_once, warning_of_delayed_timeout
+from .messaging import remaining_ms, request_once
 from .steps import Step, idempotency_key
 
 # When a task ends, the server rejects its open negotiations on the buyer's behalf, with this reason. A retry
@@ -137,9 +137,10 @@ async def _bargain(
         seller_id = await agent_id(attempt.api, seller)
         terms = without_none(capability=capability)
         id = await idempotency_key(attempt)
-        with warning_of_delayed_timeout(attempt), _seller_errors_as_no_deal(seller):
+        left_ms = None if timeout_ms is None else remaining_ms(attempt, timeout_ms)
+        with _seller_errors_as_no_deal(seller):
             negotiation = await attempt.negotiator.open(
-                id, seller_id, bid, terms, attempt.task["id"], timeout_ms
+                id, seller_id, bid, terms, attempt.task["id"], left_ms
             )
 
         return _to_state(attempt, negotiation)

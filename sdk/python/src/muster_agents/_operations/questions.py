@@ -12,7 +12,8 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._old_records.approvers import as_formerly_asked
-from .._replay.records import Kind, Record, RecordChanges, is_finished
+from .._old_records.questions import old_question_digests, old_question_name
+from .._replay.records import FORMAT, Kind, Record, RecordChanges, is_finished
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.documents import Answer, Question
@@ -36,13 +37,21 @@ async def ask_for_answer_part(
     expires_ms = None if timeout is None else max(1, milliseconds(timeout))
     # "customer" and "owner" reach the same people, so a parked task may change from one to the other.
     recorded: Question = {**question, "to": "owner"} if question.get("to") == "customer" else question
-    question_digest = digest(checked_depth("a question", recorded))
-    name = str(id or question_digest)
+    # Another default can change neither an answer that was given, nor a question that is open.
+    content = {
+        name: value for name, value in checked_depth("a question", recorded).items() if name != "default"
+    }
+    question_digest = digest(content)
+    name = str(
+        id or old_question_name(attempt.replay.records, attempt.scope().key, recorded) or question_digest
+    )
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
     operation = Operation(f"question:{name}", kind, str(id or kind), question_digest)
 
     async with attempt.operation(operation) as (scope, record):
         accepted_digests = [question_digest]
+        if attempt.replay.records.format_of(scope.key) < FORMAT:
+            accepted_digests += old_question_digests(recorded)
         if attempt.replay.records.format_of(scope.key) == 0:
             accepted_digests.append(digest(as_formerly_asked(question)))
         if record and record.get("digest") not in accepted_digests:
@@ -79,7 +88,9 @@ async def _ask_and_record(
 
     if record.get("status") == "waiting":
         id = record["question"]
-        scope.permanent_parts = [call] if call else []
+        # A record has `marks` once its output is permanently in the stream.
+        parts = scope.permanent_parts if "marks" in record else scope.buffered_parts
+        parts += [call] if call else []
     else:
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)

@@ -10,12 +10,11 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .._attempt.attempt import Attempt
-from .._replay.event_queues import consumed_by_losers
 from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import is_finished
 from .._replay.results import DeclaredType
 from .._replay.scope import Operation, Scope
-from .._shared import warnings
+from .._shared import stops
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import ReplayDiverged, describe_error
 from .steps import Step, StepRun, Work
@@ -44,7 +43,8 @@ async def _run_branches(attempt: Attempt, race: Scope, branches: Mapping[str, Wo
         losers = race.open_children - {winner}
         for loser in losers:
             if loser.race_operation and loser.race_operation.clock.outside_end is not None:
-                attempt.warn(warnings.race_uncertain(loser.operation.label))
+                attempt.fail_with(stops.race_uncertain(loser.operation.label))
+        attempt.raise_if_ended()
         attempt.end_aborted([aborted for loser in losers for aborted in replay.abort(loser)])
         for other in running.keys() - {name}:
             running[other].cancel()
@@ -77,14 +77,12 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
     async with attempt.operation(operation) as (scope, record):
         is_new = not is_finished(record)
 
-        # Cleans up after the losing branches. Their unused events go back into the queue, and the server
+        # Cleans up after the losing branches. Their events go back into the queue, and the server
         # cancels their open questions and child tasks.
         async def withdraw() -> None:
             attempt.raise_if_ended(scope)
             if is_new:
                 attempt.wake(*attempt.event_queues.withdraw_inside(scope.key, replay.records))
-                for name in consumed_by_losers(scope.key, replay.records):
-                    attempt.warn(warnings.event_not_returned(name))
                 replay.withdraw_inside(scope.key)
             if is_new and replay.records.has_pending:
                 await attempt.save(scope)

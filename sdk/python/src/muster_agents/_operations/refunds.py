@@ -5,7 +5,6 @@ from typing import TypeVar
 
 from .._attempt.attempt import Attempt
 from .._rest import refunds
-from .._shared import warnings
 from .._shared.encoding import checked_str
 from .._shared.marketplace import Dispute, Refund
 from .._shared.options import Amount
@@ -35,7 +34,7 @@ async def refund(attempt: Attempt, task_id: str, raw_amount: Amount | None, key:
     # find the record, and would refund again.
     made = await _payment_step(attempt, "refund", task_id, post, key)
     if amount is not None and amount != made["amount"]:
-        attempt.warn(warnings.step_input_changed(f"refund {task_id}"))
+        attempt.warn("step_input_changed", f"refund {task_id}")
     return made
 
 

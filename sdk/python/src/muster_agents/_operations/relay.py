@@ -181,6 +181,7 @@ class Relay:
         worker claims the child. A child that has been silent for long is treated in the same way.
         """
         while True:
+            await self._attempt.keeping.until_thawed()
             if (seconds := self._next_check_at - time.monotonic()) > 0:
                 await asyncio.sleep(min(seconds, _FIRST_CHECK_SECONDS))
                 continue

@@ -9,6 +9,7 @@ other branch can finish earlier. They do nothing outside a race.
 
 import asyncio
 import functools
+import hashlib
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,8 +18,7 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
-from .._attempt.endless_retries import warn_if_retrying_for_days
-from .._attempt.stop_reports import is_timeout, may_have_awaited_request
+from .._attempt.unstopped_steps import await_earlier_try
 from .._old_records.errors import restore_old_error
 from .._replay.digests import digest_of_arguments
 from .._replay.race_order import Backoff
@@ -27,21 +27,18 @@ from .._replay.records import FORMAT, Record, RecordChanges, RecordState, is_fin
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.thrown import restore_error, store_error
-from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import OMITTED_IF_NONE
-from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error
+from .._shared.errors import Fatal, ReplayDiverged, Retry, RetryLater, TimedOut, describe_error
 from .._shared.option_names import checks_option_names
 from .._shared.values import Duration, milliseconds
 from .._typed.task_type import Typed, resolve
 from .handover import block_if_draining
 from .meters import check_budget
-from .order_notices import log_if_order_matters
 from .race_waits import await_turn_for_step, await_turn_for_timer, await_turn_to_win
-from .result_credentials import contains_credential
 from .started_children import continue_children_in
 from .undos import register_undo
-from .waits import extend_deadline, extend_deadline_for_retry, wait_until
+from .waits import extend_deadline, extend_deadline_for_retry, is_stalled, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
 _BACKOFF_MS_MAX = 600_000
@@ -64,8 +61,7 @@ class Step:
 
     Suppose that a handler charges several orders in parallel, each in a step named "charge". A replay may
     start these steps in a different sequence, so the library finds each step's recorded result by the step's
-    arguments. If the arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`. The worker
-    logs a warning if it can match steps only by their order.
+    arguments. If the arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
@@ -84,18 +80,29 @@ class Step:
     """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`.
 
     Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout. So does the
-    function of a step that has an `undo`. If the function may overlap the next try, the task gets the warning
-    `step_still_running`.
+    function of a step that has an `undo`. The next try waits for the function to return. If that takes over a
+    minute, the task fails, unless the step has taken its idempotency key.
     """
     undo: "str | Typed | None" = field(default=None, metadata={OMITTED_IF_NONE: True})
     """The capability that undoes this step if the task fails, is cancelled or misses its deadline.
 
     Undos run as separate tasks, in the reverse order of their steps. The undo's handler reads the step's idempotency
     key and result from `task.undoing`. The undo also runs if the step itself failed or was cut short, so it must
-    tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode. If the
-    step fails and the task still completes, the task gets the warning `undo_not_run`.
+    tolerate that there is nothing to undo. If the step fails and the task still completes, the task gets
+    the warning `undo_not_run`.
 
     A cancellation, a timeout or a lost race lets the step's function finish, so that the undo cannot overtake it.
+    """
+    repeatable: bool | None = field(default=None, metadata={OMITTED_IF_NONE: True})
+    """Declares that the step's function may run again from its first line.
+
+    While a step waits, for example in `task.call`, its task normally stays in the worker's memory. With this option,
+    the worker drops the task instead, and the replay runs the step again.
+    """
+    reverses_nothing: bool | None = field(default=None, metadata={OMITTED_IF_NONE: True})
+    """Declares that the step reverses no earlier step. A notification is an example.
+
+    If any other step runs between a failure and its re-raise, the task gets no further try.
     """
 
     def __post_init__(self) -> None:
@@ -127,9 +134,10 @@ class StepRun:
     declared: DeclaredType
     # Called just before the outcome is recorded.
     on_settled: Callable[[Scope], None] = lambda _: None
-    # If True, the step does not start while the worker is shutting down, and another worker runs it instead.
-    # This is False for the library's own steps, because they are short.
-    is_blocked_by_drain: bool = False
+    # Called with the recorded result if the step does not run.
+    on_replayed: Callable[[Scope, Any], Awaitable[None]] | None = None
+    # False for the library's own steps, which are short and repeatable, and may start during a shutdown.
+    is_from_application: bool = False
     # The step's function and arguments, through which a replay finds the class of a recorded error.
     nearby: Sequence[object] = ()
     # The step's function and arguments, if the application chose them. An adapter's arguments may vary by design.
@@ -147,10 +155,9 @@ class StepRun:
 
     async def _run(self, operation: Operation, within: Scope | None) -> Any:
         attempt = self.attempt
-        attempt.is_strict |= self.step.undo is not None
         async with attempt.operation(operation, within) as (scope, record):
-            if self.application_call:
-                log_if_order_matters(attempt.task["id"], scope, self.application_call)
+            if self.step.reverses_nothing:
+                scope.state["reverses_nothing"] = True
 
             # A retry of the task may skip this step, but still needs the background children that the step
             # started. A finished step is always skipped. A withdrawn step is one that the handler cancelled
@@ -159,14 +166,12 @@ class StepRun:
                 await continue_children_in(attempt, scope)
             if is_finished(record):
                 if self._has_changed_input(operation, record):
-                    attempt.warn(warnings.step_input_changed(record["name"]))
+                    attempt.warn("step_input_changed", record["name"])
                 return await self._replay_outcome(scope, record)
 
             encoded = await self._run_with_retries(scope, record)
             attempt.raise_if_ended(scope)
             await self._settle(scope)
-            attempt.report_skipped_records(scope)
-            attempt.raise_if_ended(scope)
             await self._finish(scope, {"status": "completed", **encoded})
             if self.step.undo is not None:
                 attempt.stop_reports.forget_result(scope.key)
@@ -206,15 +211,24 @@ class StepRun:
     async def _replay_outcome(self, scope: Scope, record: Record) -> Any:
         await self.attempt.replay_output(scope, record)
         if record["status"] == "completed":
-            return decode_result(record, self.declared)
+            result = decode_result(record, self.declared)
+            if self.on_replayed:
+                await self.on_replayed(scope, result)
+            return result
 
-        def warn_of_gap() -> None:
+        def stop_at_gap() -> None:
             if not self.attempt.has_ended:
-                self.attempt.warn(warnings.error_not_restored(record["name"]))
+                self.attempt.stop_from_any_thread(
+                    ReplayDiverged(
+                        f"the handler read a part of the error of step {record['name']!r} that a replay's copy "
+                        "lacks. Catch the error inside the step, and return what the handler needs",
+                        record["name"],
+                    )
+                )
 
         is_old = self.attempt.replay.records.format_of(scope.key) < FORMAT
         restore = restore_old_error if is_old else restore_error
-        error, is_exact = restore(state_of(record).get("thrown", "{}"), self.nearby, warn_of_gap)
+        error, is_exact = restore(state_of(record).get("thrown", "{}"), self.nearby, stop_at_gap)
         self.attempt.replay.replay_failure(scope, error, is_exact)
         raise error
 
@@ -229,14 +243,13 @@ class StepRun:
             if status == "waiting":
                 await extend_deadline_for_retry(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
-            if await await_same_cancellation(record):
-                self._warn_of_second_run(scope)
+            await await_same_cancellation(record)
             unregistered_undo = self.step.undo
             while True:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
                     await await_turn_for_step(self.attempt, scope)
-                if self.is_blocked_by_drain:
+                if self.is_from_application:
                     await block_if_draining(self.attempt, scope)
                 # A dry run passes an added step with a mock result, so the step needs no undo.
                 if unregistered_undo is not None and not self.attempt.is_check:
@@ -245,10 +258,8 @@ class StepRun:
                     await register_undo(self.attempt, scope, key, resolve(unregistered_undo)[0])
                     unregistered_undo = None
                 try:
-                    value = await self._try_once(scope)
-                    await going_on.before_step_returns(self.attempt, scope)
-                    self.attempt.replay.check_output(scope)
-                    return self._encode(scope, value)
+                    value = await self._run_function(scope)
+                    return encode_result(f"the result of step {self.step.name!r}", value, self.declared)
                 except Exception as error:
                     if divergence := going_on.divergence_behind(scope, error):
                         self.attempt.fail_with(divergence)
@@ -260,21 +271,17 @@ class StepRun:
             self.attempt.replay.record_failure(scope, error, {"status": "withdrawn", "state": state})
             raise
 
-    def _warn_of_second_run(self, scope: Scope) -> None:
-        """A step that has an idempotency key, or does its work in nested operations, may safely run again."""
-        has_operations = any(self.attempt.replay.records.children_of(scope.key))
-        if self.application_call and "idempotency_key" not in scope.state and not has_operations:
-            self.attempt.warn(warnings.cancelled_step_repeated(self.step.name))
-
-    def _encode(self, scope: Scope, value: Any) -> RecordChanges:
-        def warn_of_keys() -> None:
-            if scope.step_try:
-                self.attempt.warn(warnings.result_keys_changed(self.step.name))
-
-        encoded = encode_result(f"the result of step {self.step.name!r}", value, self.declared, warn_of_keys)
-        if self.application_call and contains_credential(encoded.get("result")):
-            self.attempt.warn(warnings.credential_in_result(self.step.name))
-        return encoded
+    async def _run_function(self, scope: Scope) -> Any:
+        unrepeatable_steps = self.attempt.replay.unrepeatable_steps
+        if self.is_from_application and not self.step.repeatable:
+            unrepeatable_steps.add(scope)
+        try:
+            value = await self._try_once(scope)
+            await going_on.before_step_returns(self.attempt, scope)
+            return value
+        finally:
+            unrepeatable_steps.discard(scope)
+            scope.timeout_at = None
 
     async def _try_once(self, scope: Scope) -> Any:
         attempt = self.attempt
@@ -282,31 +289,36 @@ class StepRun:
         if self.step.timeout is None and self.step.undo is None:
             return await attempt.run_in(scope, work)
 
-        seconds = None if self.step.timeout is None else milliseconds(self.step.timeout) / 1000
+        timeout_ms = None if self.step.timeout is None else milliseconds(self.step.timeout)
         running = asyncio.create_task(attempt.run_in(scope, work))
         try:
-            await asyncio.wait([running], timeout=seconds)
+            await self._await_function(scope, running, timeout_ms)
         except asyncio.CancelledError:
             await self._cancel_try(scope, running)
             raise
         if running.done():
             return running.result()
 
-        if self._may_overlap_next_try(scope):
-            attempt.warn(warnings.step_still_running(self.step.name))
         if self.step.undo is None:
             running.cancel()
         else:
             _let_finish(running)
-            attempt.unstopped_steps.note_timeout(scope, running)
         attempt.end_aborted(attempt.replay.abandon_try(scope))
-        raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
+        raise TimedOut(f"step {self.step.name!r} took longer than {(timeout_ms or 0) / 1000:g} seconds")
 
-    def _may_overlap_next_try(self, scope: Scope) -> bool:
-        """Returns whether a function that has timed out runs on, with nothing that waits for it."""
-        if self.step.undo is not None:
-            return bool(self.step.retries)
-        return _is_busy_thread(scope)
+    async def _await_function(self, scope: Scope, running: asyncio.Task[Any], timeout_ms: int | None) -> None:
+        """Waits until the function has returned or the step has timed out."""
+        attempt = self.attempt
+        if timeout_ms is None:
+            await asyncio.wait([running])
+            return
+
+        scope.timeout_at = attempt.replay.now() + timeout_ms
+        while not running.done() and (left_ms := scope.timeout_at - attempt.replay.now()) > 0:
+            # The server's clock decides, and is read again whenever a kept task continues.
+            endings: list[asyncio.Future[Any]] = [running, attempt.keeping.thawed]
+            await asyncio.wait(endings, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
+            await attempt.keeping.until_thawed()
 
     async def _cancel_try(self, scope: Scope, running: asyncio.Task[Any]) -> None:
         """Interrupts the step's function, unless a request of the function could then land after the undo."""
@@ -319,8 +331,6 @@ class StepRun:
 
         _let_finish(running)
         if attempt.has_ended:
-            if not scope.open_children:
-                attempt.unstopped_steps.note_end_of_attempt(scope)
             # The handler's `finally` blocks could close a connection that the step still uses.
             await asyncio.wait([running])
         else:
@@ -331,16 +341,14 @@ class StepRun:
         attempt = self.attempt
         try:
             return await self.work()
-        except asyncio.CancelledError as error:
-            is_from_application = self.is_blocked_by_drain or scope.operation.kind == "branch"
-            if is_from_application and attempt.stop.reason != "parked" and may_have_awaited_request(error):
+        except asyncio.CancelledError:
+            is_application_code = self.is_from_application or scope.operation.kind == "branch"
+            if is_application_code and attempt.stop.reason != "parked" and not scope.was_in_operation:
                 attempt.stop_reports.note_interruption()
-            if attempt.has_ended and _is_busy_thread(scope):
-                attempt.unstopped_steps.note_end_of_attempt(scope)
             raise
-        except Exception as error:
+        except Exception:
             # A handler that has stopped waiting for the step may have closed the step's connection.
-            if self.step.undo is not None and (scope.generation != generation or is_timeout(error)):
+            if self.step.undo is not None and scope.generation != generation:
                 attempt.stop_reports.note_interruption()
             raise
 
@@ -371,14 +379,14 @@ class StepRun:
         attempt.end_aborted(replay.abandon_try(scope))
         going_on.before_next_try(attempt, replay.failures.prepare_retry(error, scope), error)
         attempt.raise_if_ended(scope)
+        await await_earlier_try(attempt, scope)
+        attempt.raise_if_ended(scope)
 
         # If the failed try streamed output, the stream's readers must discard that output. They do so only
         # when a new attempt of the task begins, so in that case the next try needs a new attempt.
         needs_new_attempt = replay.restart(scope)
         until = replay.now() + delay_ms
-        if isinstance(error, RetryLater):
-            warn_if_retrying_for_days(attempt)
-        else:
+        if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
 
         state = {"until": until}
@@ -386,7 +394,8 @@ class StepRun:
             state["at"] = scope.race_operation.position(until).time
         replay.record(scope, {"status": "waiting", "error": describe_error(error), "state": state})
         await attempt.save(scope)
-        await extend_deadline(attempt, delay_ms)
+        if not (isinstance(error, RetryLater) and is_stalled(attempt)):
+            await extend_deadline(attempt, delay_ms)
         await self._back_off(scope, until, needs_new_attempt)
 
     async def _back_off(self, scope: Scope, until: int, needs_new_attempt: bool) -> None:
@@ -404,11 +413,6 @@ class StepRun:
         scope.is_recorded = False
 
 
-def _is_busy_thread(scope: Scope) -> bool:
-    """A thread that waits for an operation is not busy, because it is interrupted together with that operation."""
-    return bool(scope.step_try and not scope.step_try.is_awaited and not scope.open_children)
-
-
 def _let_finish(running: asyncio.Task[Any]) -> None:
     """Lets a step's function run on although nobody waits for its outcome."""
     timer = running.get_loop().call_later(_OUTLIVE_SECONDS, running.cancel)
@@ -422,20 +426,18 @@ def _let_finish(running: asyncio.Task[Any]) -> None:
     running.add_done_callback(discard_outcome)
 
 
-async def await_same_cancellation(record: Record) -> bool:
+async def await_same_cancellation(record: Record) -> None:
     """Waits for the handler to cancel the operation, if the handler did so in an earlier attempt.
 
     For example, the handler's own timeout may have cancelled a step. Waiting for the same timeout makes the
-    replay take the same path. If no cancellation comes in time, this returns True and the operation runs.
+    replay take the same path. If no cancellation comes in time, the operation runs.
     """
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
-        return True
-    return False
 
 
 async def idempotency_key(attempt: Attempt) -> str:
-    """Returns the step's random idempotency key.
+    """Returns the step's idempotency key.
 
     The key is stored before it is returned, so the step gets the same key after a crash.
     """
@@ -445,12 +447,19 @@ async def idempotency_key(attempt: Attempt) -> str:
     scope = attempt.scope()
     if not scope.parent:
         raise Fatal("task.idempotency_key() can only be called inside a step")
+    scope.has_taken_key = True
     return await _stored_key(attempt, scope)
+
+
+def derive_key(attempt: Attempt, *names: str) -> str:
+    """Returns a UUID that stays the same even if the server loses the task's records."""
+    hashed = hashlib.sha256(repr([attempt.key_seed, *names]).encode()).digest()
+    return str(uuid.UUID(bytes=hashed[:16], version=4))
 
 
 async def _stored_key(attempt: Attempt, scope: Scope) -> str:
     if "idempotency_key" not in scope.state:
-        scope.state["idempotency_key"] = str(uuid.uuid4())
+        scope.state["idempotency_key"] = derive_key(attempt, scope.key, scope.operation.digest or "")
         attempt.replay.record(scope, {"status": "running"})
     await attempt.flush()
     attempt.raise_if_ended(scope)

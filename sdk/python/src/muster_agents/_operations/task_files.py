@@ -13,7 +13,6 @@ from .._rest.api import path_of
 from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.transfers import Transfers
 from .._rest.uploads import FileData, upload_name
-from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.file_values import StoredFile, to_file_part
 from .._shared.parts import FilePart
@@ -55,7 +54,7 @@ def history_of(attempt: Attempt, turns: list[Turn], *, wants_references: bool = 
     history = History.of(turns)
     if _has_old_records(attempt):
         history._style = OLD_LIST_STYLES[attempt.replay.records.oldest_format]
-    history._on_shortened = lambda: attempt.warn(warnings.history_shortened())
+    history._on_shortened = lambda: attempt.warn("history_shortened")
     if wants_references:
         history._wants_references = True
     return history
@@ -77,5 +76,5 @@ async def upload(
             await attempt.write(cast(FilePart, to_file_part(file)))
         return file
 
-    step = Step("write a file" if writes_part else "upload a file")
+    step = Step("write a file" if writes_part else "upload a file", reverses_nothing=True)
     return cast(StoredFile, await run_once(attempt, step, store, name))

@@ -15,7 +15,7 @@ from .._shared.encoding import checked_str
 from .._shared.errors import Conflict, Fatal, MusterError, NotFound, make_fatal
 from .._shared.values import Duration, milliseconds
 from .events import DEAL_PREFIX, receive
-from .messaging import request_once, warning_of_delayed_timeout
+from .messaging import remaining_ms, request_once
 from .steps import Step, idempotency_key
 
 _DAY_SECONDS = 86_400
@@ -64,11 +64,11 @@ async def vote(
     async def open() -> str:
         path = f"{path_of('teams', await _team_id(attempt, team))}/votes"
         key = await idempotency_key(attempt)
-        body = {**vote_fields, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
+        period_s = math.ceil(remaining_ms(attempt, seconds * 1000) / 1000)
+        body = {**vote_fields, "period_s": period_s, "key": key, "waiting_task_id": attempt.task["id"]}
         if quorum is not None:
             body["quorum"] = quorum
-        with warning_of_delayed_timeout(attempt):
-            return str((await attempt.api.request("POST", path, body))["vote_id"])
+        return str((await attempt.api.request("POST", path, body))["vote_id"])
 
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:

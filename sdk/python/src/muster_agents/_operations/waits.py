@@ -9,6 +9,7 @@ can finish earlier.
 """
 
 import asyncio
+import dataclasses
 import itertools
 import math
 from collections.abc import AsyncGenerator
@@ -19,7 +20,6 @@ from .._replay.race_order import RaceOperation
 from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
-from .._shared import warnings
 from .._shared.errors import Fatal, MusterError
 from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
@@ -50,6 +50,13 @@ async def extend_deadline(attempt: Attempt, ms: int) -> bool:
     return True
 
 
+def is_stalled(attempt: Attempt) -> bool:
+    """Returns whether the task has finished no step for a week. `RetryLater` then extends its deadline no more."""
+    records = attempt.replay.records.all()
+    ends = [record.get("ended_ms", 0) for record in records if record.get("status") == "completed"]
+    return max([timestamp_ms(attempt.task["created_at"]), *ends]) < attempt.replay.now() - 7 * _DAY_MS
+
+
 async def extend_deadline_for_retry(attempt: Attempt, record: Record) -> None:
     """Extends the deadline for a wait that a retry has inherited from the original task.
 
@@ -67,20 +74,20 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float =
     task is parked.
     """
     if wait.needs_new_attempt:
-        # The condition is never true, so this waits until the supervisor parks the task.
-        await attempt.wait(scope, wait, lambda: False)
+        # The supervisor parks the task, so this returns only if the worker keeps the task.
+        await attempt.wait(scope, wait, attempt.keeping.thawed.done)
+        wait = dataclasses.replace(wait, needs_new_attempt=False)
     is_over = asyncio.Event()
 
     def end() -> None:
         is_over.set()
         attempt.wake(scope)
 
-    now = attempt.replay.now
     until = wait.until or 0
-    if (left_ms := until - now()) > 0:
+    if (left_ms := until - attempt.replay.now()) > 0:
         timer = attempt.loop.call_later(min(left_ms, ms_max) / 1000, end)
         try:
-            await attempt.wait(scope, wait, lambda: is_over.is_set() or now() >= until)
+            await attempt.wait(scope, wait, lambda: is_over.is_set() or attempt.replay.now() >= until)
         finally:
             timer.cancel()
 
@@ -174,9 +181,7 @@ async def warn_of_late_messages(attempt: Attempt) -> None:
     # The handler has finished, so a failed check must not fail the task.
     with suppress(MusterError):
         if await unread_messages(attempt):
-            attempt.warn(
-                warnings.message_unread() if attempt.has_steered_agent else warnings.message_never_read()
-            )
+            attempt.warn("message_unread")
 
 
 async def _consume_message(

@@ -111,23 +111,17 @@ class EventQueues:
     def withdraw_inside(self, key: str, records: Records) -> list[Scope]:
         """Puts back the events that a race's losing branches consumed, and returns the operations to wake.
 
-        An event is not put back if its branch went on to begin another operation.
-
         This function reads the records and not the running scopes, because a replay may know the winner
         before any losing branch runs.
         """
         woken: list[Scope] = []
-        for loser in filter(is_open, records.children_of(key)):
-            inner = records.children_of(loser["key"])
-            last_began = max((record.get("began", 0) for record in inner), default=0)
-            for record in inner:
-                # Put the event back only if the branch began no operation after receiving it. Both numbers
-                # are readings of a counter of ended operations. `order` was read when the event was received,
-                # and `last_began` when the branch began its last operation.
-                if "event" in record and record["order"] > last_began:
-                    self._put_back(record["key"], record["result"], records)
-                    woken += self.by_name[record["name"]].receivers
-            woken += self.withdraw_inside(loser["key"], records)
+        unvisited = list(filter(is_open, records.children_of(key)))
+        while unvisited:
+            record = unvisited.pop()
+            unvisited += records.children_of(record["key"])
+            if "event" in record:
+                self._put_back(record["key"], record["result"], records)
+                woken += self.by_name[record["name"]].receivers
         return woken
 
     def _put_back(self, key: str, event: TaskEvent, records: Records) -> None:
@@ -138,15 +132,3 @@ class EventQueues:
         queue.put_back_numbers.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})
-
-
-def consumed_by_losers(race_key: str, records: Records) -> list[str]:
-    """Returns the names of the events that the losing branches of a race have consumed, at any depth."""
-    unvisited = list(filter(is_open, records.children_of(race_key)))
-    names = []
-    while unvisited:
-        record = unvisited.pop()
-        if "event" in record:
-            names.append(record["name"])
-        unvisited += records.children_of(record["key"])
-    return names

@@ -51,6 +51,10 @@ def _group_name(record: Record) -> str:
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
 
 
+def _may_reverse_work(record: Record) -> bool:
+    return record["kind"] in ("step", "call") and not state_of(record).get("reverses_nothing")
+
+
 def _causing(cause: BaseException, failures: list[_Failure]) -> list[_Failure]:
     """Returns the failures that led to an error.
 
@@ -216,9 +220,9 @@ class Failures:
 
         later: list[Record] = []
         for index, record in enumerate(map(self._records.get, self._begun_keys)):
-            has_effect = record.get("status") == "completed" and record["kind"] in ("step", "call")
             if (
-                has_effect
+                record.get("status") == "completed"
+                and _may_reverse_work(record)
                 and index >= first_index_after_error[record.get("parent")]
                 and _group_name(record) not in failed_names
             ):
@@ -239,7 +243,8 @@ class Failures:
             if scope.operation.kind == "step" and scope.parent in first_by_parent:
                 first_index, name = first_by_parent[scope.parent]
                 record = self._records.get(scope.key)
-                if self._index_by_key[scope.key] >= first_index and _group_name(record) != name:
+                is_later = self._index_by_key[scope.key] >= first_index
+                if is_later and _may_reverse_work(record) and _group_name(record) != name:
                     later.append(record)
         return later
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from .._shared.documents import Question, TaskError, TaskView, TaskWarning
+from .._shared.documents import Question, TaskError, TaskView
 from .._shared.parts import Part
 from .records import Record
 
@@ -35,6 +35,8 @@ class Assignment(TypedDict):
     task: TaskView
     attempt: int
     last_seq: int
+    key_seed: str
+    is_kept: NotRequired[bool]
     conversation: NotRequired[str | None]
     check_budget: NotRequired[bool]
     moved: NotRequired[bool]
@@ -52,6 +54,28 @@ class LogLine(TypedDict):
     message: str
     key: NotRequired[str]
     step: NotRequired[str]
+
+
+WarningCode = Literal[
+    "agent_not_found",
+    "answer_truncated",
+    "child_blocked",
+    "history_shortened",
+    "message_unread",
+    "no_progress",
+    "option_ignored",
+    "step_input_changed",
+    "tool_repeated",
+    "usage_missing",
+]
+
+
+class NewWarning(TypedDict):
+    """The server has each code's text."""
+
+    code: WarningCode
+    # The name of what the warning concerns, such as a step.
+    subject: str | None
 
 
 class Claim(TypedDict):
@@ -81,13 +105,15 @@ class FrameFields(TypedDict, total=False):
     content: str
     part: Part
     idempotency_key: str
+    resume: bool
+    restart: bool
     # For `renew`.
     questions: list[Question]
     expires_ms: int | None
     needs_ms: int
     seen: Seen
     charged: str
-    warnings: list[TaskWarning]
+    warnings: list[NewWarning]
     # For `release`. These fields say when the server should wake the task. `tasks` has the ids of the awaited
     # children, and `unanswered` has the ids of the awaited questions. `events` maps each awaited event name
     # to the last known event number.
@@ -97,6 +123,7 @@ class FrameFields(TypedDict, total=False):
     unanswered: list[str]
     events: dict[str, int] | None
     sleep_ms: int | None
+    keep: bool
     delay_ms: int
     reason: str
     # For `complete` and `fail`.
@@ -105,6 +132,7 @@ class FrameFields(TypedDict, total=False):
     retry: bool
     retry_in_ms: int | None
     exhausted: bool
+    diverged: bool
 
 
 class Frame(Claim, FrameFields):

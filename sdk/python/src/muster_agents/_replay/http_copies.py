@@ -111,15 +111,13 @@ def restore_request(stored: Object, on_gap: Callable[[], None]) -> Any:
     return PartialObject(on_gap, method=stored["method"], url=stored["url"], real_url=stored["url"])
 
 
-def restore_response(stored: Object, on_gap: Callable[[], None]) -> Any:
-    """Restores a response. If its body was not stored, reading the body raises an error."""
+def restore_response(stored: Object, on_gap: Callable[[], None], omitted_body: object) -> Any:
+    """Restores a response. `omitted_body` stands in for a body that was too large to store."""
     library = sys.modules.get(stored["library"])
     headers = restore_headers(stored["headers"])
     request = restore_request(stored["request"], on_gap) if "request" in stored else None
-    body = base64.b64decode(stored["body"]) if "body" in stored else None
-    # A handler often catches the error of `response.json()`, and would then take the body for empty.
-    if stored.get("lacks_body"):
-        on_gap()
+    missing_body = omitted_body if stored.get("lacks_body") else None
+    body = base64.b64decode(stored["body"]) if "body" in stored else missing_body
 
     if library and stored["library"] in _HTTPX_MODULES:
         response = library.Response(

@@ -12,10 +12,9 @@ from collections.abc import Mapping, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from .._shared.documents import TaskWarning
 from .._shared.parts import Part
 from .._shared.values import encode
-from .frames import Action, FrameFields, LogLine
+from .frames import Action, FrameFields, LogLine, NewWarning
 from .records import Record
 
 # The server limits a chunk to 64 KiB, and a character takes at most four bytes in UTF-8.
@@ -66,7 +65,9 @@ class _Commit:
     logs: list[LogLine] = field(default_factory=list)
     # The total that the task has charged, if one of the records is a new charge.
     charged: str | None = None
-    warnings: list[TaskWarning] = field(default_factory=list)
+    warnings: list[NewWarning] = field(default_factory=list)
+    # Whether the commit makes readers discard all earlier output.
+    restarts_stream: bool = False
     size: int = 0
     number: int = 0
     # How many times this commit appears in the queue. The commit is appended again whenever new records are
@@ -81,6 +82,8 @@ class Outbox:
         self._size = 0
         self._in_flight: Part | _Commit | None = None
         self.sent_chunks = 0
+        # Whether the next chunk is the first under a new claim, and continues the unfinished output.
+        self.resumes_output = False
         self.added_commits = 0
         # The number of the last commit that the server has acknowledged.
         self.stored_commits = 0
@@ -133,10 +136,17 @@ class Outbox:
         self._unsent.append(commit)
         return commit.number
 
-    def add_warning(self, warning: TaskWarning) -> None:
+    def add_warning(self, warning: NewWarning) -> None:
         """Queues a warning. Every later commit is stored after the warning."""
         self.add_commit(False, [])
         cast(_Commit, self._last_commit).warnings.append(warning)
+
+    def add_restart(self, records: list[Record]) -> None:
+        """Queues a commit that makes readers discard all earlier output."""
+        self._last_commit = None
+        self.add_commit(True, records)
+        cast(_Commit, self._last_commit).restarts_stream = True
+        self._last_commit = None
 
     def take(self) -> tuple[Action, FrameFields]:
         """Removes the next item from the queue, and returns the action and the fields of the request that sends it."""
@@ -154,6 +164,8 @@ class Outbox:
                 fields["warnings"] = item.warnings
             if item.charged:
                 fields["charged"] = item.charged
+            if item.restarts_stream:
+                fields["restart"] = True
             return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)
         self._size -= _part_size(item)
         return self._chunk(_chunk_fields(item))
@@ -165,4 +177,7 @@ class Outbox:
 
     def _chunk(self, fields: FrameFields) -> tuple[Action, FrameFields]:
         self.sent_chunks += 1
+        if self.resumes_output:
+            self.resumes_output = False
+            fields = {**fields, "resume": True}
         return "stream_chunk", {**fields, "idempotency_key": str(self.sent_chunks)}

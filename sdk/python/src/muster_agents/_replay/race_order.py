@@ -377,8 +377,10 @@ def join_race(
         clock = replace(Clock.starting(clock.position, now + _START_GRACE_MS), jumps_to_real_time=True)
     elif kind == "step" and record and record["status"] != "waiting" and not records.children_of(key):
         # The step was interrupted, for example by a crash. Set the clock to real time, so that the time since
-        # the interruption counts as part of the step's duration.
-        clock = Clock.starting(Position(now, now), now)
+        # the interruption counts as part of the step's duration. A shutdown must not decide the race, so it
+        # leaves the step's starting time in the record.
+        start = state_of(record).get("at", now) if record["status"] == "running" else now
+        clock = Clock.starting(Position(start, start), now)
 
     operation = RaceOperation(parent, kind, key, clock, now)
     if is_finished(record) or (kind == "call" and record.get("status") == "failed"):

@@ -71,12 +71,6 @@ class RecordMatcher:
             for digest, records in self._by_digest.items()
             if all("captured" in state_of(record) for record in records)
         }
-        # How many steps of this attempt have looked like a completed record.
-        self._lookalike_counts = {
-            _appearance(record["digest"], state_of(record).get("captured")): 0
-            for record in recorded
-            if record.get("status") == "completed" and "digest" in record
-        }
 
     @property
     def is_decided(self) -> bool:
@@ -111,14 +105,6 @@ class RecordMatcher:
         if self._digest_counts[digest] > 1:
             state["repeated"] = True
         return state
-
-    def count_lookalike(self, digest: str, captured: Captured | None) -> int:
-        """Counts a step that looks like a completed record. From the second on, only their order decides."""
-        appearance = _appearance(digest, captured)
-        if appearance not in self._lookalike_counts:
-            return 0
-        self._lookalike_counts[appearance] += 1
-        return self._lookalike_counts[appearance]
 
     def key_by_position(self, position: int) -> str:
         key = f"{self._stem}#{position}"
@@ -294,13 +280,10 @@ class RecordMatcher:
         return key
 
 
-def _appearance(digest: str, captured: Captured | None) -> tuple[str, frozenset[tuple[str, str]]]:
-    return digest, frozenset((captured or {}).items())
-
-
 def _ambiguous_steps_error(name: str, problem: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"the steps named {name!r} {problem}: give each step an id, or pass each step different arguments"
+        f"the steps named {name!r} {problem}: give each step an id, or pass each step different arguments",
+        name,
     )
 
 
@@ -308,5 +291,6 @@ def _repeated_effect_error(name: str, problem: str) -> ReplayDiverged:
     return ReplayDiverged(
         f"the call {name!r} {problem} a call from an earlier attempt, because the arguments or the order of "
         "the calls changed. If the arguments can vary, compute them in a step. If the calls run in "
-        "parallel, put each call in its own step with a unique `id`"
+        "parallel, put each call in its own step with a unique `id`",
+        name,
     )

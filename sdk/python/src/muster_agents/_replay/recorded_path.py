@@ -16,17 +16,19 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
-from .records import STARTED_PREFIX, Record, is_finished, state_of
+from .records import STARTED_PREFIX, Record, is_finished, is_open, state_of
 
 NEXT_WRITE = "write"
 NEXT_RETURN = "return"
 """The values of `state.next` for a scope that went on after a failure without beginning an operation."""
 
-# The keys of the children that are identified by their input. The first group is the part before the digest.
+# The keys of the children and cleanups that are identified by their input. The first group is the part before the
+# digest.
 _CHILD_KEYS = [
     re.compile(r"(call:.+:)[0-9a-f]{24}#\d+"),
     re.compile(r"(map:.+:)[0-9a-f]{24}#\d+/call:\d+#1"),
     re.compile(r"(step:start .+@)[0-9a-f]{24}(?::[0-9a-f]{24})?:\$start#\d+"),
+    re.compile(r"(step:defer .+@)[0-9a-f]{24}#\d+"),
 ]
 
 
@@ -49,7 +51,8 @@ class RaisedCopy:
             f"the step {self.record['name']!r} failed with {error_type} in an earlier attempt, and the handler "
             "took another path after the copy of that error. The copy may lack a class or a field: catch the "
             "error inside the step, and return what the handler needs. To run the step again, retry the task "
-            f"with `from` set to {self.record['number']}"
+            f"with `from` set to {self.record['number']}",
+            self.record["name"],
         )
 
 
@@ -71,7 +74,7 @@ def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[R
         follows_gap = not record.get("attempt") and record["number"] > first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         is_current = record.get("began", 0) >= horizon and not follows_gap and not record.get("cleanup")
-        if is_current and (is_finished(record) or record["status"] == "waiting"):
+        if is_current and (is_finished(record) or is_open(record)):
             yield record
 
         if record["status"] in ("failed", "pending"):
@@ -103,6 +106,10 @@ class RecordedPath:
         # The records that the try must still reach, by key.
         self._expected = {record["key"]: record for record in _expected_records(records, first_gap)}
         self._initially_expected = set(self._expected)
+        self._steps_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
+        for key, record in self._expected.items():
+            if record["kind"] == "step":
+                self._steps_by_work[record["name"], record.get("digest")].append(key)
         # The copies that the try has raised, by the key of their record.
         self._copies: dict[str, RaisedCopy] = {}
         self._copies_by_next: defaultdict[str | None, list[RaisedCopy]] = defaultdict(list)
@@ -129,7 +136,7 @@ class RecordedPath:
         self._expected.pop(record["key"], None)
         if prefix := self._child_prefix(record["key"]):
             self._unmatched_children[prefix].discard(record["key"])
-            # This child may have replaced an earlier one whose input has changed, which was reported then.
+            # In the records of an old format, this child may have replaced an earlier one whose input had changed.
             in_order = self._children_in_order[prefix]
             while in_order and in_order[0]["number"] <= record["number"]:
                 self._expected.pop(in_order.popleft()["key"], None)
@@ -150,15 +157,7 @@ class RecordedPath:
     def is_exact_copy(self, error: BaseException) -> bool:
         return not any(copy.error is error and copy.owes_all for copy in self._copies.values())
 
-    def excuse_children_like(self, key: str) -> None:
-        """Stops expecting the earlier children of a target whose new input has been reported."""
-        for unmatched in self._unmatched_children.pop(self._child_prefix(key), ()):
-            self._expected.pop(unmatched, None)
-
     # What the try has skipped
-
-    def is_expected(self, key: str) -> bool:
-        return key in self._expected
 
     def has_unmatched_child_like(self, key: str) -> bool:
         """Returns whether an unreached child has the same target as the new child with this key."""
@@ -186,12 +185,16 @@ class RecordedPath:
         return None
 
     def skipped_effects(self) -> list[Record]:
-        """Returns the completed steps and calls that the try has yet to reach."""
+        """Returns the steps and calls that the try has yet to reach, and that have or may have had an effect."""
         return [
             record
             for record in self._expected.values()
-            if record["status"] == "completed" and record["kind"] in ("step", "call")
+            if record["kind"] in ("step", "call") and record["status"] != "caught"
         ]
+
+    def has_unmatched_step(self, name: str, digest: str | None) -> bool:
+        """Returns whether an unreached step has this name and these arguments."""
+        return any(key in self._expected for key in self._steps_by_work.get((name, digest), ()))
 
     def has_name(self, kind: str, name: str) -> bool:
         return (kind, name) in self._names

@@ -7,15 +7,20 @@ record's *key* is the operation's path in the handler. For example, `/step:order
 This module does no I/O.
 """
 
+from __future__ import annotations
+
 import functools
 import itertools
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any, Literal, TypedDict, cast
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 from .._shared.documents import Answer, Child, TaskError
 from .._shared.parts import Part
+
+if TYPE_CHECKING:
+    from typing_extensions import NotRequired
 
 ROOT_KEY = ""
 """The key of the handler's own scope."""
@@ -68,6 +73,10 @@ class RecordState(TypedDict, total=False):
     final: int  # The number of parts at the start of a failed step's `output` that are permanent.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
+    reverses_nothing: bool  # The step may run between a failure and its next try.
+    written: str  # For a question, the digest of the output that its enclosing scopes wrote before it.
+    defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
+    is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.
     former_ids: list[str]  # The ids that a question had before it was withdrawn. They cannot be reused.
     message: str  # The id of a steering message.
@@ -89,6 +98,8 @@ class Marks(TypedDict):
     # The version of these marks. If two records disagree, the higher version is the current one.
     at: int
     scopes: dict[str, str | None]
+    # The digest of what each of those scopes wrote before its mark.
+    written: NotRequired[dict[str, str]]
 
 
 class _RecordFields(TypedDict, total=False):
@@ -171,6 +182,11 @@ class Records:
         # Maps a scope's key to its output mark. The mark is the key of an operation inside the scope. Readers
         # already have everything that the scope wrote before that operation.
         self.marks = dict(marks)
+        # For an operation's key, the digest of what its parent wrote before it. An old mark has no entry.
+        self.written_before: dict[str, str] = {}
+        first: Record = next((record for record in stored if record["number"] == 1), Record())
+        # The defaults that were filled into the typed input. They are sent with the first record.
+        self.input_defaults = state_of(first).get("defaults", [])
         self.last_order = 0
         self._by_key: dict[str, Record] = {}
         self._by_parent: defaultdict[str, list[str]] = defaultdict(list)
@@ -191,13 +207,9 @@ class Records:
         if self.first_gap > self._last_number:
             self.first_gap = sys.maxsize
 
-        all_marks = [record["marks"] for record in stored if "marks" in record]
-        for written in sorted(all_marks, key=lambda written: written["at"]):
-            for scope, mark in written["scopes"].items():
-                if mark is None:
-                    self.marks.pop(scope, None)
-                else:
-                    self.marks[scope] = mark
+        marked = [record for record in stored if "marks" in record]
+        for record in sorted(marked, key=lambda record: record["marks"]["at"]):
+            self._load_marks(record)
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -229,7 +241,14 @@ class Records:
 
     def marks_of(self, scopes: Iterable[str] = ()) -> Marks:
         """Returns the current output marks of these scopes, in the format of a record's `marks` field."""
-        return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
+        marks: Marks = {
+            "at": self._revision + 1,
+            "scopes": {scope: self.marks.get(scope) for scope in scopes},
+        }
+        digests = {scope: self.written_before.get(mark) for scope, mark in marks["scopes"].items() if mark}
+        if written := {scope: digest for scope, digest in digests.items() if digest is not None}:
+            marks["written"] = written
+        return marks
 
     def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT_KEY) -> Record:
         """Updates or adds a record, and queues it to be sent to the server.
@@ -254,8 +273,18 @@ class Records:
         self._pending = {}
         return records
 
+    def _load_marks(self, record: Record) -> None:
+        marks = record["marks"]
+        for scope, mark in marks["scopes"].items():
+            if mark is None:
+                self.marks.pop(scope, None)
+                continue
+            self.marks[scope] = mark
+            if scope in marks.get("written", {}):
+                self.written_before[mark] = marks["written"][scope]
+
     def _with_format(self, record: Record) -> Record:
-        """Adds the fields from which `format_in` reads the record's format."""
+        """Adds the fields from which `format_in` reads the record's format, and the input's defaults."""
         format = self.format_of(record["key"])
         if format == 0:
             return record
@@ -263,6 +292,8 @@ class Records:
         state: RecordState = {**state_of(record), "language": LANGUAGE}
         if format > 1:
             state["format"] = format
+        if record["number"] == 1 and self.input_defaults:
+            state["defaults"] = self.input_defaults
         return {**record, "state": state}
 
     def _add(self, record: Record, parent_key: str) -> None:

@@ -16,7 +16,8 @@ Suppose that the worker of this handler crashes after writing "Done":
 
 The first "Done" is unfinished, so readers discard it. The operation at which a scope's permanent output ends
 is called the scope's *mark*, here /step:a#1. Until the scope reaches its mark, `is_replaying` is true, and
-whatever the scope writes is dropped.
+whatever the scope writes is dropped. If that differs from what readers have, the stream is *outdated*, and a
+new attempt sends all output again.
 
 Parallel steps buffer their output until they end. Their records store the *order* in which they ended, and
 every replay ends them in the same order.
@@ -30,7 +31,7 @@ import heapq
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 
-from .._shared.errors import Fatal, ReplayDiverged
+from .._shared.errors import Fatal
 from .._shared.parts import Part
 from .._shared.values import encode
 from .failures import Failures
@@ -51,6 +52,7 @@ from .records import (
     state_of,
 )
 from .scope import Operation, Scope, Wait
+from .written_output import WrittenOutput
 
 # A record omits its step's output if the output would make the record too large for one request.
 _RECORD_BYTES_MAX = 7 * 1024 * 1024
@@ -78,6 +80,7 @@ class Replay:
         self.logs = LogBuffer()
         self.records = records
         self.failures = Failures(self.records)
+        self.written = WrittenOutput(self.records, task_ids)
         self.root = Scope(None, Operation(ROOT_KEY))
         self.root.is_replaying = ROOT_KEY in self.records.marks
 
@@ -89,7 +92,9 @@ class Replay:
         self.listening: list[Scope] = []
         # The open operations that are inside races.
         self.scopes_in_races: dict[RaceOperation, Scope] = {}
-        self._attempt = attempt
+        # The steps whose function is running, and must not run again merely because the task is parked.
+        self.unrepeatable_steps: set[Scope] = set()
+        self.attempt = attempt
         # A heap of the open operations, sorted by the order in which they must end. It has only the
         # operations whose order is known. An entry is stale if its scope's order has changed since.
         self._end_order_heap: list[tuple[int, int, Scope]] = []
@@ -108,6 +113,11 @@ class Replay:
         self.partly_streamed: list[Scope] = []
         # The keys of the records whose output was sent after the last `step` part. The dict is an ordered set.
         self._unfinished_records: dict[str, None] = {}
+        # Whether the handler itself has sent output after the last `step` part.
+        self._has_root_written = False
+
+        if self.written.is_outdated:
+            self._restart_stream()
 
     # Operations
 
@@ -122,16 +132,6 @@ class Replay:
         scope.position = scope.matcher.begin(has_fixed_start, operation.matching and operation.digest)
         scope.started_ms = self.now()
         scope.began = self.records.last_order
-        if (
-            parent.step_try
-            and parent.step_try.is_awaited
-            and not parent.step_try.running_agent_count
-            and not has_fixed_start
-            and not parent.open_children
-        ):
-            parent.step_try.has_delayed_operation = True
-        if parent.step_try:
-            parent.step_try.end_stretch()
         self.working.discard(parent)
         parent.open_children.add(scope)
         self.working.add(scope)
@@ -170,9 +170,7 @@ class Replay:
         if not scope.key:
             return False
 
-        # The parent's mark is the operation at which its already stored output ends. Once the replay reaches
-        # that operation, the parent stops replaying, and its later output is sent.
-        parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
+        self.written.note_operation(parent, scope)
         scope.is_replaying = scope.key in self.records.marks
         self.failures.record_start(scope)
         if record := self.reach(parent, scope.key):
@@ -268,15 +266,13 @@ class Replay:
 
         parent.open_children.remove(scope)
         parent.last_order = scope.order or parent.last_order
-        if parent.step_try and not parent.open_children:
-            parent.step_try.begin_stretch()
         scope.order = None
         self.working.discard(scope)
         self._waiting.pop(scope, None)
         scope.matcher.end()
         self.progress += scope.is_restored
         if scope.is_new_failure:
-            scope.has_permanent_text = any(part["type"] == "text" for part in scope.permanent_parts)
+            parent.has_permanent_text |= scope.has_permanent_text
             parent.new_failures.append(scope)
 
         if scope.race_operation:
@@ -308,6 +304,7 @@ class Replay:
     def abandon_try(self, scope: Scope) -> list[Scope]:
         """Abandons a try of a step, and returns the operations that were open in it."""
         scope.generation += 1
+        self.unrepeatable_steps.discard(scope)
         return [aborted for inner in list(scope.open_children) for aborted in self.abort(inner)]
 
     def restart(self, scope: Scope) -> bool:
@@ -323,6 +320,10 @@ class Replay:
         scope.buffered_parts = []
         scope.is_replaying = scope.key in self.records.marks
         scope.has_dropped_output = False
+        scope.written = None
+        scope.has_permanent_text = False
+        scope.has_new_operation = False
+        scope.was_in_operation = False
         scope.last_order = 0
         return has_unfinished
 
@@ -354,8 +355,32 @@ class Replay:
             self.outbox.add(part)
             if scope.parent:
                 append_part(scope.unfinished_parts, part)
+            else:
+                self._has_root_written = True
         else:
             append_part(scope.buffered_parts, part)
+
+    def discard_partial_output(self, is_dropped_by_readers: bool) -> None:
+        """Goes on after failed operations have left output in the stream, without replaying the handler.
+
+        Under a new claim, readers drop all unfinished output, which may include valid output too.
+        """
+        open_scopes = {outer for scope in (*self.working, *self._waiting) for outer in scope.path}
+        has_valid_output = (
+            self._has_root_written
+            or bool(self._unfinished_records)
+            or any(scope.unfinished_parts for scope in open_scopes)
+        )
+        if has_valid_output or not is_dropped_by_readers:
+            self.written.mark_outdated()
+        self.partly_streamed = []
+        self._has_failed = False
+
+    def take_back_text(self, scope: Scope) -> None:
+        """Leaves the permanent text of a failed operation out of its record, and so out of a restarted stream."""
+        kept: list[Part] = [part for part in scope.permanent_parts if part["type"] != "text"]
+        scope.has_permanent_text |= len(kept) < len(scope.permanent_parts)
+        scope.permanent_parts = kept
 
     def restore_output(self, scope: Scope, record: Record) -> bool:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
@@ -442,7 +467,7 @@ class Replay:
         times: RecordChanges = {}
         if not self.records.get(key):
             times = {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
-        return self.records.put(key, {**times, "attempt": self._attempt, **changes}, parent.key)
+        return self.records.put(key, {**times, "attempt": self.attempt, **changes}, parent.key)
 
     def end_fields(self) -> RecordChanges:
         """Assigns the next end order, and returns the record fields of an operation that ends now."""
@@ -486,6 +511,8 @@ class Replay:
         """
         if changes:
             scope.is_new_failure = "status" not in changes
+            if scope.is_new_failure:
+                self.take_back_text(scope)
             if scope.is_new_failure and scope.unfinished_parts:
                 # The partial output is left out of every record, so that no later attempt sends it again.
                 self.partly_streamed.append(scope)
@@ -566,7 +593,11 @@ class Replay:
         for key in keys:
             self.records.put(key, {"marks": self.records.marks_of(outer.key for outer in scope.path[:-1])})
 
+        # This commit makes the partial output of another branch's failed operation permanent.
+        if self.partly_streamed:
+            self.written.mark_outdated()
         self._unfinished_records.clear()
+        self._has_root_written = False
         self.partly_streamed = []
         self._has_failed = False
         self._writing_scope = self.root
@@ -598,40 +629,45 @@ class Replay:
                 skipped.append(record)
         return skipped
 
-    def flag_skipped_records(self, scope: Scope) -> list[Record]:
-        return [
-            self.records.put(record["key"], {"left_behind": True}) for record in self.skipped_records(scope)
-        ]
+    def leave_skipped_records(self, scope: Scope) -> None:
+        """Flags the records that a scope has ended without reaching, and withdraws the waits among them."""
+        for record in self.skipped_records(scope):
+            changes: RecordChanges = {"left_behind": True}
+            if record["status"] == "waiting":
+                changes |= {"status": "withdrawn", "ended_ms": self.now()}
+            self.records.put(record["key"], changes)
 
-    def check_output(self, scope: Scope) -> None:
-        """Fails if the replay of a scope ends without reaching the scope's output mark.
-
-        The mark is the operation at which the stored output ends, and a replay drops all output before it. If
-        the mark is never reached, the dropped output may have been new, and readers would miss it.
-        """
-        scope.check_effects()
-        if scope.has_dropped_output:
-            self._check_mark(scope)
+    def withdraw_open_calls(self) -> None:
+        """Makes the server cancel the children that the handler has stopped waiting for."""
+        for record in list(self.records.all()):
+            # A map may be left early on purpose, and a child of `task.start` is meant to keep running.
+            is_detached = "/map:" in record["key"] or record["key"].startswith(STARTED_PREFIX)
+            if "child" in record and record["status"] == "waiting" and not is_detached:
+                self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
 
     def check_waits(self) -> None:
-        """Fails if the replay begins a new wait before it has reached the output mark.
+        """Call this before the task is parked.
 
-        The mark would never be reached, because every later replay would stop at the same wait.
+        A scope that waits at a new operation gets no further in any replay, until that wait is over. So a recorded
+        question that the scope has not reached is withdrawn, and the scope's output mark is settled now.
         """
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()
+            for record in self.skipped_records(outer) if outer.has_new_operation else ():
+                if "question" in record and record["status"] == "waiting":
+                    self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
+
         for scope, wait in self._waiting.items():
             if not scope.is_restored and not wait.is_backoff:
                 for outer in scope.path:
-                    self._check_mark(outer)
+                    self.written.settle_mark(outer)
 
-    def _check_mark(self, scope: Scope) -> None:
-        if scope.is_replaying:
-            raise ReplayDiverged(
-                f"the replay did not reach {self.records.marks.get(scope.key)}, which an earlier attempt "
-                "reached. The handler must take the same path in every attempt. If the path depends on a value "
-                "that can change, such as the time, compute that value in a step"
-            )
+    def _restart_stream(self) -> None:
+        """Makes readers discard all output. The replay then sends the output again, as a retry does."""
+        self._unsent_records += self.written.forget_stream()
+        self.root.is_replaying = False
+        self.save()
+        self.outbox.add_restart(self.written.mark_current())
 
     def _count_on_path(self, scope: Scope) -> None:
         path = self.recorded_path_of(scope.path[-2])
@@ -680,6 +716,8 @@ class Replay:
         withdrawn = [record["question"]] if "question" in record and not continues_record else []
         if former_ids := state.get("former_ids", []) + withdrawn:
             scope.state["former_ids"] = former_ids
+        if continues_record and "written" in state:
+            scope.state["written"] = state["written"]
         if "idempotency_key" in state:
             scope.state["idempotency_key"] = state["idempotency_key"]
             scope.was_interrupted = status == "running"

@@ -37,8 +37,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 class DeclaredType:
     """The return type that a step's function declares, as far as it is known before the step runs."""
 
-    # Whether the function declares a return type. If it does not, a value that JSON can encode is restored in
-    # its JSON form. For example, a tuple becomes a list, and a dict key becomes a str.
+    # Whether the function declares a return type. If it does not, an instance of a subclass of a JSON type, such
+    # as a `StrEnum`, is restored as that JSON type.
     is_exact: bool = False
     # The declared classes by name. Other classes are looked up in the loaded modules.
     classes: dict[str, type] = dataclasses.field(default_factory=dict)
@@ -60,7 +60,6 @@ UNDECLARED = DeclaredType()
 class _ResultEncoder:
     def __init__(self, declared: DeclaredType) -> None:
         self.state: RecordState = {}
-        self.has_changed_keys = False
         self._declared = declared
 
     def encode(self, value: Any, is_exact: bool, depth: int) -> Any:
@@ -80,8 +79,10 @@ class _ResultEncoder:
             return int(value) if abs(value) < 2**63 else self._tag("int", hex(value), depth)
         if isinstance(value, float):
             return float(value) if math.isfinite(value) else self._tag("float", str(value), depth)
-        if isinstance(value, list) or (isinstance(value, tuple) and not is_exact):
+        if isinstance(value, list):
             return [self.encode(item, is_exact, depth + 1) for item in value]
+        if isinstance(value, tuple) and not is_exact:
+            return self._tag("tuple", list(value), depth, is_exact=False)
         if isinstance(value, dict):
             return self._encode_dict(value, is_exact, depth)
         return self._encode_other(value, depth)
@@ -96,18 +97,12 @@ class _ResultEncoder:
                 "plain dict instead"
             )
 
-        if all(type(key) is str for key in value):
-            names = list(value)
-        else:
-            is_json = not is_exact and all(isinstance(key, str | int | float | None) for key in value)
-            names = list(json.loads(json.dumps(dict.fromkeys(value)))) if is_json else []
-
-        if len(names) < len(value) or _TAG in value:
-            return self._tag("dict", [[key, item] for key, item in value.items()], depth)
-        self.has_changed_keys |= not all(isinstance(key, str) for key in value)
-        items = zip(names, value.values(), strict=True)
+        has_text_keys = all(type(key) is str if is_exact else isinstance(key, str) for key in value)
+        if not has_text_keys or _TAG in value:
+            return self._tag("dict", [[key, item] for key, item in value.items()], depth, is_exact=is_exact)
         return {
-            self.encode(name, False, depth): self.encode(item, is_exact, depth + 1) for name, item in items
+            self.encode(key, False, depth): self.encode(item, is_exact, depth + 1)
+            for key, item in value.items()
         }
 
     def _encode_other(self, value: Any, depth: int) -> Any:
@@ -163,9 +158,9 @@ class _ResultEncoder:
             )
         return {**self._tag(tag, payload, depth), "class": [cls.__module__, cls.__qualname__]}
 
-    def _tag(self, tag: str, payload: Any, depth: int) -> Object:
+    def _tag(self, tag: str, payload: Any, depth: int, *, is_exact: bool = True) -> Object:
         self.state["tagged"] = True
-        return {_TAG: tag, "value": self.encode(payload, True, depth + 1)}
+        return {_TAG: tag, "value": self.encode(payload, is_exact, depth + 1)}
 
 
 def _tag_of(value: Any) -> str:
@@ -268,7 +263,6 @@ def encode_result(
     what: str,
     value: Any,
     declared: DeclaredType = UNDECLARED,
-    on_changed_keys: Callable[[], None] = lambda: None,
 ) -> RecordChanges:
     """Returns the record fields that store a value. `what` names the value in an error message."""
     encoder = _ResultEncoder(declared)
@@ -278,8 +272,6 @@ def encode_result(
         raise
     except Exception as error:
         raise Fatal(f"{what} must be JSON: {error}") from None
-    if encoder.has_changed_keys:
-        on_changed_keys()
     return {"result": json.dumps(result) if "as_text" in encoder.state else result, "state": encoder.state}
 
 
@@ -308,4 +300,5 @@ def decode_result(encoded: Record | RecordChanges, declared: DeclaredType = UNDE
     try:
         return json.loads(text, object_hook=read if state.get("tagged") else None)
     except (TypeError, ValueError, KeyError) as error:
-        raise Fatal(f"the recorded result of {encoded.get('name')!r} cannot be read: {error}") from None
+        name = encoded.get("name")
+        raise ReplayDiverged(f"the recorded result of {name!r} cannot be read: {error}", name) from None

@@ -5,7 +5,6 @@ root. A scope tracks its open operations, its stored record, and how much of its
 replay.py explains how the output is sent.
 """
 
-import time
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -17,9 +16,7 @@ from .race_order import RaceOperation
 from .record_matching import RecordMatcher
 from .recorded_path import RecordedPath
 from .records import Kind, RecordState
-
-# A step's function that runs for longer than this without an operation has probably made a blocking request.
-_QUICK_STRETCH_SECONDS_MAX = 0.05
+from .text_digest import TextDigest
 
 
 @dataclass(frozen=True)
@@ -76,37 +73,6 @@ class UsageReports:
     counts: Counter[str] = field(default_factory=Counter)
 
 
-@dataclass
-class StepTry:
-    """What is known of the application's code in the current try of a step. See _attempt/step_restarts.py."""
-
-    has_timeout: bool
-    # False while a synchronous function runs in its thread.
-    is_awaited: bool = False
-    has_used_task: bool = False
-    has_awaited_other_work: bool = False
-    # True if the function awaited something else just before any of its operations.
-    has_delayed_operation: bool = False
-    # The number of AI agents that an adapter is running in this step. A framework awaits between its operations.
-    running_agent_count: int = 0
-    # When the function began its current *stretch*, which is the code before an operation or between two
-    # operations. It is None during an operation, `acquire` or an AI agent.
-    stretch_began_at: float | None = field(default_factory=time.monotonic)
-    # True if the function took long for any stretch.
-    has_slow_stretch: bool = False
-
-    def begin_stretch(self) -> None:
-        """Call this when an operation or `acquire` has ended, and the function has no open operation."""
-        if not self.running_agent_count:
-            self.stretch_began_at = time.monotonic()
-
-    def end_stretch(self) -> None:
-        """Call this when the function begins an operation or `acquire`."""
-        if self.stretch_began_at is not None:
-            self.has_slow_stretch |= time.monotonic() - self.stretch_began_at > _QUICK_STRETCH_SECONDS_MAX
-            self.stretch_began_at = None
-
-
 class Scope:
     def __init__(self, parent: "Scope | None", operation: Operation) -> None:
         self.parent = parent
@@ -122,11 +88,15 @@ class Scope:
         # The matcher for this operation's own name, and the operation's position among those with that name.
         self.matcher: RecordMatcher | None = None
         self.position = 0
+        # Whether the operation began in another asyncio task than its parent did.
+        self.is_in_branch = False
 
         # `is_replaying` is true while the scope repeats code whose output readers already have. Such output
         # is dropped, which sets `has_dropped_output`.
         self.is_replaying = False
         self.has_dropped_output = False
+        # Covers what the scope itself has written in this try, whether that was sent or dropped.
+        self.written: TextDigest | None = None
         # Whether the scope failed, and its buffered output was discarded without being sent. If so, the
         # scope's output mark must not move forward any more. A replay assumes that readers have all output
         # before the mark, but they never got the discarded output.
@@ -161,7 +131,14 @@ class Scope:
         self.generation = 0
 
         self.usage_reports: UsageReports | None = None
-        self.step_try: StepTry | None = None
+        # The time at which the current try of the step times out.
+        self.timeout_at: int | None = None
+        # Whether the step's function has asked for its idempotency key in this attempt.
+        self.has_taken_key = False
+        # Whether an operation directly inside this scope was interrupted, so that the scope's own code was idle.
+        self.was_in_operation = False
+        # Whether this try has begun an operation that has no record.
+        self.has_new_operation = False
 
         # The records that this try of the scope should reach. It is set when the first operation begins.
         self.recorded_path: RecordedPath | None = None
@@ -185,6 +162,10 @@ class Scope:
     @property
     def is_open(self) -> bool:
         return self.parent is not None and self in self.parent.open_children
+
+    @property
+    def written_digest(self) -> str:
+        return self.written.current()[1] if self.written else ""
 
     def check_effects(self) -> None:
         for matcher in self.matchers_by_name.values():

@@ -9,6 +9,8 @@ import json
 
 from .._shared.file_values import without_signatures
 
+_UNHASHED_PIECES_MAX = 1_000
+
 
 def _quoted(text: str) -> bytes:
     return without_signatures(json.dumps(text)).encode()
@@ -23,6 +25,8 @@ class TextDigest:
     def add(self, text: str) -> None:
         self._unhashed.append(text)
         self._length += len(text)
+        if len(self._unhashed) > _UNHASHED_PIECES_MAX:
+            self.current()
 
     def current(self) -> tuple[int, str]:
         """Returns the length of the text, and what `digest` returns for it."""

@@ -6,8 +6,7 @@ loaded are used, and their fields are set directly.
 
 Credentials, connections and anything beyond the size limits are left out. The copy is then *inexact*.
 A branch that only changes the handler's result leaves no trace in the records, so the copy itself watches its
-*gaps*. A test of an omitted value fails the task. `on_gap` is called if the handler meets any other gap, and at
-once for a gap that cannot be watched, such as a missing class.
+*gaps*. Reading one stops the replay, by an error or through `on_gap`.
 
 A stored value is a JSON scalar, a list, or an object whose `$` field says how to read the other fields.
 """
@@ -74,11 +73,12 @@ class Omitted:
         return "<not stored>"
 
     def __str__(self) -> str:
-        # The text may be meant only for a log, so the task goes on.
+        # A logger would swallow an exception.
         self._on_gap()
         return repr(self)
 
     def _fail(self, *_: object, **__: object) -> NoReturn:
+        self._on_gap()
         raise OmittedValueUsed(
             f"a replay raised a copy of {self._error_name}, and the handler used a value that the copy lacks, "
             "such as a credential or a connection. Catch the error inside the step, and return what the "
@@ -154,8 +154,6 @@ def _is_validation_error(cls: type) -> bool:
 class _Writer:
     def __init__(self) -> None:
         self.is_exact = True
-        # Whether a value was shortened in a way that the copy cannot watch.
-        self.is_shortened = False
         self._values_left = _VALUES_MAX
         self._chars_left = _CHARS_MAX
         # The ids of the values that enclose the current one.
@@ -224,7 +222,6 @@ class _Writer:
             if len(self._enclosing) > 2:
                 return self._omit(str)
             self.is_exact = False
-            self.is_shortened = True
             return self._counted(http_copies.plain_url(text))
         return self._counted(text)
 
@@ -295,9 +292,7 @@ class _Writer:
 
     def _write_members(self, errors: Iterable[BaseException]) -> list[Any]:
         members = [self.write(error) for error in self._limited(errors)]
-        kept = [member for member in members if member["$"] == "error"]
-        self.is_shortened |= len(kept) < len(members)
-        return kept
+        return [member for member in members if member["$"] == "error"]
 
     def _write_validation_lines(self, lines: list[Object]) -> list[Object]:
         return [
@@ -315,7 +310,6 @@ class _Writer:
         for item in items:
             if self._values_left <= 0:
                 self.is_exact = False
-                self.is_shortened = True
                 return
             yield item
 
@@ -364,7 +358,9 @@ class _Reader:
             "buffer": lambda stored: io.BytesIO(self.read(stored["bytes"])),
             "headers": lambda stored: http_copies.restore_headers(stored["pairs"]),
             "request": lambda stored: http_copies.restore_request(stored, on_gap),
-            "response": lambda stored: http_copies.restore_response(stored, on_gap),
+            "response": lambda stored: http_copies.restore_response(
+                stored, on_gap, Omitted(error_name, None, on_gap)
+            ),
             "object": self._read_object,
             "error": self._read_error,
             **dict.fromkeys(_SEQUENCES, self._read_sequence),
@@ -464,7 +460,6 @@ class _Reader:
         restored_paths = list(map(_class_path, type(error).__mro__))
         if not all(path in restored_paths for path in stored["classes"]):
             self.is_exact = False
-            self._on_gap()
         return error
 
     def _new_error(self, stored: Object) -> BaseException:
@@ -474,8 +469,6 @@ class _Reader:
             if not cls and (namesakes := _exception_classes(path)):
                 cls = namesakes[-1]
                 self.is_exact = False
-                if len(namesakes) > 1:
-                    self._on_gap()
             if cls and issubclass(cls, BaseException):
                 with suppress(TypeError, ValueError):
                     return cast(BaseException, self._instantiate(cls, stored))
@@ -513,7 +506,6 @@ def store_error(error: Exception) -> str:
         and printable(_Reader(type(error).__name__, [type(error)], _ignore_gap).read(copy)) != message
     ):
         # The message was built from an argument that is not stored.
-        writer.is_shortened |= copy["args"] != [message]
         copy["args"] = [message]
 
     return json.dumps(
@@ -522,7 +514,6 @@ def store_error(error: Exception) -> str:
             "message": message,
             "copy": copy,
             "exact": writer.is_exact,
-            "shortened": writer.is_shortened,
         }
     )
 
@@ -539,15 +530,13 @@ def restore_error(
     reader = _Reader(stored["classes"][0][1], nearby, on_gap)
     error = reader.read(stored["copy"])
     if not issubclass(type(error), Exception):
-        return Copy(restore_by_class(stored, {}, on_gap), is_exact=False)
+        return Copy(restore_by_class(stored, {}), is_exact=False)
     if not reader.is_exact and not error.args and not _is_validation_error(type(error)):
         vars(BaseException)["args"].__set__(error, (stored["message"],))
-    if stored.get("shortened"):
-        on_gap()
     return Copy(error, reader.is_exact and stored["exact"])
 
 
-def restore_by_class(stored: Object, attributes: Object, on_gap: Callable[[], None]) -> Exception:
+def restore_by_class(stored: Object, attributes: Object) -> Exception:
     """Rebuilds an exception that has no usable copy, as the most specific of its `classes` that is loaded."""
     for module, name in stored.get("classes", []):
         found = _loaded_class(module, name)
@@ -559,5 +548,4 @@ def restore_by_class(stored: Object, attributes: Object, on_gap: Callable[[], No
                 if str(error) != stored["message"]:
                     error.args = (stored["message"],)
                 return error
-        on_gap()
     return Exception(stored.get("message"))

@@ -48,11 +48,21 @@ class TaskSummary(TypedDict):
     status: TaskStatus
 
 
+class TaskHold(TypedDict, total=False):
+    """Says why an open task does not run. Another owner and an end user get only `since`."""
+
+    since: str
+    reason: str
+    """`replay_diverged` if the handler's code has changed or is not deterministic."""
+    step: str
+    message: str
+
+
 class TaskWarning(TypedDict):
-    """Reports something that Muster could not decide, or that had no effect."""
+    """Reports something about a task that may need attention."""
 
     code: str
-    """A stable identifier, such as `step_after_failure`."""
+    """A stable identifier, such as `step_input_changed`."""
     message: str
     remedy: str
 
@@ -102,6 +112,7 @@ class TaskView(TaskSummary, total=False):
     # The time of a database failover that may have lost some of the task's output.
     possible_loss_at: str
     existed: bool
+    hold: TaskHold
     warnings: list[TaskWarning]
     # The tasks that this task retries or continues, oldest first.
     earlier_task_ids: list[str]

@@ -104,8 +104,7 @@ class RetryLater(Retry):
 
     For example, raise `RetryLater` when a model provider reports a rate limit.
 
-    The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions. A
-    task that only repeats for a week gets the warning `limit_restarted`.
+    The delay extends the task's default deadline, unless the task has finished no step for a week.
     """
 
     def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:
@@ -117,21 +116,25 @@ class TimedOut(TimeoutError):
 
 
 class ReplayDiverged(Fatal):
-    """A replay cannot safely match an operation to its record. The task fails even if the handler catches this."""
+    """A replay does not match the task's records. The handler cannot catch this error.
+
+    Muster holds the task until a worker with matching code continues it. It fails the task instead if the worker is
+    strict, or if the code is not deterministic.
+    """
+
+    def __init__(self, message: str, step: str | None = None) -> None:
+        super().__init__(message)
+        self.step = step
+        """The name of the operation at which the replay stopped."""
 
 
 class StrictStop(Fatal):
-    """A strict worker has stopped the task instead of issuing a warning. The handler cannot catch this error."""
+    """Muster has stopped a task before it could repeat or skip an effect. The handler cannot catch this error."""
 
-    def __init__(self, message: str, warning: str) -> None:
+    def __init__(self, message: str, warning: str, step: str | None = None) -> None:
         super().__init__(message)
-        self.details: dict[str, Any] = {"warning": warning}
-        """The `warning` field has the code of the warning."""
-
-    def add_cause(self, cause: TaskError, step: str) -> None:
-        """:meta private:"""
-        self.args = (f"{self} The failure was: {cause['message']}",)
-        self.details |= {"cause": cause, "step": step}
+        self.details: dict[str, Any] = without_none(warning=warning, step=step)
+        """The `warning` field has a code for the cause, and `step` names the operation."""
 
 
 class NoDeal(Fatal):
@@ -212,7 +215,10 @@ def describe_error(error: BaseException, step: str | None = None) -> TaskError:
         details = {**error.details, "traceback": None}
         return {"type": "strict_stop", "message": str(error)[:_ERROR_CHARS_MAX], "details": details}
 
-    name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
+    name = type(error).__name__
+    if isinstance(error, ReplayDiverged):
+        name = "replay_diverged"
+        step = error.step or step
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]

@@ -155,16 +155,6 @@ def check_input_is_whole(task_type: TaskType, task_input: Any) -> None:
         raise _own_input_error(ShapeMismatch((path,), f'the field is unknown. Did you mean "{meant}"?'))
 
 
-def input_varies(task_type: TaskType, task_input: Any) -> bool:
-    """Returns whether decoding a valid input twice gives different values."""
-    codec = task_type._input
-    with suppress(Exception):
-        sent, decoded = find_input(task_input, lambda value: (value, codec.read(value)))
-        # The values are compared as JSON, because their classes need not define equality.
-        return bool(codec.write(decoded) != codec.write(codec.read(sent)))
-    return False
-
-
 def encode_output(task_type: TaskType, output: Any) -> Any:
     """Converts an output to JSON. Callers will read that JSON, so the JSON is what gets validated."""
     try:

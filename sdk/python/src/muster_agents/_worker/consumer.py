@@ -25,13 +25,15 @@ from .._rest.channel import Channel
 from .._rest.negotiator import Negotiator
 from .._shared.documents import Child
 from .._shared.errors import MusterError
-from .._shared.values import Object, encode, without_none
+from .._shared.values import Object, encode, now_ms, timestamp_ms, without_none
 from .handler import Registration, call_handler
 from .interrupted_handlers import UnwindingHandlers
 from .supervisor import supervise
 
 # The server's limit for one connection.
 SLOTS_MAX = 100
+# The server's limit on the parked tasks that one connection keeps in memory.
+_KEPT_MAX = 5_000
 # The largest message that is sent over the WebSocket. Larger messages use REST. An oversized message would
 # close the socket for all tasks, while REST rejects only that one request.
 _FRAME_BYTES_MAX = 256 * 1024
@@ -71,6 +73,9 @@ class Consumer:
         join_parameters = {"worker_capabilities": [registration.capability], "ignores_offers": True}
         self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", join_parameters)
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
+        # The attempts whose tasks are parked, and stay in memory. They have no claim and no slot.
+        self._kept: dict[Attempt, asyncio.Task[None]] = {}
+        self.clock_lead_ms = 0
         # The newest attempt at each task.
         self._attempt_by_task_id: dict[str, Attempt] = {}
         self.registration = registration
@@ -87,12 +92,14 @@ class Consumer:
         try:
             await self.channel.run(self._on_join, self._on_event)
         finally:
-            for task in (renewing, *self._releasing, *self.attempts.values()):
+            for task in (renewing, *self._releasing, *self.attempts.values(), *self._kept.values()):
                 task.cancel()
 
     async def drain(self) -> None:
         """Stops claiming tasks, and returns when no attempt is left."""
         self._slots = 0
+        for attempt in list(self._kept):
+            self._revoke(attempt.task["id"], attempt.number, "shutdown")
         for attempt in self.attempts:
             attempt.stop.is_draining = True
         self._worker.unwinding.changed.notify()
@@ -142,6 +149,22 @@ class Consumer:
     def needs_slot(self) -> bool:
         return len(self.attempts) >= self._slots
 
+    def can_keep(self) -> bool:
+        return len(self._kept) + len(self.attempts) <= _KEPT_MAX
+
+    async def keep(self, attempt: Attempt) -> None:
+        if attempt.has_ended:
+            return
+        self._admitted.discard(attempt)
+        self._worker.unwinding.changed.notify()
+        # The next claim can arrive before the server's reply to the release.
+        if attempt.keeping.needs_claim:
+            if self._slots == 0:
+                return attempt.end("shutdown", is_lost=True)
+            self._kept[attempt] = self.attempts.pop(attempt)
+            await attempt.changed.until(lambda: attempt.has_ended or not attempt.keeping.needs_claim)
+        await self._admit(attempt)
+
     async def send(self, action: Action, payload: Frame) -> None:
         encoded = encode(payload)
         fits = len(encoded) <= _FRAME_BYTES_MAX
@@ -163,15 +186,22 @@ class Consumer:
                 **without_none(strict=registration.is_strict or None),
             },
             "holding": [{**attempt.claim, "seen": attempt.seen} for attempt in claimed],
+            "keeping": [attempt.task["id"] for attempt in self._kept],
             **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
+        sent_ms = now_ms()
         reply = await self.channel.push_once("work.ready", encode(ready))
+        self.clock_lead_ms = max(0, sent_ms - timestamp_ms(reply["now"]))
         if self.connection:
             request = {"connection": self.connection, "holding": [attempt.claim for attempt in self.attempts]}
             releasing = asyncio.create_task(self._release(request))
             self._releasing.add(releasing)
             releasing.add_done_callback(self._releasing.discard)
         self.connection = reply["connection"]
+
+        for attempt in list(self._kept):
+            if attempt.task["id"] in reply["dropped"]:
+                self._revoke(attempt.task["id"], attempt.number, "lost")
 
         # Notifications may have been lost during the disconnect, so each attempt checks again for messages,
         # answers, child results and events.
@@ -184,11 +214,8 @@ class Consumer:
 
     def _on_event(self, event: str, payload: Object) -> None:
         match event, payload:
-            case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
-                self._revoke(task_id, number - 1, "lost")
-                attempt = Attempt(self, cast(Assignment, payload), is_strict=self.registration.is_strict)
-                self._attempt_by_task_id[task_id] = attempt
-                self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
+            case "task.assigned", _:
+                self._take_claim(cast(Assignment, payload))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
                 self._revoke(task_id, number, to_stop_reason(payload.get("reason")))
             case "work.verify", _:
@@ -209,14 +236,27 @@ class Consumer:
             case "new_message", {"payload": {"task_id": str(task_id)}} if task_id in self._attempt_by_task_id:
                 self._attempt_by_task_id[task_id].outcomes.on_message_notification()
 
+    def _take_claim(self, claim: Assignment) -> None:
+        task_id = claim["task"]["id"]
+        attempt = self._attempt_by_task_id.get(task_id)
+        if attempt and attempt.keeping.needs_claim and claim.get("is_kept") and not attempt.has_ended:
+            if attempt in self._kept:
+                self.attempts[attempt] = self._kept.pop(attempt)
+            return attempt.keeping.take_claim(claim)
+
+        self._revoke(task_id, claim["attempt"] - 1, "lost")
+        attempt = Attempt(self, claim)
+        self._attempt_by_task_id[task_id] = attempt
+        self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
+
     def _revoke(self, task_id: str, number: int, reason: StopReason) -> None:
         if (attempt := self._attempt_by_task_id.get(task_id)) and attempt.number <= number:
             attempt.end(reason, is_lost=True)
-            self.attempts[attempt].cancel()
+            (self.attempts.get(attempt) or self._kept[attempt]).cancel()
             self._forget(attempt)
 
     def _forget(self, attempt: Attempt) -> None:
-        if self.attempts.pop(attempt, None):
+        if self.attempts.pop(attempt, None) or self._kept.pop(attempt, None):
             del self._attempt_by_task_id[attempt.task["id"]]
             self._worker.unwinding.track(attempt, lambda: self._admitted.discard(attempt))
 
@@ -277,6 +317,8 @@ class Consumer:
                 if self.registration.timeout_ms is None:
                     attempt.warn_if_hung()
             silent = [
-                attempt for attempt in self.attempts if attempt.sent_at + RENEW_SECONDS < time.monotonic()
+                attempt
+                for attempt in self.attempts
+                if attempt.sent_at + RENEW_SECONDS < time.monotonic() and not attempt.keeping.is_frozen
             ]
             await asyncio.gather(*(attempt.send("renew") for attempt in silent), return_exceptions=True)

@@ -9,10 +9,12 @@ from typing import Any
 from .._attempt.attempt import Attempt
 from .._operations.cleanup_notices import log_if_cleanup_has_moved
 from .._rest.transfers import handler_task_id
-from .._shared import warnings
+from .._shared.encoding import to_json
+from .._shared.errors import ReplayDiverged, TypeMismatch
 from .._shared.tracing import handler_span
 from .._shared.values import Object
-from .._typed.task_type import TaskType, check_input_is_whole, decode_input, encode_output, input_varies
+from .._typed.defaults import filled_defaults, read_with_defaults
+from .._typed.task_type import TaskType, check_input_is_whole, decode_input, encode_output
 from .middleware import Call, Middleware, through_middleware
 from .sync_task import SyncTask
 from .task import Task
@@ -66,18 +68,20 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
     """Wraps a handler that takes a task and a typed input, so that it takes only the task."""
 
     def input_of(task: Task | SyncTask) -> Any:
-        # An undo has no input.
-        if task.undoing:
-            return None
+        if undoing := task.undoing:
+            return decode_input(task_type, to_json(undoing.result)) if undoing.finished else None
 
-        input = decode_input(task_type, task.input)
-        attempt = task._attempt
-        # A task that has records has already run with this input, so it must be able to go on.
-        if len(attempt.replay.records) == 0:
+        records = task._attempt.replay.records
+        if len(records) == 0:
+            input = decode_input(task_type, task.input)
             check_input_is_whole(task_type, task.input)
-        elif input_varies(task_type, task.input):
-            attempt.warn(warnings.input_varies())
-        return input
+            records.input_defaults = filled_defaults(task_type, task.input, input)
+            return input
+
+        try:
+            return read_with_defaults(task_type, task.input, records.input_defaults)
+        except TypeMismatch as error:
+            raise ReplayDiverged(f"the input was valid in an earlier attempt, but now {error}") from None
 
     async def run(task: Task) -> Any:
         result = handler(task, input_of(task))
@@ -112,7 +116,7 @@ async def run_handler(handler: Handler, attempt: Attempt) -> Any:
     if _is_async(handler):
         return await _finish(handler(Task(attempt)), Task(attempt))
     task = SyncTask(attempt)
-    return await attempt.stop.in_thread(lambda: _finish_in_thread(handler(task), task), is_step=False)
+    return await attempt.stop.in_thread(lambda: _finish_in_thread(handler(task), task), None)
 
 
 def _is_async(handler: Handler) -> bool:

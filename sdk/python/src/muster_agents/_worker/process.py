@@ -32,7 +32,7 @@ class _StepCountingExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future = super().submit(function, *args, **kwargs)
         if (context := current_context.get()) and context.scope.parent and context.attempt.is_own_thread():
-            leave = context.attempt.stop.enter_thread(is_step=True)
+            leave = context.attempt.stop.enter_thread(context.scope)
             future.add_done_callback(lambda _: leave())
         return future
 

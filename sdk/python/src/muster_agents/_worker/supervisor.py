@@ -14,19 +14,19 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from .._attempt import going_on
-from .._attempt.abandoned_calls import warn_of_abandoned_calls
 from .._attempt.attempt import Attempt, log
-from .._attempt.endless_retries import warn_if_retrying_for_days
-from .._attempt.own_timeouts import warn_of_own_timeouts
-from .._attempt.step_restarts import warn_of_restarts
-from .._operations.handover import has_running_step, is_handing_over
+from .._attempt.own_timeouts import fail_if_timeout_is_defeated
+from .._attempt.unstopped_steps import await_failed_steps
+from .._operations.handover import has_running_step, is_handing_over, stop_race_clocks
 from .._operations.meters import check_budget
 from .._operations.states import send_states
-from .._operations.waits import extend_deadline, warn_of_late_messages
+from .._operations.waits import extend_deadline, is_stalled, warn_of_late_messages
+from .._replay.frames import FrameFields
 from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe_error, describe_failure
+from .._shared.stops import is_mismatch
 from .logging import capture_logging
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
@@ -46,6 +46,10 @@ _CHILD_LIMIT_POLL_MS = 5_000
 # attempt number. Otherwise, the task would take the slot again before the child could start.
 _YIELD_MS_PER_ATTEMPT = 1_000
 _YIELD_MS_MAX = 30_000
+# A worker that shuts down gives a step's function this long to return. If it does not, the task sleeps until the
+# process has exited, so that the step's next try cannot overlap with that function.
+_SHUTDOWN_GRACE_SECONDS = 1
+_EXIT_MS = 10_000
 _DELAY_MS_MAX = 30 * 86_400_000
 
 
@@ -68,52 +72,118 @@ async def supervise(
     attempt.stop.handler = running
     running.add_done_callback(lambda _: attempt.changed.notify())
 
-    timeouts: list[TimedOut] = []
-    timer = None
-    if timeout_ms:
-        timer = attempt.loop.call_later(timeout_ms / 1000, _time_out, attempt, timeout_ms, timeouts)
-        attempt.stop.timeout_at = time.monotonic() + timeout_ms / 1000
+    timer = _HandlerTimer(attempt, timeout_ms)
 
     try:
         waits = await _await_outcome(attempt, running)
-        if any(wait.needs_new_worker for wait in waits):
-            attempt.end("shutdown")
-        elif waits:
-            warn_of_restarts(attempt)
-            warn_of_own_timeouts(attempt, min(_timers_ms(attempt, waits), default=math.inf))
-        was_stopped = attempt.has_ended
-        # These values are read first, because ending the attempt ends its listeners and its waits.
-        is_listening = bool(attempt.replay.listening)
-        is_blocking = attempt.children.are_blocked
-        attempt.end("parked" if waits else None)
-        await attempt.stop_reports.announce()
-        await attempt.unstopped_steps.warn_before_next_attempt()
-
-        if timeouts:
-            await _fail(attempt, timeouts[0])
-        elif attempt.sleep_ms:
-            await _flush(attempt)
-            await attempt.send("release", wake_at_first=True, sleep_ms=attempt.sleep_ms)
-        elif was_stopped:
-            await _flush(attempt)
-            await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
-        elif waits:
-            await _park(attempt, waits, is_listening, is_blocking)
-        elif running.cancelled():
-            await _fail(attempt, RuntimeError("the handler raised CancelledError"))
-        elif failure := running.exception():
-            await _fail(attempt, failure)
-        else:
-            await _complete(attempt, running.result())
+        while waits and attempt.replay.unrepeatable_steps and not attempt.stop.is_draining:
+            await _wait_inside_step(attempt, waits, timer)
+            waits = await _await_outcome(attempt, running)
+        await _end_attempt(attempt, running, waits, timer.error)
     except Exception as error:
         _log_failure(attempt, error)
+        attempt.end("lost")
         await attempt.flush()
-        await attempt.send("fail", error=describe_error(error), retry=False)
+        await attempt.send("fail", error=describe_error(error), retry=False, diverged=is_mismatch(error))
     finally:
         attempt.close()
-        if timer:
-            timer.cancel()
+        timer.cancel()
         attempt.end("shutdown")
+
+
+class _HandlerTimer:
+    """Ends the attempt when the handler's timeout has passed."""
+
+    def __init__(self, attempt: Attempt, timeout_ms: int | None) -> None:
+        self.error: TimedOut | None = None
+        self._attempt = attempt
+        self._timeout_ms = timeout_ms
+        self._handle: asyncio.TimerHandle | None = None
+        self.start()
+
+    def start(self) -> None:
+        if ms := self._timeout_ms:
+            self._handle = self._attempt.loop.call_later(ms / 1000, self._time_out, ms)
+            self._attempt.stop.timeout_at = time.monotonic() + ms / 1000
+
+    def cancel(self) -> None:
+        self._attempt.stop.timeout_at = math.inf
+        if self._handle:
+            self._handle.cancel()
+
+    def _time_out(self, ms: int) -> None:
+        attempt = self._attempt
+        if attempt.has_ended:
+            return
+        if not attempt.stop.has_started:
+            return attempt.end("lost")
+
+        self.error = timeout_error(ms)
+        for scope in attempt.replay.working:
+            # The step has been matched to a record (`key`), and has not ended yet (`order`).
+            if scope.operation.kind == "step" and scope.key and scope.order is None and not scope.is_held:
+                attempt.replay.record_failure(scope, self.error, {"error": describe_error(self.error)})
+        attempt.end("timed_out")
+
+
+async def _wait_inside_step(attempt: Attempt, waits: list[Wait], timer: _HandlerTimer) -> None:
+    """Parks the task without dropping its handler. The handler's timeout starts again afterwards."""
+    timer.cancel()
+    if not attempt.transport.can_keep():
+        await attempt.keeping.wait_in_slot()
+        return timer.start()
+
+    await attempt.flush()
+    # The handler may have gone on during the flush.
+    if not attempt.has_ended and attempt.replay.waits == waits and _is_idle(attempt):
+        release = _prepare_parking(attempt, waits)
+        if not attempt.has_ended and not attempt.replay.records.has_pending:
+            await attempt.keeping.park(release)
+    timer.start()
+
+
+async def _end_attempt(
+    attempt: Attempt, running: asyncio.Task[Any], waits: list[Wait], timeout: TimedOut | None
+) -> None:
+    """Interrupts the handler if it is still running, and tells the server what to do with the task."""
+    release: FrameFields = {}
+    if any(wait.needs_new_worker for wait in waits):
+        attempt.end("shutdown")
+    elif waits:
+        release = _prepare_parking(attempt, waits)
+        if attempt.replay.written.is_outdated:
+            release["sleep_ms"] = 0
+    if attempt.stop.reason == "shutdown":
+        stop_race_clocks(attempt)
+
+    was_stopped = attempt.has_ended
+    attempt.end("parked" if waits else None)
+    await attempt.stop_reports.announce()
+
+    if timeout:
+        await _fail(attempt, timeout)
+    elif attempt.sleep_ms:
+        await _flush(attempt)
+        await attempt.send("release", wake_at_first=True, sleep_ms=attempt.sleep_ms)
+    elif was_stopped:
+        await _hand_back(attempt)
+    elif waits:
+        await _flush(attempt)
+        await attempt.send("release", **release)
+    elif running.cancelled():
+        await _fail(attempt, RuntimeError("the handler raised CancelledError"))
+    elif failure := running.exception():
+        await _fail(attempt, failure)
+    else:
+        await _complete(attempt, running.result())
+
+
+async def _hand_back(attempt: Attempt) -> None:
+    await _flush(attempt)
+    if attempt.stop.reason == "shutdown" and not await attempt.stop.wait_for_steps(_SHUTDOWN_GRACE_SECONDS):
+        await attempt.send("release", wake_at_first=True, sleep_ms=_EXIT_MS)
+    else:
+        await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
 
 
 async def _run_handler(
@@ -148,39 +218,28 @@ def timeout_error(ms: int) -> TimedOut:
     return TimedOut(f"the handler took longer than {ms / 1000:g} seconds")
 
 
-def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
-    if attempt.has_ended:
-        return
-    if not attempt.stop.has_started:
-        return attempt.end("lost")
-
-    error = timeout_error(ms)
-    timeouts.append(error)
-    for scope in attempt.replay.working:
-        # The step has been matched to a record (`key`), and has not ended yet (`order`).
-        if scope.operation.kind == "step" and scope.key and scope.order is None and not scope.is_held:
-            attempt.replay.record_failure(scope, error, {"error": describe_error(error)})
-    attempt.end("timed_out")
-
-
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
     """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
     # The handler may end while other branches still have steps running. Wait for those steps, so that their
     # results are stored. Otherwise, the task's next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
-        # The task is idle, and may be parked, in any of three cases. (1) All of its operations are waiting.
-        # (2) The only work left is in a race, which is waiting to retry a failed step. (3) The task is only
-        # listening for user messages, and must leave the worker because a child needs the slot or the worker
-        # is shutting down.
-        is_idle = replay.is_waiting or (
-            not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
-        )
-        if not is_idle or attempt.children.is_sending or attempt.outcomes.message_readers:
+        if not (replay.is_waiting or not running.done()) or not _is_idle(attempt):
             await attempt.changed.wait()
         elif not await _linger(attempt) and not running.done():
             return replay.waits
     return []
+
+
+def _is_idle(attempt: Attempt) -> bool:
+    """Returns whether the task may be parked.
+
+    That is so if all of its operations are waiting, if a race only waits to retry a failed step, or if the task only
+    listens for user messages and must leave the worker.
+    """
+    if attempt.children.is_sending or attempt.outcomes.message_readers:
+        return False
+    return attempt.replay.is_waiting or _awaits_backoff(attempt) or _only_listens_while_blocking(attempt)
 
 
 def _awaits_backoff(attempt: Attempt) -> bool:
@@ -205,7 +264,8 @@ def _only_listens_while_blocking(attempt: Attempt) -> bool:
 
 def _timers_ms(attempt: Attempt, waits: list[Wait]) -> list[int]:
     now = attempt.replay.now()
-    return [wait.until - now for wait in waits if wait.until is not None]
+    timeouts = [step.timeout_at for step in attempt.replay.unrepeatable_steps]
+    return [end - now for end in (*(wait.until for wait in waits), *timeouts) if end is not None]
 
 
 def _as_delay(ms: float) -> int:
@@ -260,7 +320,8 @@ async def _flush(attempt: Attempt) -> None:
         raise attempt.fatal_error
 
 
-async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_blocking: bool) -> None:
+def _prepare_parking(attempt: Attempt, waits: list[Wait]) -> FrameFields:
+    """Returns the request that parks the task. The attempt may end instead."""
     attempt.replay.check_waits()
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
@@ -268,14 +329,14 @@ async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_bloc
     budget_wait_ms = attempt.children.budget_wait_ms
     awaits_only_budget = budget_wait_ms and not attempt.children.is_at_capacity
 
-    await _flush(attempt)
     # If a wait has no child, question, event or deadline, it belongs to a call that could not create its
     # child yet.
     is_at_child_limit = not tasks and any(
         not (wait.question or wait.event) and wait.until is None for wait in waits
     )
     timers = _timers_ms(attempt, waits)
-    if is_blocking:
+    fail_if_timeout_is_defeated(attempt, min(timers, default=math.inf))
+    if attempt.children.are_blocked:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
         timers = [ms if ms > _LINGER_MS else max(ms, yield_ms) for ms in timers]
 
@@ -284,26 +345,26 @@ async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_bloc
     ms = min([*timers, budget_wait_ms or math.inf])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
 
-    await attempt.send(
-        "release",
-        wake_at_first=True,
-        wake_at_message=is_listening or None,
-        tasks=tasks,
-        unanswered=unanswered,
-        events=events or None,
-        sleep_ms=sleep_ms,
-    )
+    return {
+        "wake_at_first": True,
+        "wake_at_message": bool(attempt.replay.listening) or None,
+        "tasks": tasks,
+        "unanswered": unanswered,
+        "events": events or None,
+        "sleep_ms": sleep_ms,
+    }
 
 
 async def _complete(attempt: Attempt, output: Any) -> None:
     root = attempt.replay.root
-    if going_on.prepare_return(attempt, root):
+    needs_new_attempt = going_on.prepare_return(attempt, root)
+    if not attempt.fatal_error:
+        going_on.check_end(attempt, root)
+    if needs_new_attempt or attempt.fatal_error or attempt.replay.written.is_outdated:
         await _flush(attempt)
         return await attempt.send("release", wake_at_first=True, sleep_ms=0)
 
-    attempt.replay.check_output(root)
-    attempt.report_skipped_records(root)
-    warn_of_abandoned_calls(attempt)
+    attempt.replay.withdraw_open_calls()
     await warn_of_late_messages(attempt)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
@@ -316,7 +377,8 @@ async def _complete(attempt: Attempt, output: Any) -> None:
 
 
 def _log_failure(attempt: Attempt, error: BaseException) -> None:
-    log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
+    outcome = "does not match its records" if is_mismatch(error) else "failed"
+    log.error("task %s %s in attempt %d", attempt.task["id"], outcome, attempt.number, exc_info=error)
 
 
 async def _fail(attempt: Attempt, error: BaseException) -> None:
@@ -324,18 +386,21 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     has_timed_out = attempt.stop.reason == "timed_out"
     if not has_timed_out and (divergence := going_on.divergence_behind(attempt.replay.root, error)):
         raise divergence
+    if is_mismatch(error):
+        raise error
 
     blame = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
     failed = blame.failed[0] if blame.failed else Record()
     # The task may be retried, unless the error is fatal or the failed step has used up its own retries.
     if isinstance(error, RetryLater) or not (isinstance(error, Fatal) or state_of(failed).get("exhausted")):
         going_on.before_next_try(attempt, blame, error)
-    if isinstance(error, RetryLater):
-        warn_if_retrying_for_days(attempt)
+        await _flush(attempt)
+        await await_failed_steps(attempt)
 
     await _flush(attempt)
     if isinstance(error, RetryLater):
-        await extend_deadline(attempt, error.after_ms)
+        if not is_stalled(attempt):
+            await extend_deadline(attempt, error.after_ms)
         return await attempt.send("release", wake_at_first=True, sleep_ms=_as_delay(error.after_ms))
 
     _log_failure(attempt, error)

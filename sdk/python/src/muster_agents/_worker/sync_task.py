@@ -16,8 +16,7 @@ from queue import SimpleQueue
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, overload
 
-from .._attempt.attempt import Attempt
-from .._attempt.step_restarts import note_use_from_thread
+from .._attempt.attempt import Attempt, current_step
 from .._messages.history import History
 from .._operations.calls import MapResult
 from .._operations.cleanups import CleanupCondition, SyncCleanup
@@ -66,7 +65,6 @@ class SyncTask(TaskFields):
                 "a child process cannot use the task object: return the process's result to the "
                 "handler, and call the task's methods there"
             )
-        note_use_from_thread()
         return self._attempt.loop
 
     def write(self, text: str) -> None:
@@ -122,7 +120,7 @@ class SyncTask(TaskFields):
 
         async def request(call: Callable[[], T]) -> T:
             result: Future[T] = Future()
-            leave = self._attempt.stop.enter_thread(is_step=True)
+            leave = self._attempt.stop.enter_thread(current_step())
             result.add_done_callback(lambda _: leave())
             tries.put(functools.partial(contextvars.copy_context().run, run_into_future, result, call))
             return await asyncio.wrap_future(result)

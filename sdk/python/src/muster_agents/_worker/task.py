@@ -14,9 +14,8 @@ from contextlib import suppress
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
-from .._attempt.attempt import Attempt, current_context
+from .._attempt.attempt import Attempt, current_context, current_step
 from .._attempt.new_mistakes import fail_if_new
-from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._messages.history import History
 from .._operations import (
     background,
@@ -688,11 +687,9 @@ class Task(TaskFields):
 
 
 async def _call_sync_or_async(attempt: Attempt, call: Callable[[], Any]) -> Any:
-    result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call, is_step=True)
-    if not inspect.isawaitable(result):
-        return result
-    watch_for_other_work(attempt)
-    return await result
+    is_async = inspect.iscoroutinefunction(call)
+    result = call() if is_async else await attempt.stop.in_thread(call, current_step())
+    return await result if inspect.isawaitable(result) else result
 
 
 async def _run_branch(attempt: Attempt, work: Coroutine[Any, Any, Any] | Callable[[], Any]) -> Any:
@@ -747,8 +744,6 @@ async def run_step(
     is_from_application = not meters.is_budget_exempt.get()
 
     def work() -> Awaitable[Any]:
-        if is_watched:
-            watch_current_step(has_timeout=step.timeout is not None)
         if attempt.middleware and is_from_application:
             return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
         return run(call)
@@ -758,7 +753,7 @@ async def run_step(
         step,
         work,
         declared,
-        is_blocked_by_drain=is_from_application,
+        is_from_application=is_from_application,
         nearby=nearby,
         application_call=application_call,
     )

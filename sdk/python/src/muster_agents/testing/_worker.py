@@ -13,8 +13,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from threading import Lock, Thread
 
-from .._attempt.attempt import Attempt
-from .._replay.frames import Action, Frame, FrameFields
+from .._replay.frames import Action, Assignment, Frame, FrameFields
 from .._shared.documents import TaskRow
 from .._shared.threads import run_into_future
 from .._shared.values import now_ms
@@ -159,9 +158,10 @@ class _TestConsumer(Consumer):
         attempt.end("lost", is_lost=True)
         await asyncio.shield(releasing)
 
-    async def _run_attempt(self, attempt: Attempt) -> None:
-        self.controls.wakes_ms.pop(attempt.task["id"], None)
-        self.controls.claims.append(attempt.task["id"])
-        self.controls.worker_keys[attempt.task["id"]] = self.api.key.latest
-        attempt.step_mocks = self.steps
-        await super()._run_attempt(attempt)
+    def _take_claim(self, claim: Assignment) -> None:
+        task_id = claim["task"]["id"]
+        self.controls.wakes_ms.pop(task_id, None)
+        self.controls.claims.append(task_id)
+        self.controls.worker_keys[task_id] = self.api.key.latest
+        super()._take_claim(claim)
+        self._attempt_by_task_id[task_id].step_mocks = self.steps

@@ -94,11 +94,8 @@ async fn assign_in_group(
         .copied()
         .unwrap_or(LANE_START.0);
     let mut positions = read_group_positions(sql, first, floor).await?;
-    // Jobs that have already run, and jobs that are marked `goes_first`, go to the front of the
-    // lane.
-    let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) = jobs
-        .iter()
-        .partition(|job| job.state.attempt > 0 || job.goes_first);
+    let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) =
+        jobs.iter().partition(|job| job.belongs_at_front());
     let mut assigned: Vec<_> = front_jobs
         .iter()
         .map(|job| (job.id, positions.front(now)))

@@ -1,0 +1,27 @@
+//! A worker derives each step's idempotency key from the task's *key seed*. A step that is repeated
+//! because its record was lost, as after a restore, therefore has the same key as before. The seed
+//! changes only if somebody asks for finished steps to run again.
+
+use super::Task;
+use crate::base::idempotency::derive_id;
+use crate::base::ids::TaskId;
+
+#[must_use]
+pub fn derive_key_seed(origin: TaskId, name: &[u8]) -> TaskId {
+    TaskId::from_bytes(derive_id(&[origin.as_bytes(), name]))
+}
+
+impl Task {
+    #[must_use]
+    pub fn key_seed(&self) -> TaskId {
+        let stored = self.queue.as_ref().and_then(|record| record.key_seed);
+        stored.unwrap_or(self.id)
+    }
+
+    /// Call this for a task that would be created again, with another id, if the store lost it.
+    pub fn set_key_seed(&mut self, seed: TaskId) {
+        if let Some(record) = &mut self.queue {
+            record.key_seed = Some(seed);
+        }
+    }
+}

@@ -1,0 +1,58 @@
+"""Gives a replay the same typed input as the first attempt, although a default may be the time or a random value."""
+
+import copy
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from .inputs import find_input
+from .misspelt_fields import has_optional_fields
+from .task_type import TaskType, decode_input
+
+# The path of a field, and the value that it got.
+Default = tuple[list[str | int], Any]
+
+# Pydantic writes this in place of a secret, whose default must therefore be computed again.
+_MASKED_SECRET = "*" * 10
+
+
+def filled_defaults(task_type: TaskType, task_input: Any, decoded: Any) -> list[Default]:
+    """Returns the fields that the decoded input has, and that the client has not sent."""
+    codec = task_type._input
+    if not has_optional_fields(codec.schema):
+        return []
+    # The application's validators and serializers run here. Their errors must not fail a task whose input is valid.
+    with suppress(Exception):
+        return list(_added_fields(_sent_value(task_type, task_input), codec.write(decoded), []))
+    return []
+
+
+def read_with_defaults(task_type: TaskType, task_input: Any, defaults: list[Default]) -> Any:
+    """Decodes the input with the defaults of the first attempt, or else with today's."""
+    if defaults:
+        with suppress(Exception):
+            value = copy.deepcopy(_sent_value(task_type, task_input))
+            for (*parents, name), default in defaults:
+                container = value
+                for parent in parents:
+                    container = container[parent]
+                container[name] = default
+            return task_type._input.read(value)
+    return decode_input(task_type, task_input)
+
+
+def _sent_value(task_type: TaskType, task_input: Any) -> Any:
+    sent, _ = find_input(task_input, lambda value: (value, task_type._input.read(value)))
+    return sent
+
+
+def _added_fields(sent: Any, written: Any, path: list[str | int]) -> Iterator[Default]:
+    if isinstance(sent, dict) and isinstance(written, dict):
+        for name, value in written.items():
+            if name in sent:
+                yield from _added_fields(sent[name], value, [*path, name])
+            elif value is not None and _MASKED_SECRET not in str(value):
+                yield [*path, name], value
+    elif isinstance(sent, list) and isinstance(written, list) and len(sent) == len(written):
+        for index, (sent_item, item) in enumerate(zip(sent, written, strict=True)):
+            yield from _added_fields(sent_item, item, [*path, index])
