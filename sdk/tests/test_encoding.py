@@ -140,8 +140,8 @@ class EncodingTest(unittest.TestCase):
                 {1: (2, 3)}, {1: Point(2, 3)}, declared=declared_result_type("a", returning(annotation))
             )
 
-    def test_tuples_and_int_keys_are_as_from_json_without_an_annotation(self):
-        self.assertEqual(replayed({1: (2, 3)}), {"1": [2, 3]})
+    def test_tuples_and_int_keys_are_kept_without_an_annotation(self):
+        self.check_kept({1: (2, 3)})
 
     def test_keys_that_json_would_merge_are_kept(self):
         self.check_kept({1: "a", "1": "b"}, {(1, 2): "a"})

@@ -25,6 +25,7 @@ class StoredTask:
     """The transport and the REST API of one task. A child ends as soon as it is created."""
 
     negotiator = None
+    clock_lead_ms = 0
 
     def __init__(self, id="first-task", **fields):
         self.api = self
@@ -36,25 +37,38 @@ class StoredTask:
         self.requests = []
         self.text = ""
         self.ending = {}
+        self.key_seed = id
+        self.kept_releases = []
         self._permanent_chars = 0
         self._attempts = itertools.count(1)
 
-    async def attempt(self, handler, is_strict=False):
+    async def attempt(self, handler):
         """Runs one attempt, and returns its last action, or the type of its error."""
-        self.text = self.text[: self._permanent_chars]
-        page = {
-            "records": over_the_wire([self.records[number] for number in sorted(self.records)]),
-            "next": None,
-        }
-        claim = {"task": self.view, "attempt": next(self._attempts), "last_seq": 0, "records": page}
-        self.current = Attempt(self, claim, is_strict=is_strict)
+        self.current = Attempt(self, self._claim())
         self._last_action = None
         await supervise(self.current, lambda: run_handler(handler, self.current))
         return self.ending["error"]["type"] if self._last_action == "fail" else self._last_action
 
+    def _claim(self):
+        self._is_new_claim = True
+        records = over_the_wire([self.records[number] for number in sorted(self.records)])
+        return {
+            "task": self.view,
+            "attempt": next(self._attempts),
+            "last_seq": len(self.text),
+            "key_seed": self.key_seed,
+            "records": {"records": records, "next": None},
+        }
+
+    @property
+    def stop(self):
+        """The code of the last stop, and whether the server would hold the task."""
+        return self.ending["error"]["details"]["warning"], self.ending["diverged"]
+
     def retried(self, id):
         retry = StoredTask(id, earlier_task_ids=[*self.view.get("earlier_task_ids", ()), self.view["id"]])
         retry.children = self.children
+        retry.key_seed = self.key_seed
         for number, record in self.records.items():
             if record["status"] in ("completed", "caught"):
                 retry.records[number] = {**record, "attempt": 0}
@@ -70,22 +84,42 @@ class StoredTask:
     def chunk_interval(self):
         return 0
 
+    def can_keep(self):
+        return True
+
+    async def keep(self, attempt):
+        await asyncio.sleep(self.kept_releases[-1]["sleep_ms"] / 1000)
+        attempt.keeping.take_claim(self._claim())
+
     async def send(self, action, payload):
         payload = over_the_wire(payload)
         self.records |= {record["number"]: record for record in payload.get("records", ())}
         self.warnings += [warning["code"] for warning in payload.get("warnings", ())]
-        self.text += payload.get("content", "")
-        if payload.get("part") == {"type": "step"}:
-            self._permanent_chars = len(self.text)
-        if action in ("complete", "fail", "release"):
+        if action == "stream_chunk":
+            self._append(payload)
+        if payload.get("keep"):
+            self.kept_releases.append(payload)
+        elif action in ("complete", "fail", "release"):
             self._last_action = action
             self.ending = payload
 
-    async def request(self, _method, path, body=None):
+    def _append(self, chunk):
+        if chunk.get("restart"):
+            self._permanent_chars = 0
+        if chunk.get("restart") or (self._is_new_claim and not chunk.get("resume")):
+            self.text = self.text[: self._permanent_chars]
+        self._is_new_claim = False
+        self.text += chunk.get("content", "")
+        if chunk.get("part") == {"type": "step"} and not chunk.get("resume"):
+            self._permanent_chars = len(self.text)
+
+    async def request(self, _method, path, body=None, **_query):
         route = path.rpartition("/")[2]
         self.requests.append((route, body))
         if route in self.rejected_targets:
             raise InvalidRequest("too many", "limit_exceeded")
+        if route == "records":
+            return {"records": [], "next": None}
         return [self._create(child["task"]) for child in body["children"]] if route == "children" else {}
 
     def _create(self, request):
@@ -129,7 +163,7 @@ class HandlerTest(unittest.IsolatedAsyncioTestCase):
         self.failures = {}
         logging.disable()
         self.addCleanup(logging.disable, logging.NOTSET)
-        quiet = mock.patch.object(going_on, "_QUIET_SECONDS", 0.01)
+        quiet = mock.patch.multiple(going_on, _QUIET_SECONDS=0.01, _QUIET_SECONDS_IF_PARALLEL=0.01)
         quiet.start()
         self.addCleanup(quiet.stop)
 
@@ -148,8 +182,8 @@ class HandlerTest(unittest.IsolatedAsyncioTestCase):
             task._attempt.park_for(1)
             await task.sleep(0)
 
-    async def endings(self, handler, count, is_strict=False):
-        return [await self.task.attempt(handler, is_strict) for _ in range(count)]
+    async def endings(self, handler, count):
+        return [await self.task.attempt(handler) for _ in range(count)]
 
 
 class CaughtErrors(HandlerTest):
@@ -205,20 +239,20 @@ class CaughtErrors(HandlerTest):
                 return getattr(error.gateway, "is_final", False)
 
         self.assertEqual(await self.endings(order, 2), ["release", "replay_diverged"])
-        self.assertIn("a copy of Declined", self.task.ending["error"]["message"])
+        self.assertIn("the error of step 'charge'", self.task.ending["error"]["message"])
         self.assertEqual(self.task.record("charge")["status"], "caught")
 
-    async def test_a_gap_in_the_copy_that_changes_only_the_result_is_reported(self):
+    async def test_a_gap_in_the_copy_stops_the_task_only_if_the_handler_reads_it(self):
         def twin():
             return type("Twin", (Exception,), {})
 
         twins = [twin(), twin()]
-        for failure, describe, warnings in [
-            (Declined(Gateway()), lambda error: isinstance(error.gateway, Gateway), []),
-            (Declined(Gateway()), str, []),
-            (Declined(lambda: True), lambda error: callable(error.gateway), []),
-            (Declined(Gateway()), lambda error: f"{error.gateway}", ["error_not_restored"]),
-            (twins[0](), lambda error: isinstance(error, twins[0]), ["error_not_restored"]),
+        for failure, describe, ending in [
+            (Declined(Gateway()), lambda error: isinstance(error.gateway, Gateway), "complete"),
+            (Declined(Gateway()), str, "complete"),
+            (Declined(lambda: True), lambda error: callable(error.gateway), "complete"),
+            (Declined(Gateway()), lambda error: f"{error.gateway}", "replay_diverged"),
+            (twins[0](), lambda error: isinstance(error, twins[0]), "replay_diverged"),
         ]:
 
             async def order(task, describe=describe):
@@ -232,9 +266,8 @@ class CaughtErrors(HandlerTest):
             with self.subTest(describe(failure)):
                 self.setUp()
                 self.failures = {"charge": failure}
-                self.assertEqual(await self.endings(order, 2), ["release", "complete"])
-                self.assertEqual(self.task.warnings, warnings)
-                self.assertEqual(self.task.ending["output"] == describe(failure), not warnings)
+                self.assertEqual(await self.endings(order, 2), ["release", ending])
+                self.assertEqual(self.task.ending.get("output") == describe(failure), ending == "complete")
 
     async def test_a_failure_is_stored_before_the_fallback_has_its_effect(self):
         self.failures = {"charge": Declined()}
@@ -298,17 +331,19 @@ class CaughtErrors(HandlerTest):
                 self.assertEqual(await self.endings(answer, 2), ["release", "complete"])
                 self.assertEqual((self.task.text, self.task.warnings), (expected, []))
 
-    async def test_permanent_output_of_a_caught_step_is_reported(self):
+    async def test_permanent_output_of_a_caught_step_is_taken_back(self):
         async def draft(task):
             await task.step("title", task.write, "Title")
             raise Declined
 
         async def answer(task):
+            await task.step("greet", task.write, "Hi. ")
             with self.assertRaises(Declined):
                 await task.step("draft", draft, task)
+            await task.write("Sorry.")
 
-        self.assertEqual(await self.task.attempt(answer), "complete")
-        self.assertEqual(self.task.warnings, ["output_not_taken_back"])
+        self.assertEqual(await self.endings(answer, 2), ["release", "complete"])
+        self.assertEqual(self.task.text, "Hi. Sorry.")
 
 
 class StepsAfterFailures(HandlerTest):
@@ -319,12 +354,19 @@ class StepsAfterFailures(HandlerTest):
             await self.step(task, "notify")
             raise
 
-    async def test_an_ordinary_worker_warns_and_tries_again(self):
-        self.failures = {"ship": OSError()}
-        self.assertEqual(await self.endings(self.notify_and_raise, 2), ["OSError", "complete"])
-        self.assertEqual((self.effects, self.task.warnings), (["notify", "ship"], ["step_after_failure"]))
+    async def test_a_step_that_reverses_nothing_allows_another_try(self):
+        async def order(task):
+            try:
+                await self.step(task, "ship")
+            except OSError:
+                await task.step(Step("notify", reverses_nothing=True), self.effect, "notify")
+                raise
 
-    async def test_a_strict_worker_stops_in_a_handler_and_in_a_step_with_retries(self):
+        self.failures = {"ship": OSError()}
+        self.assertEqual(await self.endings(order, 2), ["OSError", "complete"])
+        self.assertEqual(self.effects, ["notify", "ship"])
+
+    async def test_another_step_stops_a_handler_and_a_step_with_retries(self):
         async def in_step(task):
             await task.step(Step("order", retries=1, backoff=0), self.notify_and_raise, task)
 
@@ -332,7 +374,7 @@ class StepsAfterFailures(HandlerTest):
             with self.subTest(handler.__name__):
                 self.setUp()
                 self.failures = {"ship": OSError("closed")}
-                self.assertEqual(await self.task.attempt(handler, is_strict=True), "strict_stop")
+                self.assertEqual(await self.task.attempt(handler), "strict_stop")
                 self.assertFalse(self.task.ending["retry"])
                 self.assertEqual(self.task.ending["error"]["details"]["cause"]["message"], "closed")
                 self.assertTrue(self.task.record("notify")["cleanup"])
@@ -348,8 +390,8 @@ class StepsAfterFailures(HandlerTest):
                     await self.step(task, "refund")
                 raise
 
-        self.assertEqual(await self.task.attempt(order, is_strict=True), "strict_stop")
-        self.assertEqual(self.task.warnings, ["step_after_failure"])
+        self.assertEqual(await self.task.attempt(order), "strict_stop")
+        self.assertEqual(self.task.stop, ("step_after_failure", False))
         self.assertTrue(self.task.record("refund")["cleanup"])
 
     async def test_a_refund_after_the_handlers_own_error_is_noticed_in_the_next_try(self):
@@ -364,14 +406,9 @@ class StepsAfterFailures(HandlerTest):
                 raise
             await self.step(task, "ship")
 
-        for is_strict, ending in [(True, "strict_stop"), (False, "complete")]:
-            with self.subTest(is_strict=is_strict):
-                self.setUp()
-                self.failures = {"coupon": Declined(Gateway()), "check": OSError()}
-                self.assertEqual(await self.endings(order, 2, is_strict), ["OSError", ending])
-                self.assertEqual(
-                    ("ship" in self.effects, self.task.warnings), (not is_strict, ["step_not_replayed"])
-                )
+        self.failures = {"coupon": Declined(Gateway()), "check": OSError()}
+        self.assertEqual(await self.endings(order, 2), ["OSError", "strict_stop"])
+        self.assertEqual((self.effects, self.task.stop[0]), (["charge", "refund", "check"], "step_not_replayed"))
 
 
 async def call(task, target, input, **options):
@@ -413,7 +450,7 @@ class Children(HandlerTest):
 
         await self.each_way(test)
 
-    async def test_a_caught_invalid_option_does_not_stop_a_strict_replay(self):
+    async def test_a_caught_invalid_option_does_not_stop_a_replay(self):
         for create in (call, map_one):
 
             async def buy(task, create=create):
@@ -425,7 +462,7 @@ class Children(HandlerTest):
 
             with self.subTest(create.__name__):
                 self.setUp()
-                self.assertEqual(await self.endings(buy, 2, is_strict=True), ["release", "complete"])
+                self.assertEqual(await self.endings(buy, 2), ["release", "complete"])
                 self.assertEqual((self.task.children, self.task.warnings), ([], []))
 
     async def test_an_uncaught_rejection_is_asked_again_in_the_next_try(self):
@@ -453,7 +490,7 @@ class Children(HandlerTest):
             with self.subTest(create.__name__):
                 self.setUp()
                 for id in ("second-task", "third-task", "fourth-task"):
-                    self.assertEqual(await self.task.attempt(order, is_strict=True), "complete")
+                    self.assertEqual(await self.task.attempt(order), "complete")
                     self.task = self.task.retried(id)
                 expected = [
                     ("pay", {"reference": "order/first-task"}),
@@ -461,16 +498,14 @@ class Children(HandlerTest):
                 ]
                 self.assertEqual((self.task.children, self.effects), (expected, ["mail"]))
 
-    async def test_a_changed_input_warns_or_stops_before_the_child_is_created(self):
+    async def test_a_changed_input_stops_before_the_child_is_created(self):
         async def test(create):
             async def order(task):
                 await create(task, "pay", task.attempt)
                 await self.pause(task)
 
-            self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "strict_stop"])
-            self.assertEqual((len(self.task.children), self.task.warnings), (1, ["child_input_changed"]))
-            self.assertEqual(await self.task.attempt(order), "complete")
-            self.assertEqual((len(self.task.children), self.task.warnings), (2, ["child_input_changed"] * 2))
+            self.assertEqual(await self.endings(order, 2), ["release", "strict_stop"])
+            self.assertEqual((len(self.task.children), self.task.stop), (1, ("child_input_changed", True)))
 
         await self.each_way(test)
 
@@ -483,8 +518,8 @@ class Children(HandlerTest):
             await asyncio.gather(later(task), *([task.call("pay", "new")] if task.attempt > 1 else []))
             await self.pause(task)
 
-        with mock.patch.object(going_on, "_QUIET_SECONDS", 60):
-            self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
+        with mock.patch.multiple(going_on, _QUIET_SECONDS=60, _QUIET_SECONDS_IF_PARALLEL=60):
+            self.assertEqual(await self.endings(order, 2), ["release", "complete"])
         self.assertEqual((len(self.task.children), self.task.warnings), (2, []))
 
     async def test_a_key_is_rejected(self):
@@ -531,7 +566,7 @@ class Rejections(HandlerTest):
                 await self.step(task, "fallback")
             await self.pause(task)
 
-        self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
+        self.assertEqual(await self.endings(order, 2), ["release", "complete"])
         self.assertEqual((self.effects, self.task.warnings), (["fallback"], []))
 
     async def test_a_sleep_beyond_the_deadline_is_rejected_again_in_a_replay(self):
@@ -556,7 +591,7 @@ class Closures(HandlerTest):
         return (await self.endings(trip, len(orders)))[-1]
 
     async def test_reordered_closures_get_their_own_results(self):
-        self.assertEqual(await self.book_in_orders("abc", "cdab"), "complete")
+        self.assertEqual(await self.book_in_orders("abc", "cabd"), "complete")
         self.assertEqual(self.task.ending["output"], {item: item.upper() for item in "abcd"})
 
     async def test_a_result_that_went_to_another_closure_stops_the_task(self):
@@ -575,15 +610,14 @@ class Closures(HandlerTest):
 
 
 class Undos(HandlerTest):
-    async def test_an_undo_is_registered_with_the_steps_key_and_makes_the_run_strict(self):
+    async def test_an_undo_is_registered_with_the_steps_key(self):
         async def charge(task):
             return [route for route, _ in self.task.requests], await task.idempotency_key()
 
         async def order(task):
             self.routes, self.key = await task.step(Step("charge", undo="refund"), charge, task)
-            await task.call("ship", task.attempt)
 
-        self.assertEqual(await self.endings(order, 2), ["complete", "strict_stop"])
+        self.assertEqual(await self.endings(order, 2), ["complete", "complete"])
         expected = {"attempt": 1, "step": "/step:charge#1", "key": self.key, "capability": "refund"}
         self.assertEqual(self.routes, ["undos"])
         self.assertEqual([body for route, body in self.task.requests if route == "undos"], [expected])
@@ -677,28 +711,13 @@ class Undos(HandlerTest):
         async def request():
             await asyncio.get_running_loop().create_future()
 
-        async def give_up():
-            await asyncio.wait_for(request(), 0.01)
+        async def order(task):
+            await task.step(Step("charge", timeout=0.01), request)
 
-        reports = [
-            ("stopping", {"attempt": 1}),
-            ("stopped", {"attempt": 1, "interrupted": True, "results": []}),
-        ]
-        for step, work, expected in [
-            (Step("charge", timeout=0.01), request, reports),
-            (Step("charge", undo="refund"), give_up, reports),
-            (Step("charge", timeout=0.01), lambda: asyncio.sleep(60), []),
-        ]:
-
-            async def order(task, step=step, work=work):
-                await task.step(step, work)
-
-            with self.subTest(work.__name__):
-                self.setUp()
-                await self.task.attempt(order)
-                if self.task.current.stop_reports.is_due:
-                    await self.task.current.stop_reports.report()
-                self.assertEqual([sent for sent in self.task.requests if sent[0] != "undos"], expected)
+        await self.task.attempt(order)
+        await self.task.current.stop_reports.report()
+        stopped = {"attempt": 1, "interrupted": True, "results": []}
+        self.assertEqual(self.task.requests, [("stopping", {"attempt": 1}), ("stopped", stopped)])
 
     async def test_a_cancellation_interrupts_a_step_without_an_undo_and_reports_that(self):
         async def charge():

@@ -63,6 +63,7 @@ class Attempt:
             yield
             if isinstance(item, str):
                 replay.write(scope, {"type": "text", "text": item})
+                replay.written.note_write(scope, {"type": "text", "text": item})
                 continue
             branches = [self.run_step(begin(replay, scope, operation_of(step.name)), step) for step in item]
             while branches:
@@ -70,8 +71,9 @@ class Attempt:
                 branch = self.random.choice(branches) if self.is_interleaved else branches[-1]
                 if next(branch, ENDED) is ENDED:
                     branches.remove(branch)
-        replay.check_output(scope)
-        assert not replay.flag_skipped_records(scope)
+        replay.written.settle_mark(scope)
+        assert not replay.written.is_outdated
+        assert not replay.skipped_records(scope)
 
     def run_step(self, scope, step):
         replay = self.replay

@@ -49,7 +49,7 @@ def charge_each(server, amounts, how, parks):
         replay.set_wait(begin(replay, replay.root, operation_of("sleep")), Wait(until=1, is_backoff=True))
         replay.check_waits()
     else:
-        replay.check_output(replay.root)
+        replay.root.check_effects()
     return numbers
 
 

@@ -15,6 +15,8 @@ FAILURE = ValueError("the step failed")
 
 
 def label_of(request):
+    if request.get("restart"):
+        return "<restart>"
     return request.get("content") or f"<{request.get('part', {}).get('type', 'records')}>"
 
 
@@ -68,6 +70,7 @@ class ReplayTest(unittest.TestCase):
                 self.enter(key, dict(*options))
             case ["write", key, text]:
                 replay.write(scopes[key], {"type": "text", "text": text})
+                replay.written.note_write(scopes[key], {"type": "text", "text": text})
             case ["log", key, text]:
                 replay.logs.add(scopes[key], "info", text, 1)
             case ["commit", key, value]:
@@ -87,13 +90,10 @@ class ReplayTest(unittest.TestCase):
             case ["prepare_retry", keys]:
                 self.assertEqual(keys_of(replay.failures.prepare_retry(FAILURE, replay.root).failed), keys)
             case ["leave_behind", key, names]:
-                self.assertEqual(
-                    [record["name"] for record in replay.flag_skipped_records(scopes[key])], names
-                )
-            case ["check_output", key]:
-                replay.check_output(scopes[key])
-            case ["check_waits"]:
-                replay.check_waits()
+                self.assertEqual([record["name"] for record in replay.skipped_records(scopes[key])], names)
+                replay.leave_skipped_records(scopes[key])
+            case ["settle_mark", key]:
+                replay.written.settle_mark(scopes[key])
             case ["add", part]:
                 replay.outbox.add(part)
             case ["fatal" | "diverged" as name, message, failing]:
@@ -113,6 +113,8 @@ class ReplayTest(unittest.TestCase):
                 self.assertEqual(replay.records.get(key).get("result"), value)
             case ["may_leave", key, expected]:
                 self.assertEqual(replay.may_leave(scopes[key]), expected)
+            case ["outdated", expected]:
+                self.assertEqual(replay.written.is_outdated, expected)
             case ["marks", expected]:
                 self.assertEqual(replay.records.marks, expected)
             case ["sent", expected]:

@@ -1,7 +1,6 @@
-"""Work that may be repeated, and values that change, are reported on the task."""
+"""No work is repeated, and no value changes, unless the task stops."""
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import logging
@@ -12,11 +11,11 @@ from unittest import mock
 
 from test_error_handling import HandlerTest, StoredTask
 
-from muster_agents import RetryLater, Step, TaskType, TimedOut
-from muster_agents._attempt import children, endless_retries, going_on, unstopped_steps
-from muster_agents._operations import meters, steps
+from muster_agents import RetryLater, Step, TaskType
+from muster_agents._attempt import children, unstopped_steps
+from muster_agents._operations import steps
 from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
-from muster_agents._operations.result_credentials import contains_credential
+from muster_agents._worker import supervisor
 from muster_agents._worker.handler import with_type
 
 
@@ -27,69 +26,136 @@ class Order:
     reference: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
 
 
+class WaitsInsideSteps(HandlerTest):
+    def setUp(self):
+        super().setUp()
+        lingering = mock.patch.multiple(supervisor, _LINGER_MS=1, _SHORT_LINGER_MS=1)
+        lingering.start()
+        self.addCleanup(lingering.stop)
+
+    async def tool(self, task):
+        self.effect("charge")
+        await task.write("Wait. ")
+        await task.sleep(0.05)
+        await task.write("Done.")
+
+    async def test_the_task_is_parked_but_the_step_runs_once(self):
+        def in_thread(task):
+            self.effect("charge")
+            task.write("Wait. ")
+            task.sleep(0.05)
+            task.write("Done.")
+
+        for tool in (self.tool, lambda task: asyncio.to_thread(in_thread, task.blocking())):
+
+            async def run_tool(task, tool=tool):
+                await tool(task)
+
+            async def order(task, run_tool=run_tool):
+                await task.step("tool", run_tool, task)
+
+            self.task, self.effects = StoredTask(), []
+            self.assertEqual(await self.task.attempt(order), "complete")
+            self.assertEqual((self.effects, self.task.text), (["charge"], "Wait. Done."))
+            self.assertTrue(self.task.kept_releases)
+
+    async def test_a_repeatable_step_is_dropped_and_runs_again(self):
+        async def order(task):
+            await task.step(Step("tool", repeatable=True), self.tool, task)
+
+        self.assertEqual(await self.task.attempt(order), "release")
+        await asyncio.sleep(0.05)
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual((self.effects, self.task.text), (["charge"] * 2, "Wait. Done."))
+
+    async def test_a_worker_that_cannot_keep_the_task_waits_in_its_slot(self):
+        async def order(task):
+            await task.step("tool", self.tool, task)
+
+        self.task.can_keep = lambda: False
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual((self.effects, self.task.kept_releases), (["charge"], []))
+
+
+class ChangedOutput(HandlerTest):
+    async def test_output_that_differs_in_a_replay_replaces_the_stream(self):
+        async def answer(task):
+            await task.write(f"Draft {min(task.attempt, 2)}. ")
+            await task.step("sign", task.write, "Signed. ")
+            await self.pause(task)
+            await task.step("end", task.write, "End.")
+
+        self.assertEqual(await self.endings(answer, 3), ["release", "release", "complete"])
+        self.assertEqual(self.task.text, "Draft 2. Signed. End.")
+
+    async def test_output_that_is_only_split_differently_is_the_same(self):
+        async def answer(task):
+            for text in ["Dra", "ft. "] if task.attempt == 1 else ["Draft. "]:
+                await task.write(text)
+            await task.step("sign", task.write, "Signed.")
+            await self.pause(task)
+
+        self.assertEqual(await self.endings(answer, 2), ["release", "complete"])
+        self.assertEqual(self.task.text, "Draft. Signed.")
+
+
 class SilentRepeats(HandlerTest):
-    async def test_a_timed_out_thread_is_reported_but_a_cancelled_coroutine_is_not(self):
+    async def test_a_steps_next_try_waits_for_the_thread_of_its_last_try(self):
+        def charge():
+            self.effect("begin")
+            if len(self.effects) == 1:
+                threading.Event().wait(0.1)
+            self.effect("end")
+
+        async def order(task):
+            await task.step(Step("charge", timeout=0.05, retries=1, backoff=0), charge)
+
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertEqual(self.effects, ["begin", "end"] * 2)
+
+    async def test_a_thread_that_does_not_return_stops_the_task_unless_it_has_taken_its_key(self):
         released = threading.Event()
         self.addCleanup(released.set)
 
+        def charge(task, takes_key):
+            if takes_key:
+                task.idempotency_key()
+            released.wait()
+
+        async def order(task, takes_key):
+            await task.step(Step("charge", timeout=0.05), charge, task.blocking(), takes_key)
+
+        for takes_key, ending in ((False, "strict_stop"), (True, "TimedOut")):
+            with mock.patch.object(unstopped_steps, "_RETURN_SECONDS", 0.01):
+                self.assertEqual(await StoredTask().attempt(functools.partial(order, takes_key=takes_key)), ending)
+
+    async def test_a_steps_key_is_the_same_after_its_record_is_lost(self):
         async def order(task):
-            for name, function in (("coroutine", asyncio.Event().wait), ("thread", released.wait)):
-                with self.assertRaises(TimedOut):
-                    await task.step(Step(name, timeout=0.01), function)
+            self.effects.append(await task.step("charge", task.idempotency_key))
 
-        self.assertEqual(await self.task.attempt(order), "complete")
-        self.assertEqual(self.task.warnings, ["step_still_running"])
+        for seed in ("first", "first", "second"):
+            await StoredTask(seed).attempt(order)
+        self.assertEqual([self.effects.count(key) for key in self.effects], [2, 2, 1])
 
-    async def test_a_thread_that_only_waits_does_not_stop_a_strict_worker(self):
-        def tool(task):
-            threading.Event().wait(0.02)
-            task.blocking().sleep(3600)
-
-        async def order(task):
-            await task.step("tool", asyncio.to_thread, tool, task)
-
-        self.assertEqual(await self.task.attempt(order, is_strict=True), "release")
-        self.assertEqual(self.task.warnings, ["step_restarted"])
-
-    async def test_only_a_slow_call_after_acquire_is_reported(self):
-        async def grant_slowly(*_):
-            await asyncio.sleep(0.08)
-
-        def outer(task, seconds):
-            task.acquire(requests=1)
-            threading.Event().wait(seconds)
-            task.step("draft", lambda: 1)
-            task.sleep(3600)
-
-        async def order(task, seconds):
-            await task.step("outer", lambda: outer(task.blocking(), seconds))
-
-        for seconds, warnings in ((0, []), (0.08, ["step_restarted"])):
-            task = StoredTask()
-            with mock.patch.object(meters, "_wait_for_capacity", grant_slowly):
-                self.assertEqual(await task.attempt(functools.partial(order, seconds=seconds)), "release")
-            self.assertEqual(task.warnings, warnings)
-
-    async def test_keys_that_become_strings_are_reported(self):
-        def annotated() -> dict[int, int]:
-            return {1: 2}
+    async def test_keys_and_tuples_come_back_as_they_were(self):
+        value = {1: (2, 3), (4, "5"): None}
 
         async def order(task):
-            return [1 in await task.step("kept", annotated), 1 in await task.step("changed", lambda: {1: 2})]
+            self.effects.append(await task.step("read", lambda: value))
+            await self.pause(task)
 
-        await self.task.attempt(order)
-        self.assertEqual(
-            (self.task.ending["output"], self.task.warnings), ([True, False], ["result_keys_changed"])
-        )
+        await self.endings(order, 2)
+        self.assertEqual(self.effects, [value, value])
 
-    async def test_a_random_default_is_reported(self):
-        async def order(task, _order):
-            await self.step(task, "charge")
+    async def test_a_replay_gets_the_random_default_of_the_first_attempt(self):
+        async def order(task, order):
+            self.effects.append(order)
+            await task.step("charge", lambda: None)
             await self.pause(task)
 
         self.task.view["input"] = {"number": 7}
         await self.endings(with_type(order, TaskType("order", Order)), 2)
-        self.assertEqual(self.task.warnings, ["input_varies"])
+        self.assertEqual(self.effects[0], self.effects[1])
 
     async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
         async def order(task):
@@ -132,7 +198,7 @@ class SilentRepeats(HandlerTest):
         retry = retry.retried("fourth")
         self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", ["step_input_changed"]))
 
-    async def test_a_timeout_that_parking_defeats_is_reported(self):
+    async def test_a_timeout_that_parking_defeats_fails_the_task(self):
         async def with_wait_for(task, seconds):
             await asyncio.wait_for(task.sleep(3600), seconds)
 
@@ -145,36 +211,12 @@ class SilentRepeats(HandlerTest):
             self.addCleanup(pinging.cancel)
             await task.sleep(3600)
 
-        async def warnings_of(handler, seconds):
-            stored = StoredTask()
-            ending = await stored.attempt(functools.partial(handler, seconds=seconds), is_strict=True)
-            self.assertEqual(ending, "release")
-            return stored.warnings
+        def ending_of(handler, seconds):
+            return StoredTask().attempt(functools.partial(handler, seconds=seconds))
 
         for handler in [with_wait_for, with_block] if sys.version_info >= (3, 11) else [with_wait_for]:
-            self.assertEqual(await warnings_of(handler, 60), ["option_ignored"])
-            self.assertEqual(await warnings_of(handler, 7200), [])
-        self.assertEqual(await warnings_of(beside_a_connection, 60), [])
-
-    async def test_a_step_that_awaits_other_work_after_an_inner_step_is_not_parked_while_it_acquires(self):
-        async def send(task, seconds):
-            await self.step(task, "draft")
-            if seconds:
-                await asyncio.sleep(seconds)
-            await task.acquire(requests=1)
-
-        async def ending_after(seconds):
-            async def order(task):
-                await task.step("send", send, task, seconds)
-
-            stored = StoredTask()
-            stored.request = mock.AsyncMock(
-                side_effect=[{"wait_ms": ms, "is_spent": False} for ms in (9000, 0)]
-            )
-            with mock.patch.object(meters, "_SHORT_WAIT_MS", 10):
-                return await stored.attempt(order)
-
-        self.assertEqual([await ending_after(0), await ending_after(0.01)], ["release", "complete"])
+            self.assertEqual([await ending_of(handler, 60), await ending_of(handler, 7200)], ["Fatal", "release"])
+        self.assertEqual(await ending_of(beside_a_connection, 60), "release")
 
     async def test_a_child_that_stays_blocked_by_a_running_step_is_reported(self):
         async def request(_method, path, _body=None):
@@ -194,15 +236,14 @@ class SilentRepeats(HandlerTest):
             ending = await asyncio.wait_for(self.task.attempt(order), 30)
         self.assertEqual((ending, self.task.warnings), ("release", ["child_blocked"]))
 
-    async def test_a_cleanup_whose_input_changes_is_reported(self):
+    async def test_a_cleanup_whose_input_changes_is_not_registered_twice(self):
         async def order(task):
             task._attempt.api.request = mock.AsyncMock(return_value={"id": "cleanup"})
             await task.defer("release", task.attempt)
             await self.pause(task)
 
-        await self.task.attempt(order)
-        await self.task.attempt(order)
-        self.assertEqual(self.task.warnings, ["step_not_replayed"])
+        self.assertEqual(await self.endings(order, 2), ["release", "strict_stop"])
+        self.task.request.assert_not_called()
 
     async def test_a_validator_that_accepts_an_input_only_once_does_not_fail_the_task(self):
         @dataclasses.dataclass
@@ -217,7 +258,7 @@ class SilentRepeats(HandlerTest):
         typed = with_type(lambda _task, ticket: ticket.seat, TaskType("book", Ticket))
         self.assertEqual(await self.task.attempt(typed), "complete")
 
-    async def test_a_strict_worker_stops_before_an_unordered_message_is_sent_again(self):
+    async def test_the_task_stops_before_an_unordered_message_is_sent_again(self):
         async def order(task):
             async def send(number):
                 for _ in range(number * 8):
@@ -233,8 +274,7 @@ class SilentRepeats(HandlerTest):
             return {"id": "message"}
 
         self.task.request = slow_request
-        with mock.patch.object(going_on, "_QUIET_SECONDS_BEFORE_STOPPING", 0.01):
-            endings = await self.endings(order, 2, is_strict=True)
+        endings = await self.endings(order, 2)
         self.assertEqual((endings, len(self.effects)), (["release", "strict_stop"], 2))
 
     async def test_a_handler_s_log_line_is_stored_after_the_filters(self):
@@ -258,7 +298,7 @@ class SilentLosses(HandlerTest):
         logging.disable(logging.NOTSET)
         return self.assertLogs("muster_agents", "WARNING")
 
-    async def test_a_week_of_retry_later_is_reported_unless_a_step_has_finished(self):
+    async def test_a_week_of_retry_later_extends_no_deadline_unless_a_step_has_finished(self):
         def refuse():
             raise RetryLater(3600)
 
@@ -272,40 +312,15 @@ class SilentLosses(HandlerTest):
             await self.step(task, "poll")
             refuse()
 
-        for handler, count in ((in_handler, 1), (in_step, 1), (after_progress, 0)):
+        for handler, extends in ((in_handler, False), (in_step, False), (after_progress, True)):
             task = StoredTask(created_at="2020-01-01T00:00:00.000Z")
-            with mock.patch.object(endless_retries, "_ATTEMPTS_MIN", 1):
-                self.assertEqual(await task.attempt(handler), "release")
-            self.assertEqual(task.warnings, ["limit_restarted"] * count)
+            extend = mock.AsyncMock()
+            with mock.patch.object(supervisor, "extend_deadline", extend), mock.patch.object(
+                steps, "extend_deadline", extend
+            ):
+                self.assertEqual((await task.attempt(handler), extend.called), ("release", extends))
 
-    async def test_a_timed_out_step_with_an_undo_is_reported_only_if_it_runs_again(self):
-        async def order(task, is_caught):
-            with contextlib.suppress(*[TimedOut] * is_caught):
-                await task.step(Step("charge", undo="refund", timeout=0.01), asyncio.Event().wait)
-
-        for is_caught, warnings in ((True, []), (False, ["step_still_running"])):
-            task = StoredTask()
-            await task.attempt(functools.partial(order, is_caught=is_caught))
-            self.assertEqual(task.warnings, warnings)
-
-    async def test_a_thread_that_ignores_a_shutdown_is_reported(self):
-        released = threading.Event()
-        self.addCleanup(released.set)
-
-        def work(task, obeys):
-            task._attempt.loop.call_soon_threadsafe(task._attempt.end, "shutdown")
-            return task.wait_for_stop() if obeys else released.wait()
-
-        async def order(task, obeys):
-            await task.step("work", work, task, obeys)
-
-        for obeys, grace_seconds, warnings in ((True, 60, []), (False, 0.01, ["step_still_running"])):
-            task = StoredTask()
-            with mock.patch.object(unstopped_steps, "_GRACE_SECONDS", grace_seconds):
-                self.assertEqual(await task.attempt(functools.partial(order, obeys=obeys)), "release")
-            self.assertEqual(task.warnings, warnings)
-
-    async def test_a_call_that_the_handler_abandons_is_reported(self):
+    async def test_a_call_that_the_handler_abandons_is_withdrawn(self):
         self.task._create = lambda _: {"child": {"id": "child", "capability": "slow", "status": "pending"}}
 
         async def order(task):
@@ -317,42 +332,7 @@ class SilentLosses(HandlerTest):
             await asyncio.wait([calling])
 
         self.assertEqual(await self.task.attempt(order), "complete")
-        self.assertEqual(self.task.warnings, ["child_left_running"])
-
-    async def test_a_cancelled_step_that_runs_again_is_reported(self):
-        async def order(task):
-            async def mail():
-                if task.attempt == 1:
-                    mailing.cancel()
-                    await asyncio.Event().wait()
-
-            mailing = asyncio.create_task(task.step("mail", mail))
-            await asyncio.wait([mailing])
-            await self.pause(task)
-
-        with mock.patch.object(steps, "_TIMEOUT_MARGIN_SECONDS", 0):
-            self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
-        self.assertEqual(self.task.warnings, ["step_restarted"])
-
-    async def test_only_an_unmistakable_credential_in_a_result_is_reported(self):
-        secret = "a1" * 12
-
-        async def order(task):
-            await task.step("login", lambda: {"sessions": [{"accessToken": secret}]})
-
-        await self.task.attempt(order)
-        self.assertEqual(self.task.warnings, ["credential_stored"])
-        self.assertTrue(contains_credential(f"Bearer {secret}"))
-        for result in (secret, {"next_page_token": secret}, {"password": "too short"}):
-            self.assertFalse(contains_credential(result))
-
-    async def test_a_request_that_passes_a_spent_budget_is_reported(self):
-        async def order(task):
-            await meters.acquire_mid_step(task._attempt, {"requests": 1})
-
-        with mock.patch.object(meters, "_try_acquire", return_value=3_600_000):
-            await self.task.attempt(order)
-        self.assertEqual(self.task.warnings, ["rule_not_enforced"])
+        self.assertEqual(self.task.record("slow")["status"], "withdrawn")
 
     async def test_a_step_after_a_cancellation_is_logged(self):
         async def order(task):
@@ -372,17 +352,3 @@ class SilentLosses(HandlerTest):
             for outcome in (None, {"status": "failed"}):
                 log_if_cleanup_has_moved(mock.Mock(has_moved=True, task={"id": "task", "outcome": outcome}))
         self.assertEqual(len(logs.output), 1)
-
-    async def test_steps_that_differ_only_in_an_incomparable_keyword_default_are_logged(self):
-        async def order(task):
-            for name, gateway in [("comparable", 1)] * 2 + [("opaque", object()), ("opaque", object())]:
-
-                def pay(euros, *, gateway=gateway):
-                    return euros
-
-                await task.step(name, pay, 5)
-            await self.pause(task)
-
-        with self.logs() as logs:
-            await self.endings(order, 2)
-        self.assertEqual(["named 'opaque'" in line for line in logs.output], [True])

@@ -469,6 +469,9 @@ class _Reader:
             if not cls and (namesakes := _exception_classes(path)):
                 cls = namesakes[-1]
                 self.is_exact = False
+                # The handler may test for another of them, and the copy cannot watch that.
+                if len(namesakes) > 1:
+                    self._on_gap()
             if cls and issubclass(cls, BaseException):
                 with suppress(TypeError, ValueError):
                     return cast(BaseException, self._instantiate(cls, stored))

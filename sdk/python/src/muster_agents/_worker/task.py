@@ -483,8 +483,7 @@ class Task(TaskFields):
         another sleeps for an hour.
 
         When one operation wins the race, Muster cancels any questions, child tasks and sleeps that the other operations
-        are waiting for. If a losing operation has already received an event, the task gets the warning
-        `event_not_returned`.
+        are waiting for. An event that a losing operation has received goes back to the next `receive`.
         """
         try:
             if not branches or not all(
@@ -531,8 +530,7 @@ class Task(TaskFields):
 
         If `timeout` expires, the method returns `default`. If you did not pass `default`, it raises `TimedOut`.
 
-        Without `timeout`, the wait lasts until the task's deadline. A task that has no deadline gets the warning
-        `no_deadline` after 7 days.
+        Without `timeout`, the wait lasts until the task's deadline.
         """
         return await events.receive(self._attempt, name, timeout, default)
 
@@ -600,16 +598,16 @@ class Task(TaskFields):
         Each realtime channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
 
-        After a worker crash or a lost response, the data may be published again. A channel that stores its history
-        drops the duplicate. With any other channel, the task gets the warning `message_repeated`.
+        A channel that stores its history gets the data exactly once. With any other channel, a worker crash or a lost
+        response leaves it unknown whether the data has arrived, and the task then fails.
         """
         await messaging.publish(self._attempt, channel, data)
 
     async def send_to_peer(self, peer: str, data: Any) -> None:
         """Sends a direct message to a peer of the realtime channels, such as `task.peer`.
 
-        Raises `NotFound` if the peer is not connected. After a worker crash or a lost response, a connected peer can
-        receive the data twice. The task then gets the warning `message_repeated`.
+        Raises `NotFound` if the peer is not connected. A worker crash or a lost response leaves it unknown whether
+        the data has arrived, and the task then fails.
         """
         await messaging.send_to_peer(self._attempt, peer, data)
 

@@ -127,8 +127,8 @@ class Worker:
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
-    Muster stores a warning with a task if an effect may be repeated or skipped. With `strict=True`, the worker
-    fails the task before that effect instead. Use `strict=True` in production.
+    If a replay does not match its task's records, Muster holds the task until a worker with matching code claims it.
+    With `strict=True`, the task fails instead, which suits tests.
 
     To negotiate prices, install `muster-agents[signing]` and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
     Ed25519 seed of 32 bytes, encoded as base64 or hex.
@@ -386,7 +386,7 @@ class Worker:
         Each name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal applies to all
         workers of the agent. Muster cancels and refunds other owners' open tasks for a removed capability, and returns
         the messages of a removed handler to the mailbox. If the handler had begun a message, that message's next task
-        fails with the warning `handler_restarted`.
+        fails with `handler_restarted`.
 
         Deleting a handler from your code does not unregister it, because another worker may still serve it. If none
         does, its tasks stay queued with the warning `no_worker`.
