@@ -26,6 +26,14 @@ export async function begin(project, script, fields) {
   return task;
 }
 
+/** Submits a script that then waits, and wakes the task once it is parked. */
+export async function replayed(project, script) {
+  const task = await project.submit([...script, ["receive", "go"]]);
+  await project.parked(task);
+  await task.notify("go");
+  return task;
+}
+
 /** Starts a worker that answers probes at its `probePort`. */
 export async function probedWorker(project, settings) {
   const probePort = await freePort();

@@ -13,6 +13,7 @@ import { HEALTH_CASES } from "./health-cases.mjs";
 import { MIDDLEWARE_CASES } from "./middleware-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
+import { HOLD_CASES } from "./replay-cases.mjs";
 import { SCHEDULE_CASES } from "./schedule-cases.mjs";
 import { sharedWorkers } from "./shared-workers.mjs";
 import { STEP_RESULT_LIMIT } from "./step-cases.mjs";
@@ -37,6 +38,7 @@ const CASES = {
 export const LONG_RUNNING_CASES = {
   ...HEALTH_CASES,
   ...DEPLOY_CASES,
+  ...HOLD_CASES,
   ...STICKY_CASES,
   ...STOP_CASES,
   ...CLEANUP_CASES,

@@ -1,0 +1,162 @@
+// A replay is the same run, or its task stops before any effect is repeated, skipped or mismatched.
+
+import assert from "node:assert/strict";
+import { until } from "../../harness/server.mjs";
+import { ONE_SLOT, replayed, step } from "./long-running.mjs";
+import { answer, failureOf, questionOf, textOf, warningsOf } from "./project.mjs";
+
+const NEW_RELEASE = { env: { RELEASE: "new" } };
+const WAIT = ["receive", "go"];
+const noting = (name, ...more) => step(name, ["note", name], ...more);
+/** Fails in the first attempt, and asks for the next try at once. */
+const SHIP = noting("ship", ["first", [["retry", 0]]]);
+const RENAMED = ["byRelease", [noting("charge")], [noting("pay")]];
+
+const holdOf = (task) => until("the task is held", async () => (await task.get()).hold);
+
+async function assertStopped(task, code) {
+  await failureOf(task);
+  const { error } = await task.get();
+  assert.deepEqual([error.type, error.details.warning], ["strict_stop", code], error.message);
+}
+
+/** Parks the scripts on a worker of the old release, stops that worker, and wakes the tasks. */
+async function parkedBeforeDeploy(project, scripts) {
+  const old = await project.worker(ONE_SLOT);
+  const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")])));
+  for (const task of tasks) await project.parked(task);
+  await old.kill("SIGTERM");
+  for (const task of tasks) await task.notify("go");
+  return tasks;
+}
+
+export const REPLAY_CASES = {
+  async "an order that the handler has refunded is not shipped, by another try or by a retry"(projects) {
+    const project = await projects.withWorker();
+    const task = await project.submit([noting("charge"), ["rethrow", [SHIP], [noting("refund")]]]);
+    await assertStopped(task, "step_after_failure");
+    assert.deepEqual(project.notes(task), ["charge", "ship", "refund"]);
+    await assert.rejects(task.retry(), { code: "invalid_payload", message: /from/ });
+  },
+
+  async "a step that reverses nothing can run between a failure and its next try"(projects) {
+    const project = await projects.withWorker();
+    const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];
+    const task = await project.submit([noting("charge"), ["rethrow", [SHIP], [notify]]]);
+    await task.result();
+    assert.deepEqual([project.notes(task), await warningsOf(task)], [["charge", "ship", "notify", "ship"], []]);
+  },
+
+  async "a child or a cleanup whose input varies fails the task at once, and the handler cannot catch that"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    for (const how of ["call", "start", "map", "defer"]) {
+      const task = await project.submit([
+        ["catch", [["refer", how, "time", []]], [noting("fallback")]],
+        ["retry", 0],
+      ]);
+      await assertStopped(task, "child_input_changed");
+      assert.deepEqual(project.notes(task), [], how);
+      if (how !== "defer") assert.equal((await project.children(task)).length, 1, how);
+    }
+  },
+
+  async "a step that waits runs once, although its task is parked and gives its slot back"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const body = [["write", "Wait. "], ["call", "script", [["value", 1]]], ["sleep", 10], WAIT, ["write", "Done."]];
+    const task = await project.submit([noting("tool", ...body, ["approve", "Sure?", "sure"])]);
+    await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
+    await project.parked(task);
+    await task.notify("go");
+    await answer(task, true);
+    assert.deepEqual([await textOf(task), project.notes(task)], ["Wait. Done.", ["tool"]]);
+  },
+
+  async "a repeatable step that waits runs again"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const task = await project.submit([["stepWith", { name: "tool", repeatable: true }, [["note", "tool"], WAIT]]]);
+    await project.parked(task);
+    await task.notify("go");
+    await task.result();
+    assert.deepEqual(project.notes(task), ["tool", "tool"]);
+  },
+
+  async "a step's timeout and a cancellation reach a step whose task is parked"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const timed = await project.submit([["try", [["stepWith", { name: "tool", timeoutMs: 1_000 }, [WAIT]]]]]);
+    assert.match(await timed.result(), /took longer than/);
+
+    const cancelled = await project.submit([step("tool", ["onStop", [WAIT]])]);
+    await project.parked(cancelled);
+    await cancelled.cancel();
+    await project.noted(cancelled, "stopped cancelled");
+  },
+
+  async "text that differs in a replay replaces the stream"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const greeting = ["first", [["write", "Hi. "]], [["write", "Hello. "]]];
+    const task = await replayed(project, [greeting, noting("sign", ["write", "Signed."])]);
+    await task.result();
+    assert.deepEqual([await textOf(task), project.notes(task)], ["Hello. Signed.", ["sign"]]);
+  },
+
+  async "an approval does not cover text that differs from what the person saw"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const task = await project.submit([["writeWith", "draft", "time"], ["approve", "Send?", "send"], noting("mail")]);
+    await questionOf(task);
+    await project.parked(task);
+    await answer(task, true);
+    await failureOf(task);
+    assert.deepEqual([(await task.get()).error.type, project.notes(task)], ["replay_diverged", []]);
+  },
+};
+
+/** These replace their workers. */
+export const HOLD_CASES = {
+  async "a deploy that does not match holds its tasks, and the rollback continues them"(projects) {
+    const project = await projects.fresh();
+    const undone = ["stepWith", { name: "reserve", undo: "script" }, []];
+    const added = ["byRelease", [], [noting("added")]];
+    const [renamed, reworded, extended, rewritten] = await parkedBeforeDeploy(project, [
+      [undone, RENAMED],
+      [["refer", "call", "release", []]],
+      [added, noting("charge")],
+      [["writeWith", "draft", "release"], ["approve", "Send?", "send", 1]],
+    ]);
+    const tasks = [renamed, reworded, extended, rewritten];
+
+    await project.worker(NEW_RELEASE);
+    const holds = await Promise.all(tasks.map(holdOf));
+    assert.deepEqual(
+      holds.map(({ reason, step }) => [reason, step]),
+      ["charge", "script", "charge", "Send?"].map((step) => ["replay_diverged", step]),
+    );
+    assert.deepEqual(project.notes(...tasks), ["charge", "charge"]);
+
+    await project.worker();
+    await Promise.all(tasks.map((task) => task.result()));
+    assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge", "charge"]);
+    assert.deepEqual([(await project.children(renamed)).length, (await project.children(reworded)).length], [0, 1]);
+    assert.equal((await renamed.get()).hold, undefined);
+  },
+
+  async "a strict worker fails a task that does not match"(projects) {
+    const project = await projects.fresh();
+    const [task] = await parkedBeforeDeploy(project, [[RENAMED]]);
+    await project.worker({ ...NEW_RELEASE, strict: true });
+    await assertStopped(task, "step_not_replayed");
+    assert.deepEqual(project.notes(task), ["charge"]);
+  },
+
+  async "a step that waits on a worker that dies runs again with the same key"(projects) {
+    const project = await projects.fresh();
+    const first = await project.worker(ONE_SLOT);
+    const task = await project.submit([step("tool", ["key"], WAIT)]);
+    await project.parked(task);
+    await first.kill();
+    await project.worker();
+    await task.notify("go");
+    await task.result();
+    const [key, ...later] = project.notes(task);
+    assert.deepEqual(later, [key]);
+  },
+};
