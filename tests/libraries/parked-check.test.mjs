@@ -120,8 +120,7 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.deepEqual(Object.fromEntries(found), Object.fromEntries(cases.map(({ name, finds }) => [name, finds])));
       assert.equal(counts.diverges, cases.filter(({ finds }) => finds[0] === "diverges").length);
       assert.ok(worker.err.includes(STEP_RAN));
-      assert.match(check.err, /steps named 'looped' to their records by position/);
-      assert.equal(check.err.replaceAll(/.* to their records by position.*/g, "").trim(), OUTSIDE_RAN);
+      assert.equal(check.err.trim(), OUTSIDE_RAN);
       assert.deepEqual(await states(), before);
 
       await project.worker(settings);
@@ -144,16 +143,9 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
 
       const several = await check(endings.several);
       assert.equal(several.code, 1, several.err);
-      assert.equal(
-        several.out,
-        `script: would diverge
-  The handler ends before the recorded step 'a'.
-  Undo the change, or declare a new version and keep old workers until these tasks have ended.
-  ${task.id}
-
-1 parked: 1 would diverge, 0 not fully checked, 0 not served, 0 resumed meanwhile, 0 ok
-`,
-      );
+      assert.match(several.out, /^script: would diverge\n {2}The task would be held: .* did not reach .*'a'.*\n.*\n/);
+      const summary = "1 parked: 1 would diverge, 0 not fully checked, 0 not served, 0 resumed meanwhile, 0 ok";
+      assert.ok(several.out.endsWith(`  ${task.id}\n\n${summary}\n`), several.out);
       const hangs = await check(endings.hangs, ["--timeout", "0.1"]);
       assert.equal(hangs.code, 0, hangs.err);
       assert.match(hangs.out, /not fully checked\n {2}The handler did not reach the recorded step 'a' in time/);

@@ -9,6 +9,7 @@ export const deploy = (before, after) => [["first", before, after]];
 export const step = (name, ...script) => ["step", name, [["log", STEP_RAN], ...script]];
 export const approve = (id = "go", prompt = "Go?") => ["approve", prompt, id];
 const stepWith = (options, ...script) => ["stepWith", options, [["log", STEP_RAN], ...script]];
+const repeatable = (name, ...script) => stepWith({ name, repeatable: true }, ...script);
 const write = (text) => ["write", text];
 const call = (...script) => ["call", "script", script];
 
@@ -67,13 +68,19 @@ export const CHECK_CASES = {
 
   "a renamed step": {
     script: deploy([step("a"), approve()], [step("b"), approve()]),
-    finds: ["diverges", "new_step", "a"],
+    finds: ["diverges", "strict_stop", "a"],
+    ends: "strict_stop",
   },
   "a renamed step around a question": {
-    script: deploy([step("a", approve())], [step("b")]),
-    finds: ["diverges", "new_step", "a"],
+    script: deploy([repeatable("a", approve())], [step("b")]),
+    finds: ["diverges", "strict_stop", "a"],
+    ends: "strict_stop",
   },
-  "a removed step": { script: deploy([step("a"), approve()], [approve()]), finds: ["diverges", "left_behind", "a"] },
+  "a removed step": {
+    script: deploy([step("a"), approve()], [approve()]),
+    finds: ["diverges", "strict_stop", "a"],
+    ends: "strict_stop",
+  },
   "another question under an id": {
     script: deploy([approve()], [approve("go", "Pay?")]),
     finds: ["diverges", "replay_diverged", "go"],
@@ -93,15 +100,17 @@ export const CHECK_CASES = {
   "an early end": { script: deploy([step("a"), approve()], [step("a")]), finds: ["diverges", "ends_early", "go"] },
   "other text": {
     script: deploy([write("Yes"), approve()], [write("No!"), approve()]),
-    finds: ["diverges", "output_differs"],
+    finds: ["diverges", "replay_diverged", "go"],
+    ends: "replay_diverged",
   },
   "text that moves behind a question": {
     script: deploy([write("Hi"), step("a", write("A")), approve()], [step("a"), approve(), write("Hi")]),
-    finds: ["diverges", "output_differs"],
+    finds: ["diverges", "replay_diverged", "go"],
+    ends: "replay_diverged",
   },
 
   "a question inside a step": {
-    script: [step("a", write("A"), approve())],
+    script: [repeatable("a", write("A"), approve())],
     finds: ["unchecked", "unfinished_step", "a"],
   },
   "an open race": {
@@ -134,6 +143,7 @@ export const CHECKPOINT_CASES = {
   "a checkpoint": { script: [step("a"), ["sleep", NEVER_MS], step("b")], finds: ["ok"] },
   "a checkpoint with a renamed step": {
     script: [step("b"), ["sleep", NEVER_MS]],
-    finds: ["diverges", "new_step", "a"],
+    finds: ["diverges", "strict_stop", "a"],
+    ends: "strict_stop",
   },
 };

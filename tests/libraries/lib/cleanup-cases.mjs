@@ -88,15 +88,12 @@ export const CLEANUP_CASES = {
     assert.deepEqual(await outputsOf(project, task), ["kept"]);
   },
 
-  async "a retried step is warned that the cleanup which it has withdrawn stays withdrawn"(projects) {
+  async "a step's next try registers the cleanup again that its last try has withdrawn"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
-    const flaky = [
-      ["deferWhile", [], null, []],
-      ["once", "withdrawn", [["throw", "flaky"]]],
-    ];
-    const task = await project.submit([["stepWith", { name: "use", retries: 1, backoffMs: 1 }, flaky]]);
-    await task.result();
-    assert.deepEqual(await warningsOf(task), ["cleanup_withdrawn"]);
+    const use = ["deferWhile", returning("released"), null, [["first", [], [["fatal", "broken"]]]]];
+    const task = await project.submit([step("use", use, ["retry", 0])]);
+    await failureOf(task);
+    assert.deepEqual(await outputsOf(project, task), ["released"]);
   },
 
   async "a spent budget prevents neither deferring a cleanup nor its steps"(projects) {

@@ -170,11 +170,6 @@ export const DEAL_CASES = {
     await until("the step waits", async () => /team_open_votes_max/.test(JSON.stringify(await waiting.steps())));
     await last.cancel();
     assert.equal(await resultOf(waiting), null);
-    const { warnings } = await chair.get(`/tasks/${waiting.id}`);
-    assert.deepEqual(
-      warnings.map(({ code }) => code),
-      ["limit_restarted"],
-    );
   },
 
   async "a stranger's team is found only by its id, and a late ballot is logged"(market) {

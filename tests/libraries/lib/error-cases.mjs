@@ -47,7 +47,7 @@ export const ERROR_CASES = {
     }
   },
 
-  async "the partial output of a caught step is taken back without using a try, unless it was permanent"(projects) {
+  async "the partial output of a caught step is taken back without using a try, even if it was permanent"(projects) {
     const project = await projects.withWorker();
     const failing = (...script) => noting("model", ...script, ["throw", "cut off"]);
     const fallbacks = [[["write", "Whole."]], [step("other", ["write", "Whole."])]];
@@ -61,7 +61,7 @@ export const ERROR_CASES = {
     }
 
     const task = await project.submit([["catch", [failing(step("inner", ["write", "Half. "]))], fallbacks[0]]]);
-    assert.deepEqual([await textOf(task), await warningsOf(task)], ["Half. Whole.", ["output_not_taken_back"]]);
+    assert.deepEqual([await textOf(task), project.notes(task)], ["Whole.", ["model"]]);
   },
 
   async "a retry reuses a child whose input has the task's id, or the id that retries keep"(projects) {

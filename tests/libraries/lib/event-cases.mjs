@@ -69,13 +69,12 @@ export const EVENT_CASES = {
     assert.deepEqual(await warningsOf(task), []);
 
     const busy = [receive("a"), ["note", "taken"], receive("never")];
-    const warned = await project.submit([["race", ["busy", busy], ["quick", [receive("b")]]]]);
-    await warned.notify("a", 1);
-    await project.noted(warned, "taken");
-    await project.parked(warned);
-    await warned.notify("b", 2);
-    assert.deepEqual(await warned.result(), ["quick", 2]);
-    assert.deepEqual(await warningsOf(warned), ["event_not_returned"]);
+    const parked = await project.submit([["race", ["busy", busy], ["quick", [receive("b")]]], receive("a")]);
+    await parked.notify("a", 1);
+    await project.noted(parked, "taken");
+    await project.parked(parked);
+    await parked.notify("b", 2);
+    assert.deepEqual(await parked.result(), [["quick", 2], 1]);
   },
 
   async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(projects) {

@@ -63,7 +63,7 @@ export const STEP_CASES = {
     assert.deepEqual([await textOf(task), (await task.steps()).length], ["ABC", 2]);
   },
 
-  async "a renamed step is reported, unless it names its former name"(projects) {
+  async "a renamed step stops its task, unless it names its former name"(projects) {
     const project = await projects.withWorker({ slots: 1 });
     const renamed = (options) => [
       "first",
@@ -77,13 +77,10 @@ export const STEP_CASES = {
     for (const task of [silent, declared]) {
       await project.parked(task);
       await answer(task, true);
-      await task.result();
     }
-    const left = async (task) => (await task.steps()).filter(({ left_behind }) => left_behind).map(({ name }) => name);
-    assert.deepEqual([project.notes(declared), await left(declared)], [["charge"], []]);
-    assert.deepEqual([project.notes(silent), await left(silent)], [["charge", "pay"], ["charge"]]);
-    assert.deepEqual([await warningsOf(silent), await warningsOf(declared)], [["step_not_replayed"], []]);
-    assert.match(JSON.stringify(await project.get(`/tasks/${silent.id}/timeline`)), /left_behind.*charge/);
+    await declared.result();
+    assert.equal((await failureOf(silent)).details.step, "charge");
+    assert.deepEqual(project.notes(silent, declared), ["charge", "charge"]);
   },
 
   async "a result may be large or deep, and one beyond the limit fails its task at once"(projects) {
