@@ -4,7 +4,6 @@
 
 import * as ai from "ai";
 import { currentContext } from "../worker/attempt/attempt.js";
-import { DIRECT_CALL_NOT_METERED } from "../worker/attempt/warnings.js";
 import { ownReportCount } from "../worker/operations/usage.js";
 import type { Scope } from "../worker/replay/scope.js";
 import { type AgentRun, currentRun } from "./run.js";
@@ -46,6 +45,6 @@ export async function watchingDirectCalls<Result>(run: AgentRun, work: () => Pro
     return await work();
   } finally {
     const hasReported = ownReportCount(attempt) > reportCount;
-    if (watch.hasDirectCall && !hasReported && !attempt.hasEnded) attempt.warn(DIRECT_CALL_NOT_METERED);
+    if (watch.hasDirectCall && !hasReported && !attempt.hasEnded) attempt.warn("usage_missing");
   }
 }

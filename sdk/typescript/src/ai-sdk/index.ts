@@ -11,8 +11,6 @@ import * as ai from "ai";
 import { checkForwardedOptionNames, inapplicableOption } from "../client/option-names.js";
 import type { Json } from "../client/values.js";
 import { checkOptions, failIfNew } from "../worker/attempt/new-mistakes.js";
-import { runningAgent } from "../worker/attempt/step-restarts.js";
-import { SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
 import { watchingDirectCalls } from "./direct-calls.js";
@@ -25,7 +23,6 @@ import { Steering } from "./steering.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
 import { warnIfPastTimeout } from "./timeout.js";
 import type { Cost } from "./usage.js";
-import { RESPONSE_FILTERED, TOKEN_LIMIT_REACHED } from "./warnings.js";
 
 export type { SummaryOptions };
 export type { BilledUsage, ModelUsage } from "./reported-usage.js";
@@ -192,7 +189,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     ]);
     if (summaryOptions) await shorten(history, summaryOptions);
 
-    const output = await runningAgent(() => currentRun.run(agentRun, () => callUntilFinished(history)));
+    const output = await currentRun.run(agentRun, () => callUntilFinished(history));
     saveHistory();
     return output;
   });
@@ -238,14 +235,14 @@ async function writeSummary(
   const text = (await result.text).trim();
   const reason = await result.finishReason;
   if (text && reason !== "length" && reason !== "content-filter") return text;
-  agentRun.attempt.warn(SUMMARY_UNUSABLE);
+  agentRun.attempt.warn("summary_unusable");
   return undefined;
 }
 
 async function warnIfTruncated({ attempt }: AgentRun, result: Result): Promise<void> {
   const reason = await result.finishReason;
-  if (reason === "length") attempt.warn(TOKEN_LIMIT_REACHED);
-  if (reason === "content-filter") attempt.warn(RESPONSE_FILTERED);
+  if (reason === "length") attempt.warn("answer_truncated");
+  if (reason === "content-filter") attempt.warn("answer_truncated");
 }
 
 /** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */

@@ -7,7 +7,6 @@ import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { failIfNew } from "../worker/attempt/new-mistakes.js";
-import { HISTORY_SHORTENED } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { attachmentsOf, attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { limitDepth } from "./calls.js";
@@ -99,7 +98,7 @@ export async function readMessages(
       messagesOf(await readHistory(attempt, { after: upto }, attachments, hideRefusedMessage)),
       savedMessages,
     );
-  const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn(HISTORY_SHORTENED));
+  const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn("history_shortened"));
   const allMessages = [...earlier, ...later];
 
   function save(): void {

@@ -6,7 +6,6 @@
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";
-import { STOP_CONDITION_RESTARTED } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { outcomeOf, valueOf } from "./errors.js";
 import { recordedModel } from "./model.js";
@@ -146,7 +145,7 @@ async function warnIfPastStop(
     // A condition without a parameter keeps its own state, which a further call could change.
     if (condition.length === 0) continue;
     try {
-      if (await condition({ steps })) run.attempt.warn(STOP_CONDITION_RESTARTED);
+      if (await condition({ steps })) run.attempt.warn("option_ignored", "stopWhen");
     } catch {
       // The AI SDK would not have made this call, so its error must not fail the task.
     }

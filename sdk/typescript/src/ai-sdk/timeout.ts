@@ -4,7 +4,6 @@
 import type { StepRecord } from "../worker/replay/records.js";
 import type { AgentRun } from "./run.js";
 import { CALLBACK } from "./settings.js";
-import { TIMEOUT_RESTARTED } from "./warnings.js";
 
 /** Call this when a call of the AI SDK has ended. */
 export function warnIfPastTimeout(run: AgentRun, ownTimeout: AgentRun["timeout"]): void {
@@ -17,7 +16,7 @@ export function warnIfPastTimeout(run: AgentRun, ownTimeout: AgentRun["timeout"]
   const { records } = run.attempt.replay;
   const isWork = ({ name, key, tries = 1 }: StepRecord): boolean =>
     !CALLBACK.test(name) && tries === 1 && records.inside(key).length === 0;
-  if (workedMs(run.records().filter(isWork), limitMs) > limitMs) run.attempt.warn(TIMEOUT_RESTARTED);
+  if (workedMs(run.records().filter(isWork), limitMs) > limitMs) run.attempt.warn("option_ignored", "timeout");
 }
 
 /** Parallel steps overlap, and their common time counts once. */

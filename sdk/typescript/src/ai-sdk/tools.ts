@@ -6,7 +6,6 @@
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
-import { watchCurrentStep, watchForOtherWork } from "../worker/attempt/step-restarts.js";
 import { encodeResult } from "../worker/replay/encoding.js";
 import { asJson, displayable } from "./calls.js";
 import { asFatal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
@@ -96,7 +95,6 @@ async function executeAndWrite(
   const dynamic = tool.type === "dynamic" || undefined;
 
   const outcome = await outcomeOf(async () => {
-    watchForOtherWork(watchCurrentStep());
     const returned = execute.call(tool, input, options);
     if (!isAsyncIterable(returned)) return returned;
     let last: unknown;

@@ -1,27 +1,16 @@
-// The warnings that only this adapter gives. A message must be the same in every replay.
+// What the context tracker reports about a change that a replay may lack.
 
-import type { Warning } from "../worker/attempt/warnings.js";
+export interface Warning {
+  code: string;
+  message: string;
+  remedy: string;
+  /** True if the replay must not go on. */
+  stops?: boolean;
+}
 
-export const costUnknown = (model: string): Warning => ({
-  code: "usage_missing",
-  message: `The \`cost\` function returned nothing for the model '${model}', so that cost does not count towards any budget.`,
-  remedy: "Return a cost for every model. If the model is free, or you report its cost with `use`, return 0.",
+export const contextNotRestored = (step: string, label: string, reason: string): Warning => ({
+  code: "run_state_changed",
+  message: `The step '${step}' changed \`${label}\`, and the replay cannot repeat that change, because ${reason}.`,
+  remedy: "Create the context with the same values in every attempt, and put only plain data into it.",
+  stops: true,
 });
-
-export const TOKEN_LIMIT_REACHED: Warning = {
-  code: "answer_truncated",
-  message: "A model reached its token limit, so its response is incomplete.",
-  remedy: "Raise the token limit, or shorten the history.",
-};
-
-export const RESPONSE_FILTERED: Warning = {
-  code: "answer_truncated",
-  message: "The provider's content filter stopped a model's response, so the response is incomplete.",
-  remedy: "Check the task's result before you use it.",
-};
-
-export const TIMEOUT_RESTARTED: Warning = {
-  code: "limit_restarted",
-  message: "The agent has worked for longer than its `timeout`, which starts again after each question or replay.",
-  remedy: "To limit the whole task, give it a deadline or a budget.",
-};

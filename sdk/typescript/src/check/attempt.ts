@@ -7,11 +7,8 @@
 
 import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
-import type { Part } from "../client/values.js";
 import { hasEndedInCheckpoint } from "../old-records/checkpoints.js";
 import { Attempt } from "../worker/attempt/attempt.js";
-import { ReplayDiverged } from "../worker/errors.js";
-import type { Output } from "../worker/replay/outbox.js";
 import { isFinished, isOpen, ROOT, STARTED_CHILD_PREFIX, type StepRecord } from "../worker/replay/records.js";
 import type { Operation, Scope, Wait } from "../worker/replay/scope.js";
 import type { Claim, UsageResponse } from "../worker/attempt/transport.js";
@@ -57,14 +54,8 @@ function mustBeReached(record: StepRecord): boolean {
 
 export class CheckAttempt extends Attempt {
   override readonly isCheck = true;
-  /** The records as the server has stored them, by key. */
-  readonly stored = new Map<string, StepRecord>();
-  /** The output that the replay did not write, on the assumption that the task's stream already contains it. */
-  readonly droppedOutput: Part[] = [];
   hasReturned = false;
   error: Error | undefined;
-  /** The operation that has thrown `ReplayDiverged`. */
-  diverged: Operation | undefined;
   readonly #added: AddedSteps;
   readonly #stops: Scope[] = [];
 
@@ -98,7 +89,6 @@ export class CheckAttempt extends Attempt {
 
   async start(handler: () => Promise<unknown>): Promise<void> {
     await this.load();
-    for (const record of this.replay.records.all()) this.stored.set(record.key, record);
     void this.#handle(handler);
   }
 
@@ -140,21 +130,11 @@ export class CheckAttempt extends Attempt {
         : work(scope, record);
     };
 
-    const running = super.operation(operation, workOrStop, within);
-    running.catch((error: unknown) => {
-      if (error instanceof ReplayDiverged) this.diverged ??= operation;
-    });
-    return running;
+    return super.operation(operation, workOrStop, within);
   }
 
   override wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
     return this.#mayContinue(scope) ? super.wait(scope, wait, condition) : this.#stop(scope, wait);
-  }
-
-  override write(output: Output): Promise<void> {
-    // `isReplaying` is true while the handler repeats output that an earlier attempt has already streamed.
-    if (this.replay.root.isReplaying && output.type !== undefined) this.droppedOutput.push(output);
-    return super.write(output);
   }
 
   get #isOver(): boolean {

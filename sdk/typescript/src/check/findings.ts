@@ -2,14 +2,13 @@
 // the task's records (the stored outcomes of its operations), and what the user should do. It does no I/O.
 //
 // The check stops the handler at each operation that would have to run or wait. `attempt.stops` lists those operations,
-// and `attempt.unreached` lists the records that the handler never got to. For example, an unreached record may mean
-// that the new code has removed a step.
+// and `attempt.unreached` lists the records that the handler never got to. The replay makes the same checks as a
+// worker, so the code diverges only if a worker would stop the task, or if the handler throws.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
-import { type Part, textOf } from "../client/values.js";
-import { isConverted } from "../old-records/checkpoints.js";
-import { isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
-import { isOpen, ROOT, type StepRecord } from "../worker/replay/records.js";
+import { errorToJson, isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
+import type { StepRecord } from "../worker/replay/records.js";
+import { isMismatch } from "../worker/stops.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
 /**
@@ -62,45 +61,30 @@ export function unreadable(error: Error): Finding {
   return finding("unchecked", "unreadable", null, `A request failed: ${error.message}`, advice);
 }
 
-/** Returns the finding for a replay. `streamed` has the parts that are final in the task's stream. */
-export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
-  const { unreached, stops, stored, replay } = attempt;
-  const error = attempt.fatalError ?? attempt.error;
+/** Returns the finding for a replay. `isStrict` is the worker's option. */
+export function judge(attempt: CheckAttempt, isStrict: boolean): Finding {
+  const { unreached, stops, replay } = attempt;
   if (attempt.hasEnded && !attempt.fatalError) return RESUMED;
-  if (error) return judgeError(attempt, error, unreached[0]);
+  const error = attempt.fatalError ?? attempt.error ?? errorAtEnd(attempt);
+  if (error) return judgeError(error, unreached[0], isStrict);
+
   if (unreached[0] && !attempt.hasStopped) {
     const problem = `The handler did not reach ${describeRecord(unreached[0])} in time.`;
     const advice = "Move slow work into a step, or increase the timeout of the check.";
     return finding("unchecked", "timeout", unreached[0].name, problem, advice);
   }
 
-  const steps = stops.filter((scope) => hasFunction(scope) && scope.isRestored);
-  const failed = steps.filter(({ key }) => !isOpen(stored.get(key) as StepRecord));
-
-  // Records that began after a failed step can only be reached through that step, so they do not count as skipped.
-  const skipped = unreached.find(({ began = 0 }) => failed.every((scope) => began < scope.began));
-  if (skipped) return judgeSkipped(attempt, skipped);
-
-  const endError = errorAtEnd(attempt);
-  if (endError) return judgeError(attempt, endError, unreached[0]);
-  if (!hasSameText(attempt, textOf(streamed))) {
-    const problem =
-      "The handler writes text that differs from the text already streamed, so clients would receive a mix of " +
-      "both.";
-    const advice =
-      "If the text varies from run to run, generate it inside a step. Otherwise, your code has changed. " +
-      `${NEW_VERSION}`;
-    return finding("diverges", "output_differs", null, problem, advice);
-  }
-
-  const [unfinishedStep] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
-  const outer = unfinishedStep?.path[1];
+  // A worker would run these steps now, and the records inside or behind them depend on their outcomes.
+  const steps = stops.filter(hasFunction);
+  const outer = steps.find(({ key }) => unreached[0] || replay.records.inside(key).length > 0)?.path[1];
   if (!outer) return OK;
 
+  const { label } = outer;
   const problem =
-    `The check stopped at the ${describeOperation(outer.operation.kind, outer.label)}. That operation would have to ` +
-    "run again, but the check only replays recorded results.";
-  return finding("unchecked", "unfinished_step", outer.label, problem, REVIEW_BY_HAND);
+    `The check stopped at the ${describeOperation(outer.operation.kind, label)}. That operation would have to run, ` +
+    "but the check only replays recorded results.";
+  if (outer.isRestored) return finding("unchecked", "unfinished_step", label, problem, REVIEW_BY_HAND);
+  return finding("unchecked", "new_step", label, problem, `Check again with \`--added ${label}\`.`);
 }
 
 /**
@@ -111,14 +95,12 @@ const describeOperation = (kind = "map", name = ""): string => (name && name !==
 
 const describeRecord = ({ kind, name }: StepRecord): string => `the recorded ${describeOperation(kind, name)}`;
 
-function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord | undefined): Finding {
-  if (error instanceof ReplayDiverged) {
-    const problem = `The task would fail with replay_diverged: ${error.message}.`;
-    return finding("diverges", "replay_diverged", attempt.diverged?.label ?? null, problem, NEW_VERSION);
-  }
-  if (error instanceof StrictStop) {
-    const problem = `The task would fail with strict_stop: ${error.message}`;
-    return finding("diverges", "strict_stop", unreached?.name ?? null, problem, NEW_VERSION);
+function judgeError(error: Error, unreached: StepRecord | undefined, isStrict: boolean): Finding {
+  if (error instanceof ReplayDiverged || error instanceof StrictStop) {
+    const { type, details } = errorToJson(error);
+    const outcome = !isStrict && isMismatch(error) ? "be held" : `fail with ${type}`;
+    const step = typeof details.step === "string" ? details.step : null;
+    return finding("diverges", type, step, `The task would ${outcome}: ${error.message}`, NEW_VERSION);
   }
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
 
@@ -133,68 +115,16 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
   return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
 }
 
-/** Returns the finding for a record that the replay has not reached. */
-function judgeSkipped(attempt: CheckAttempt, record: StepRecord): Finding {
-  const diverges = (reason: string, problem: string, advice = NEW_VERSION): Finding =>
-    finding("diverges", reason, record.name, problem, advice);
-  if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${describeRecord(record)}.`);
-
-  const added = attempt.stops.flatMap(({ path }) => path.slice(1)).find(({ isRestored }) => !isRestored);
-  if (!added) return diverges("left_behind", `The handler skips ${describeRecord(record)}.`);
-  const problem = `The handler reaches a new ${describeOperation(added.operation.kind, added.label)} before ${describeRecord(record)}`;
-  if (added.operation.kind === "step") {
-    const ifRenamed = "If you renamed the step, set `formerly` to its former name so that it does not run again.";
-    const ifAdded = `If you added the step, check again with \`--added ${added.label}\`.`;
-    return diverges("new_step", `${problem}.`, `${ifRenamed} ${ifAdded}`);
-  }
-
-  if (errorAtEnd(attempt)) return diverges("replay_diverged", `${problem}, and would fail with replay_diverged.`);
-  return diverges("left_behind", `${problem}, so the recorded operation may run again.`);
-}
-
 /**
  * Returns the error that a real worker would throw if it completed or parked the task at this point. Returns
  * `undefined` if the check stopped at a step, because a real worker would run that step and continue.
  */
 function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
   try {
-    if (hasReturned) replay.checkOutput(replay.root);
+    if (hasReturned) replay.checkEnd(replay.root);
     else if (!stops.some(hasFunction)) replay.checkWaits();
     return undefined;
   } catch (error) {
-    return error as ReplayDiverged;
+    return error as Error;
   }
-}
-
-/**
- * Whether the replay agrees with the text that was already streamed. Text that the handler wrote outside steps must
- * appear in the stream in the same order. The rest of the stream's text must be as long as the steps' recorded output.
- */
-function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
-  let offset = 0;
-  // Skip the parts that have an id. The stream joins all fragments with the same id at the position of the first one,
-  // so their order cannot be compared.
-  for (const piece of dropped.filter(({ id }) => id === undefined).map((part) => textOf([part]))) {
-    const found = streamed.indexOf(piece, offset);
-    if (found < 0) return false;
-    offset = found + piece.length;
-  }
-
-  if (![...stored.values()].every(hasAllOutput)) return true;
-  const records = replay.records.inside(ROOT).flatMap(({ key }) => stored.get(key) ?? []);
-  // A record has `marks` once its output is permanently in the stream.
-  const stepOutput = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
-  return textOf([...dropped, ...stepOutput]).length === streamed.length;
-}
-
-/**
- * Whether a record is known to contain all the output that its operation streamed. Output may be missing if the
- * operation is still open, had an earlier try, is a race, or was converted from a checkpoint.
- */
-function hasAllOutput(record: StepRecord): boolean {
-  const { kind, status, tries, state } = record;
-  // `relayed` is set for a call that copies the output of its child task into this task's stream.
-  if (state?.relayed !== undefined) return status === "completed" && !state.output_omitted;
-  if (kind !== "step") return kind !== "handler" && kind !== "race";
-  return !isConverted(record) && !state?.output_omitted && status === "completed" && tries === 1;
 }

@@ -3,15 +3,11 @@
 // A parked task resumes by replaying its handler against the recorded steps, so a code change can break it. The check
 // replays each task without running its steps, and reports the result as a `Finding`.
 //
-// * A *claim* is what a worker receives when it takes a task. It holds the task and its recorded steps. The check reads
-//   the claim that the next worker would get, but does not take the task.
-// * A *turn* is one message and the task's answer to it.
-// * The answer consists of *parts*, which are pieces of output such as text. The check reads the turn to get the parts
-//   that the task has already streamed.
+// A *claim* is what a worker receives when it takes a task. It holds the task and its recorded steps. The check reads the
+// claim that the next worker would get, but does not take the task.
 
 import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";
-import type { Part } from "../client/values.js";
 import { callHandler, type Registration } from "../worker/runtime/consumer.js";
 import { canonicalName } from "../worker/runtime/pricing.js";
 import { createWorkerTask } from "../worker/task.js";
@@ -37,7 +33,6 @@ export type CheckedTask = ParkedTask & Finding;
 
 interface StoppedReplay {
   attempt: CheckAttempt;
-  streamed: Part[];
   deadline: number;
 }
 
@@ -76,7 +71,7 @@ export class Check {
 
     try {
       const stopped = await this.#withReplayLimit(() => this.#replay(api, id, matching));
-      return stopped ? await this.#judge(api, stopped) : OK;
+      return stopped ? await this.#judge(api, stopped, matching) : OK;
     } catch (error) {
       if (error instanceof NotFound) return RESUMED;
       if (error instanceof InvalidRequest) return unreadable(error);
@@ -100,25 +95,23 @@ export class Check {
     // Skip a task that has saved no progress, either as step records or as a checkpoint. Nothing can diverge, and
     // the check would run the whole handler for no purpose.
     if (!claim.records && !claim.checkpoint) return undefined;
-    const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);
-    attempt.isStrict = registration.isStrict ?? false;
     await attempt.start(() => callHandler(registration, createWorkerTask(attempt)));
     const deadline = performance.now() + this.timeoutMs;
     await attempt.untilStopped(deadline);
-    return { attempt, streamed, deadline };
+    return { attempt, deadline };
   }
 
   /**
    * Returns the finding for a replay that has stopped. This method mostly waits, so it does not count against
    * `REPLAYS_AT_ONCE`.
    */
-  async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: StoppedReplay): Promise<Finding> {
+  async #judge(api: ReadOnlyApi, { attempt, deadline }: StoppedReplay, { isStrict = false }: Registration): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
-    const finding = judge(attempt, streamed);
+    const finding = judge(attempt, isStrict);
     attempt.interrupt("parked", { isLost: true });
     // Before reporting a problem, make sure that no worker has resumed the task during the check. If one has, the
-    // finding may be false, because the stream may be newer than the records, and reads may have been rejected.
+    // finding may be false, because reads may have been rejected.
     const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
     return hasResumed ? RESUMED : finding;
   }

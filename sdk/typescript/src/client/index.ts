@@ -95,7 +95,7 @@ export type * from "./tasks/parts.js";
 export type { KeyFunction } from "./http/settings.js";
 export type { ReadOptions } from "./tasks/task-handle.js";
 export { type TaskSchemas, taskType } from "./typed/task-type.js";
-export type { Question, StepView, TaskStatus, TaskWarning, Turn } from "./values.js";
+export type { Question, StepView, TaskHold, TaskStatus, TaskWarning, Turn } from "./values.js";
 export type { ConversationView, OpenQuestion, QuestionFilter, TaskListOptions };
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
 export type { Amounts } from "./tasks/options.js";

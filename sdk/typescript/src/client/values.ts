@@ -83,9 +83,20 @@ export interface ConversationView {
 /** The status of a task. `completed`, `failed` and `cancelled` are final. */
 export type TaskStatus = "pending" | "in_progress" | "completed" | "failed" | "cancelled";
 
-/** A problem that Muster noticed in a task, but that did not fail the task. */
+/** Says why an open task does not run. Another owner and an end user get only `since`. */
+export interface TaskHold {
+  since: string;
+  /** `replay_diverged` if the handler's code has changed or is not deterministic. */
+  reason?: string;
+  /** The step at which the replay stopped. */
+  step?: string;
+  /** What did not match, and what to do about it. */
+  message?: string;
+}
+
+/** Reports something about a task that may need attention. */
 export interface TaskWarning {
-  /** A stable name for the kind of problem, such as `child_input_changed`. */
+  /** A stable name for the kind of problem, such as `step_input_changed`. */
   code: string;
   /** A sentence that says what happened. */
   message: string;
@@ -107,6 +118,8 @@ export interface TaskView {
   metadata?: unknown;
   claims?: Fields;
   tags?: Record<string, string>;
+  /** Set while the task is held, for example because a deploy does not match its records. */
+  hold?: TaskHold;
   /** The task's warnings, oldest first. If no connected worker may claim a queued task, a warning says why. */
   warnings?: TaskWarning[];
   /** The id of the task that this task retries. */

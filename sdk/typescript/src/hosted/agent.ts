@@ -61,8 +61,8 @@ export interface AgentOptions {
    */
   taskSlots?: number;
   /**
-   * If true, a task of `onTask` fails before an effect that may be repeated or skipped. By default, the
-   * task gets a warning and continues.
+   * If a replay of `onTask` does not match its task's records, Muster holds the task until a host with matching code
+   * takes it. With this option, the task fails instead, which suits tests.
    */
   strict?: boolean;
   /** Whether the instance name is sent to clients when they connect. The default is true. */

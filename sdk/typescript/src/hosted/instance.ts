@@ -132,7 +132,10 @@ export class Instance extends InstanceRun {
    * Makes each running task stop before its next step and go back to the queue, so that another host can continue it.
    */
   handOverTasks(): void {
-    for (const attempt of this.attempts) attempt.isDraining = true;
+    for (const attempt of this.attempts) {
+      attempt.isDraining = true;
+      attempt.changed.notify();
+    }
   }
 
   protected handle(event: InstanceEvent): void {

@@ -39,10 +39,6 @@ export class TaskTransport implements Transport {
     return this.#instance.services.api;
   }
 
-  get isStrict(): boolean {
-    return this.#instance.hosted.options.strict ?? false;
-  }
-
   get needsSlot(): boolean {
     const { isStopping, attempts, hosted } = this.#instance;
     return isStopping || attempts.size >= (hosted.options.taskSlots ?? TASK_SLOTS);

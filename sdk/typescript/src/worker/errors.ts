@@ -8,6 +8,7 @@ import { MusterError, RejectedOption, TaskFailed, Unavailable } from "../client/
 import { checkOptionNames } from "../client/option-names.js";
 import { TypeMismatch } from "../client/typed/task-type.js";
 import { asText, type Fields } from "../client/values.js";
+import { asOwnRead } from "./gaps.js";
 
 const ERROR_CHARS_MAX = 6_000;
 /** The limit on the errors that are examined in a chain of causes. */
@@ -70,8 +71,7 @@ export class Retry extends Error {
  * Throw this error to run the step or handler again after a delay. Unlike `Retry`, this error does not use up a try.
  * For example, throw it when a model provider reports a rate limit.
  *
- * The delay extends the task's default deadline. Only a deadline that the client has set limits the repetitions. A task
- * that only repeats for a week gets the warning `limit_restarted`.
+ * The delay extends the task's default deadline, unless the task has finished no step for a week.
  */
 export class RetryLater extends Retry {
   override name = "RetryLater";
@@ -87,21 +87,31 @@ export class TimedOut extends Error {
 }
 
 /**
- * The replay cannot tell which stored record belongs to an operation. The task fails, even if the handler catches this
- * error.
+ * A replay does not match the task's records. The attempt ends even if the handler catches this error.
+ *
+ * Muster holds the task until a worker with matching code continues it. It fails the task instead if the worker is
+ * strict, or if the code is not deterministic.
  */
 export class ReplayDiverged extends Fatal {
   override name = "replay_diverged";
+
+  /** @param step The name of the operation at which the replay stopped. */
+  constructor(
+    message: string,
+    public step?: string | undefined,
+  ) {
+    super(message);
+  }
 }
 
 /**
- * A strict worker has failed the task instead of storing a warning and continuing. The task's error has the type
- * `strict_stop`. The task fails even if the handler catches errors.
+ * Muster has stopped a task before it could repeat or skip an effect. The error has the type `strict_stop`. The attempt
+ * ends even if the handler catches errors.
  */
 export class StrictStop extends Fatal {
   override name = "strict_stop";
 
-  /** @param details The details of the task's error. `details.warning` is the code of the warning. */
+  /** @param details The details of the task's error. `warning` is a code for the cause, and `step` names the operation. */
   constructor(
     message: string,
     readonly details: { warning: string; step?: string | undefined; cause?: unknown },
@@ -133,8 +143,10 @@ export const isFatal = (error: unknown): boolean =>
 /** Returns an error's `cause`, and the members of an `AggregateError`. */
 export function directCausesOf(error: unknown): unknown[] {
   if (!(error instanceof Error)) return [];
-  const members: unknown[] = error instanceof AggregateError && Array.isArray(error.errors) ? error.errors : [];
-  return error.cause === undefined ? members : [error.cause, ...members];
+  return asOwnRead(() => {
+    const members: unknown[] = error instanceof AggregateError && Array.isArray(error.errors) ? error.errors : [];
+    return error.cause === undefined ? members : [error.cause, ...members];
+  });
 }
 
 /** Returns an error and its direct and indirect causes, nearest first. */
@@ -188,8 +200,16 @@ function codeOf(error: Error): string | undefined {
   return error instanceof Fatal && error.cause instanceof MusterError ? error.code : undefined;
 }
 
+interface ErrorJson {
+  type: string;
+  message: string;
+  details: Fields;
+}
+
 // Returns the JSON form of an error, as the server stores it.
-export function errorToJson(thrown: unknown, step?: string): { type: string; message: string; details: Fields } {
+export const errorToJson = (thrown: unknown, step?: string): ErrorJson => asOwnRead(() => describe(thrown, step));
+
+function describe(thrown: unknown, step: string | undefined): ErrorJson {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : printable(error.name);
   const rejectedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
@@ -206,6 +226,7 @@ export function errorToJson(thrown: unknown, step?: string): { type: string; mes
       field,
       user_message,
       ...(error instanceof Fatal && error.clientFault && { client_fault: true }),
+      ...(error instanceof ReplayDiverged && error.step && { step: error.step }),
       ...(error instanceof StrictStop && error.details),
     },
   };

@@ -24,7 +24,16 @@ export class Notifier {
     });
   }
 
-  async until(condition: () => unknown): Promise<void> {
-    while (!condition()) await this.wait();
+  /** Waits until the condition holds, but at most for `ms`. */
+  async until(condition: () => unknown, ms?: number): Promise<void> {
+    let isOver = false;
+    const timeOut = (): void => {
+      isOver = true;
+      this.notify();
+    };
+    const timer = ms === undefined ? undefined : setTimeout(timeOut, ms);
+
+    while (!isOver && !condition()) await this.wait();
+    clearTimeout(timer);
   }
 }

@@ -9,7 +9,6 @@ import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../clien
 import { type History, historyOf } from "../client/history/history.js";
 import { referenceOnlyMessages, shorteningListeners } from "../client/history/normalization.js";
 import { checkOptions } from "./attempt/new-mistakes.js";
-import { HISTORY_SHORTENED } from "./attempt/warnings.js";
 import type { Amount } from "../client/tasks/options.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
 import type { ScheduleTerms, ScheduleView } from "../client/tasks/schedules.js";
@@ -73,12 +72,12 @@ export interface QuestionOptions<Answer> {
 }
 
 /**
- * The type of a value after it has been recorded as a step's result. For example, a `Date` becomes a string, but a
- * `Map` stays a `Map`. A value that would lose all of its content, such as a `Response`, fails the step.
+ * The type of a value after it has been recorded as a step's result. For example, a `URL` becomes a string, but a
+ * `Date` or a `Map` keeps its class. A value that would lose all of its content, such as a `Response`, fails the step.
  */
 export type Stored<T> = 0 extends 1 & T
   ? T
-  : T extends ArrayBufferView | ArrayBuffer
+  : T extends ArrayBufferView | ArrayBuffer | Date
     ? T
     : T extends Map<infer Key, infer Value>
       ? Map<Stored<Key>, Stored<Value>>
@@ -120,7 +119,7 @@ export interface WorkerTask<Input = Json> {
    * The number of the current attempt, starting at 1. The number also increases when the task resumes after being
    * parked.
    */
-  attempt: number;
+  readonly attempt: number;
   /**
    * The id of the end user that the task belongs to. It is null if another owner's agent submitted the task, unless
    * your agent's `takes_work_from` lists that agent. The value is then in `clientUser`.
@@ -285,16 +284,14 @@ export interface WorkerTask<Input = Json> {
   idempotencyKey: () => Promise<string>;
   /**
    * Records usage, as in `use({ tokens: 1840, cost: "0.012" })`. Call this method inside the step that does the work,
-   * such as the step that calls the model.
+   * such as the step that calls the model. Outside steps, the usage counts again in every replay.
    */
   use: (amounts: UsedAmounts) => Promise<void>;
   /**
    * Waits for capacity under your rate limits. For example, `task.acquire({ tokens: 1000 })` waits until 1,000 tokens
    * are available, and then counts them as used. You define rate limits with `Client.rule`.
    *
-   * Call `task.acquire` on the first line of a step. If a rate limit causes a long wait, Muster parks the task. When
-   * the task wakes up, any code that precedes this call in the step runs again. A step that has already awaited other
-   * work stays on the worker instead.
+   * Call `task.acquire` inside the step that does the work. If a rate limit causes a long wait, Muster parks the task.
    */
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
@@ -466,7 +463,7 @@ export interface WorkerTask<Input = Json> {
    * Runs several named operations concurrently, and returns the name and result of the first to finish. Each operation
    * is called a branch. For example, one branch can wait for an approval while another branch sleeps for an hour. As
    * soon as one branch finishes, the other branches stop waiting: Muster cancels their open questions, child tasks and
-   * sleeps. If a losing branch has already received an event, the task gets the warning `event_not_returned`.
+   * sleeps. An event that a losing branch has received goes back to the next `receive`.
    */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -491,8 +488,7 @@ export interface WorkerTask<Input = Json> {
    * If no event arrives within `timeoutMs`, `task.receive` throws `TimedOut`. To get a fallback value instead of the
    * error, set the `default` option.
    *
-   * Without `timeoutMs`, the wait lasts until the task's deadline. A task that has no deadline gets the warning
-   * `no_deadline` after 7 days.
+   * Without `timeoutMs`, the wait lasts until the task's deadline.
    */
   receive: {
     <Body = Json, Default = null>(
@@ -549,16 +545,15 @@ export interface WorkerTask<Input = Json> {
    * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
    * access, run `muster app bind`.
    *
-   * After a worker crash or a lost response, subscribers may receive the data twice. The task then gets the
-   * warning `message_repeated`. To prevent duplicates, enable history on the channel.
+   * A channel that stores its history gets the data exactly once. With any other channel, a worker crash or a lost
+   * response leaves it unknown whether the data has arrived, and the task then fails.
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
    * Sends a direct message to one peer of the realtime channels, such as `task.peer`. The step fails with the code
    * `peer_not_found` if the peer is not connected, unless it is an agent.
    *
-   * After a worker crash or a lost response, a connected peer may receive the data twice, with the same `requestId`.
-   * The task then gets the warning `message_repeated`.
+   * A worker crash or a lost response leaves it unknown whether the data has arrived, and the task then fails.
    */
   sendToPeer: (peerId: string | null, data: unknown) => Promise<void>;
   /** Returns the peers that are subscribed to a realtime channel. A replay returns the same list. */
@@ -661,7 +656,7 @@ export async function readHistory(
     attachments.format,
   );
 
-  const warn = (): void => attempt.warn(HISTORY_SHORTENED);
+  const warn = (): void => attempt.warn("history_shortened");
   for (const message of history) {
     shorteningListeners.set(message, warn);
     if (attachments.wantsReferences) referenceOnlyMessages.add(message);
@@ -686,7 +681,9 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     text: typeof fields.text === "string" ? fields.text : "",
     options: fields.options ?? {},
     files: filesOf(input),
-    attempt: attempt.claim.attempt ?? 1,
+    get attempt() {
+      return attempt.claim.attempt ?? 1;
+    },
     user: attempt.hasUntrustedUser ? null : clientUser.id,
     claims: attempt.hasUntrustedUser ? {} : clientUser.claims,
     clientUser: external_client || claims ? clientUser : null,

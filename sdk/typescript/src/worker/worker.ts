@@ -212,7 +212,7 @@ export class Worker {
    * Each name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal applies to all
    * workers of the agent. Muster cancels and refunds other owners' open tasks for a removed capability, and returns the
    * messages of a removed handler to the mailbox. If the handler had begun a message, that message's next task fails with
-   * the warning `handler_restarted`.
+   * `handler_restarted`.
    *
    * Deleting a handler from your code does not unregister it, because another worker may still serve it. If none does,
    * its tasks stay queued with the warning `no_worker`.

@@ -6,7 +6,6 @@
 import { AsyncLocalStorage, createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, currentContext } from "../../worker/attempt/attempt.js";
-import { VARIABLES_UNSEEN } from "../../worker/attempt/warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import { isFinished, type StepRecord } from "../../worker/replay/records.js";
 import type { Scope } from "../../worker/replay/scope.js";
@@ -129,14 +128,13 @@ export class TrackedStep {
   /** Does nothing unless the step was skipped. A step that has failed has changes too. */
   restore(record: StepRecord | undefined): void {
     if (this.#hasRun || this.attempt.hasEnded || !isFinished(record)) return;
-    if (record.state?.variables_unseen) this.attempt.warn(VARIABLES_UNSEEN);
     const text = record.state?.context_changes;
     if (!text) return;
 
     this.#call.key = record.key;
     const recorded = JSON.parse(text) as RecordedChanges;
     for (const warning of this.#failingTask(() => this.#state.tracker.restore(this.#call, recorded))) {
-      this.attempt.warn(warning);
+      if (warning.stops) this.attempt.failWith(new ReplayDiverged(warning.message));
     }
     this.attempt.throwIfEnded();
   }
@@ -145,7 +143,7 @@ export class TrackedStep {
     const { lastOrder } = this.attempt.replay.records;
     const active = executingCall()?.call;
     const recorded = this.#failingTask(() => this.#state.tracker.end(this.#call, active, lastOrder, hasFailed));
-    for (const warning of this.#call.warnings) this.attempt.warn(warning);
+    for (const warning of this.#call.warnings) if (warning.stops) this.attempt.failWith(new ReplayDiverged(warning.message));
 
     for (const [name, value] of this.variables.readAssigned()) {
       if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) recorded.changes.push(assignmentTo(name));

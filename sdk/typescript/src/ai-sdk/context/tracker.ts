@@ -4,7 +4,7 @@
 // share a context. This module does no I/O.
 
 import { isDeepStrictEqual } from "node:util";
-import { contextNotRestored, credentialStored, type Warning } from "../../worker/attempt/warnings.js";
+import { contextNotRestored, type Warning } from "../warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import {
   type Change,
@@ -21,7 +21,7 @@ import {
   type Update,
   VARIABLE,
 } from "./changes.js";
-import { hasCertainCredential, hasCredential } from "./credentials.js";
+import { hasCredential } from "./credentials.js";
 import {
   CONTENT,
   Inspector,
@@ -244,7 +244,6 @@ export class Tracker {
         call.warnings.push(contextChangeUncertain(call.name, labelOf(target)));
       }
       for (const change of changesAt(route, slots)) changesByRoot.get(route.path[0] as string)?.push(change);
-      warnOfStoredCredentials(call, route, slots);
     }
 
     return [...changesByRoot].flatMap(([name, rootChanges]) =>
@@ -366,16 +365,6 @@ function changesAt(route: Route, slots: Slot[]): Change[] {
 /** The data in a context is always stored, because the application has put it there for its tools. */
 const isCredential = (target: Route, slot: Slot): boolean =>
   !target.isData && hasCredential(target.path, newValueOf(slot), target.isPrivate);
-
-/** Reports a credential in a context's data. It is stored, because later tools may depend on it. */
-function warnOfStoredCredentials(call: Call, route: Route, slots: Slot[]): void {
-  for (const slot of slots) {
-    const target = extend(route, slot.key);
-    if (target.isData && hasCertainCredential(target.path, newValueOf(slot))) {
-      call.warnings.push(credentialStored(call.name, labelOf(target)));
-    }
-  }
-}
 
 function newValueOf({ key, first, settled }: Slot): unknown {
   const items = settled as unknown[];

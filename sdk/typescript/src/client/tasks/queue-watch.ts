@@ -1,8 +1,8 @@
-// Tells a caller who waits for a task why the task does not start. If no connected worker may claim a queued task, the
-// server says so in a warning whose code starts with `no_worker`.
+// Tells a caller who waits for a task why the task does not run. The task may be held. Or no connected worker may claim
+// it, which the server says in a warning whose code starts with `no_worker`.
 
 import { type Api, pathOf } from "../http/api.js";
-import type { TaskView } from "../values.js";
+import type { TaskHold, TaskView } from "../values.js";
 
 /** The delays before the first checks of a task. All later checks use `CHECK_MS`. */
 const FIRST_CHECKS_MS = [3_000, 12_000];
@@ -11,6 +11,12 @@ const CHECK_MS = 60_000;
 const CLIENT_INTERVAL_MS = 1_000;
 
 const lastCheckTimes = new WeakMap<Api, number>();
+
+function describeHold({ reason, step, message = "" }: TaskHold): string {
+  if (reason !== "replay_diverged") return `The task is held. ${message}`.trim();
+  const place = step === undefined ? "" : ` at '${step}'`;
+  return `The task is held${place}, because its code has changed or is not deterministic: ${message}`;
+}
 
 export class QueueWatch {
   readonly #api: Api;
@@ -22,15 +28,15 @@ export class QueueWatch {
     this.#taskId = taskId;
   }
 
-  /** Checks the task from time to time, until the task has started or the returned function is called. */
+  /** Checks the task from time to time, until the returned function is called. */
   start(): () => void {
     const delays = [...FIRST_CHECKS_MS];
     let timer: ReturnType<typeof setTimeout> | undefined;
     let isStopped = false;
 
     const checkAndRepeat = async (): Promise<void> => {
-      const mayBeQueued = await this.#check();
-      if (mayBeQueued && !isStopped) scheduleCheck();
+      await this.#check();
+      if (!isStopped) scheduleCheck();
     };
     const scheduleCheck = (): void => {
       timer = setTimeout(() => void checkAndRepeat(), delays.shift() ?? CHECK_MS);
@@ -45,22 +51,24 @@ export class QueueWatch {
     };
   }
 
-  /** Logs why the task is queued. Returns false if further checks are pointless. */
-  async #check(): Promise<boolean> {
+  async #check(): Promise<void> {
     const api = this.#api;
-    // End users are shown no warnings.
-    if (api.key.isToken) return false;
-    if (performance.now() < (lastCheckTimes.get(api) ?? -Infinity) + CLIENT_INTERVAL_MS) return true;
+    // End users are shown no warnings, and no reason for a hold.
+    if (api.key.isToken) return;
+    if (performance.now() < (lastCheckTimes.get(api) ?? -Infinity) + CLIENT_INTERVAL_MS) return;
     lastCheckTimes.set(api, performance.now());
 
     // The caller's own request reports any problem with the connection.
     const task = await api.requestOnce<TaskView>("GET", pathOf("tasks", this.#taskId)).catch(() => undefined);
+    if (task?.hold) this.#log(describeHold(task.hold), "held");
     for (const { code, message, remedy } of task?.warnings ?? []) {
-      const line = `task ${this.#taskId}: ${message} ${remedy} [${code}]`;
-      if (!code.startsWith("no_worker") || this.#loggedLines.has(line)) continue;
-      this.#loggedLines.add(line);
-      console.warn(line);
+      if (code.startsWith("no_worker")) this.#log(`${message} ${remedy}`, code);
     }
-    return !task || task.status === "pending";
+  }
+
+  #log(text: string, code: string): void {
+    const line = `task ${this.#taskId}: ${text} [${code}]`;
+    if (!this.#loggedLines.has(line)) console.warn(line);
+    this.#loggedLines.add(line);
   }
 }

@@ -1,6 +1,7 @@
 // An attempt is one run of a task's handler. It starts when the server assigns the task to this worker (the claim). It
 // lasts until the task ends, or until the worker gives the task back (releases it). This class holds the state that is
 // shared by the handler's operations, such as steps, calls and sleeps. It also sends their output to the server.
+// If the worker keeps the task while it is parked (see `keeping.ts`), one `Attempt` spans several claims.
 //
 // The server stores the outcome of each operation in a record. If the task is interrupted, a new attempt runs the
 // handler from the start and reuses the recorded outcomes. This is called a replay. While an operation runs, its state
@@ -17,15 +18,17 @@ import { MusterError } from "../../client/errors.js";
 import { runningHandler } from "../../client/files/transfers.js";
 import type { Fields, Part, TaskView } from "../../client/values.js";
 import { Children } from "./children.js";
-import { now, serverClock } from "./clock.js";
+import { now, serverOffsetMs } from "./clock.js";
 import { checkedName } from "../replay/encoding.js";
-import { awaitedLater, Fatal, Interrupted, ReplayDiverged, StrictStop } from "../errors.js";
+import { awaitedLater, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { earlierIdsOf } from "../replay/earlier-ids.js";
 import { Inboxes } from "../replay/event-queues.js";
 import { foreignRecordError } from "../replay/foreign-records.js";
+import { Keeping } from "./keeping.js";
 import { Notifier } from "../notifier.js";
 import type { Output } from "../replay/outbox.js";
 import { type AgentEvent, Outcomes } from "./outcomes.js";
-import { hasLastingEffect, type RecordChanges, type StepRecord } from "../replay/records.js";
+import { isFinished, type RecordChanges, type StepRecord } from "../replay/records.js";
 import { Replay } from "../replay/replay.js";
 import type { Operation, Scope, Wait } from "../replay/scope.js";
 import { noteAcknowledgement, noteRequest, type Seen } from "../replay/testimony.js";
@@ -34,14 +37,7 @@ import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
 import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
 import { UnstoppedSteps } from "./unstopped-steps.js";
-import {
-  listenerUnbound,
-  NO_PROGRESS,
-  outputNotReplayed,
-  outputNotTakenBack,
-  stepNotReplayed,
-  type Warning,
-} from "./warnings.js";
+import { isMismatch, outputNotReplayed } from "../stops.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
 /** A handler that writes without pausing yields to the event loop at this interval. */
@@ -65,6 +61,19 @@ const NO_PROGRESS_MS = 3_600_000;
 const CLAIM_BUDGET_CHECK_MS = 20;
 /** The server keeps this many warnings of each code. */
 const WARNINGS_PER_CODE_MAX = 3;
+
+/** The server has each code's text. */
+export type WarningCode =
+  | "answer_truncated"
+  | "background_error"
+  | "child_blocked"
+  | "history_shortened"
+  | "message_unread"
+  | "no_progress"
+  | "option_ignored"
+  | "step_input_changed"
+  | "summary_unusable"
+  | "usage_missing";
 
 /**
  * Tells which attempt and scope the calling code runs in. A step can be tried several times, and `generation` tells
@@ -94,19 +103,22 @@ export function logToTask(level: string, message: () => string): void {
 export const warn = (text: string): void => currentContext.exit(() => console.warn(text));
 
 export class Attempt {
-  readonly task: TaskView;
-  readonly claim: { task_id: string; attempt: number | undefined };
+  task!: TaskView;
+  claim!: { task_id: string; attempt: number | undefined };
   readonly conversation: string | null;
-  readonly hasEarlierOutput: boolean;
+  readonly keySeed: string | undefined;
+  hasEarlierOutput = false;
+  hasBudget = false;
   /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
   readonly hasMoved: boolean;
   /**
    * The latest data that this attempt knows the server has stored. After a database failover, the server checks that
    * this data still exists.
    */
-  readonly seen: Seen = {};
+  seen: Seen = {};
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
+  readonly keeping = new Keeping(this);
   readonly stopReports = new StopReports(this);
   readonly unstoppedSteps = new UnstoppedSteps(this);
   // The queues of external events for `task.receive`, one for each event name.
@@ -138,8 +150,6 @@ export class Attempt {
   hasEnded = false;
   stopReason: StopReason | null = null;
   isHandlerRunning = false;
-  /** True on a strict worker, and once the handler has reached a step that has an undo. */
-  isStrict: boolean;
   /** True if the worker is shutting down. The task is then released before its next step. */
   isDraining = false;
   /** When the handler's timeout passes, as a time of `performance.now()`. */
@@ -162,18 +172,20 @@ export class Attempt {
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
   sleepMs: number | undefined;
-  readonly #hasBudget: boolean;
   readonly #budgetCheckedUntil: number;
   readonly #isReplay: boolean;
   readonly #recordsError: Error | undefined;
   #unloadedClaim: Claim | undefined;
+  #serverOffsetMs = 0;
+  /** How many requests that need the claim are in flight. */
+  #claimedRequests = 0;
   #isLost = false;
   #wasRequestRejected = false;
   #yieldedAt = 0;
   #isStartDeterministic = false;
   #sameNameWaits = 0;
-  /** The messages of the warnings that this attempt has reported, by code. */
-  readonly #reportedWarnings = new Map<string, Set<string>>();
+  /** The subjects of the warnings that this attempt has reported, by code. */
+  readonly #warnedSubjects = new Map<WarningCode, Set<string | undefined>>();
   /** Resolves once the server has answered for all reported warnings. */
   #sendingWarnings: Promise<void> | undefined;
   readonly #wakers = new Map<Scope, () => void>();
@@ -184,22 +196,19 @@ export class Attempt {
   readonly #stepControllers = new Map<Scope, AbortController>();
 
   constructor(
-    readonly transport: Transport,
+    public transport: Transport,
     claim: Claim,
   ) {
-    this.task = claim.task;
-    this.isStrict = transport.isStrict ?? false;
-    this.claim = { task_id: claim.task.id, attempt: claim.attempt };
+    this.replay = new Replay({}, 1, () => now() + this.#serverOffsetMs);
+    this.takeClaim(claim);
     this.conversation = claim.conversation ?? null;
-    this.hasEarlierOutput = claim.last_seq > 0;
+    this.keySeed = claim.key_seed;
     this.hasMoved = claim.moved ?? false;
     this.hasUntrustedUser = claim.has_untrusted_user ?? false;
-    this.#hasBudget = claim.check_budget ?? false;
     this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
     this.#recordsError = claim.recordsError;
     this.outcomes = new Outcomes(this);
-    this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
     this.#unloadedClaim = claim;
   }
 
@@ -217,29 +226,41 @@ export class Attempt {
     return this.isHandlerRunning || this.replay.root.open.size > 0;
   }
 
-  /** Whether the running code directly follows the start or the end of an operation, with no other wait between. */
-  get isStartDeterministic(): boolean {
-    return this.#isStartDeterministic;
+  /** Whether the server has everything, and has answered every request that needs the claim. */
+  get isSettled(): boolean {
+    return this.#claimedRequests === 0 && this.replay.outbox.isFlushed && !this.replay.records.hasPending;
   }
 
   /** Whether a step has to check the budget with the server before it starts. */
   get checksBudget(): boolean {
     // `lastOrder` counts the operations that have ended, so 0 means that the handler has only just started.
     const isCoveredByClaim = this.replay.records.lastOrder === 0 && performance.now() < this.#budgetCheckedUntil;
-    return (this.#hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
+    return (this.hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
+  }
+
+  /** Takes the attempt's first claim, or the next claim of a kept task. */
+  takeClaim({ task, attempt, last_seq, check_budget = false }: Claim): void {
+    this.task = task;
+    this.claim = { task_id: task.id, attempt };
+    this.seen = {};
+    this.hasEarlierOutput = last_seq > 0;
+    this.hasBudget = check_budget;
+    this.replay.attempt = attempt ?? 1;
+    this.#progressAt = performance.now();
+    this.#serverOffsetMs = serverOffsetMs((task as { updated_at?: string }).updated_at, this.transport.clockLeadMs);
   }
 
   /** Loads the task's step records, including the pages that did not fit into the claim. */
   async load(): Promise<void> {
     const { records: first, checkpoint } = this.#unloadedClaim ?? {};
     this.#unloadedClaim = undefined;
-    if (!first && !checkpoint) return;
-
     const records = first ? await this.outcomes.readRecords(first) : [];
     const error = foreignRecordError(records);
     if (error) return this.failWith(error);
 
-    this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
+    const [workId] = earlierIdsOf(this.task);
+    const saved = { records, checkpoint: checkpoint?.state };
+    this.replay = new Replay(saved, this.replay.attempt, this.replay.now, workId ? [this.task.id, workId] : undefined);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
       // If this task is a retry, it has copies of the original task's records. In those copies, `attempt` is 0.
@@ -256,8 +277,7 @@ export class Attempt {
   /** Ends the attempt. From now on, the task's methods throw `Interrupted`. */
   end(): void {
     this.hasEnded = true;
-    this.wakeAll([...this.#wakers.keys()]);
-    this.changed.notify();
+    this.wakeEverything();
   }
 
   /**
@@ -267,6 +287,7 @@ export class Attempt {
   interrupt(reason: StopReason, { isLost = false } = {}): void {
     this.#isLost ||= isLost;
     const wasRunning = !this.hasEnded;
+    if (wasRunning && reason === "shutdown") this.replay.stopRaceClocks();
     this.end();
     if (!wasRunning) return;
     this.stopReason = reason;
@@ -302,7 +323,6 @@ export class Attempt {
     const ownContext = context?.attempt === this ? context : undefined;
     this.throwIfEnded(ownContext?.scope);
     if (ownContext && ownContext.generation !== ownContext.scope.generation) throw new Interrupted();
-    if (ownContext?.scope.stepTry) ownContext.scope.stepTry.hasUsedTask = true;
     return this.replay.nearestOpen(ownContext?.scope);
   }
 
@@ -322,13 +342,11 @@ export class Attempt {
     work: (scope: Scope, record: StepRecord | undefined) => Promise<T>,
     within?: Scope,
   ): Promise<T> {
+    if (this.keeping.isFrozen) await this.keeping.untilThawed();
     const { replay } = this;
     const parent = within ?? this.scope();
     checkedName(operation.name);
-    if (this.#recordsError) {
-      this.failWith(this.#recordsError);
-      throw new Interrupted();
-    }
+    if (this.#recordsError) this.stop(this.#recordsError);
     if (this.isFailing && parent === replay.root) throw new Interrupted();
 
     const isStartDeterministic = this.#isStartDeterministic;
@@ -353,12 +371,15 @@ export class Attempt {
       const isNew = !record && operation.kind !== undefined && operation.kind !== "branch";
       const checking = isNew ? checkNewOperation(this, scope) : undefined;
       if (checking) await checking;
+      if (operation.kind === "question" || operation.kind === "approval") replay.written.checkQuestion(scope, record);
+      if (replay.mayRestart && !isFinished(record) && !this.isCheck) await this.#waitForParking(scope);
       scope.isHeld = false;
 
       replayRejection(this, scope, record);
       return await work(scope, record);
     } catch (error) {
-      if (error instanceof ReplayDiverged) this.failWith(error);
+      if (error instanceof ReplayDiverged) error.step ||= scope.label;
+      if (isMismatch(error)) this.failWith(error);
       // The handler can see this error, so a replay must throw it too.
       const isUnrecorded = operation.kind !== undefined && scope.key !== "" && !scope.isRecorded;
       if (isUnrecorded && !this.hasEnded && !scope.isAborted && !(error instanceof Interrupted)) {
@@ -400,7 +421,7 @@ export class Attempt {
   /** Waits until `wake` is called for the scope and the condition holds. */
   async until(scope: Scope, condition: () => unknown): Promise<void> {
     this.throwIfEnded(scope);
-    while (!condition()) {
+    while (this.keeping.isFrozen || !condition()) {
       await this.#untilWoken(scope);
       this.throwIfEnded(scope);
     }
@@ -415,6 +436,11 @@ export class Attempt {
       this.#wakers.get(scope)?.();
       this.#wakers.delete(scope);
     }
+  }
+
+  wakeEverything(): void {
+    this.wakeAll([...this.#wakers.keys()]);
+    this.changed.notify();
   }
 
   /** Like `until`, but marks the operation as waiting, which allows the supervisor to park the task. */
@@ -438,6 +464,12 @@ export class Attempt {
     this.changed.notify();
   }
 
+  /** Waits until the task has been parked. The promise resolves only if the worker has kept the task. */
+  waitForNewClaim(scope: Scope, until = this.replay.now()): Promise<void> {
+    const { thawCount } = this.keeping;
+    return this.wait(scope, { until, isBackoff: true, needsNewAttempt: true }, () => this.keeping.thawCount > thawCount);
+  }
+
   /**
    * Writes output to the task's stream. A programming mistake throws synchronously, because callers often do not await
    * a write and would miss a rejection. A write after the attempt has ended returns a rejected promise instead, because
@@ -451,9 +483,11 @@ export class Attempt {
       return awaitedLater(Promise.reject(error as Error));
     }
 
-    if (goOn(this, scope, "write")) return awaitNewAttempt(this, scope);
+    const needsNewAttempt = goOn(this, scope, "write");
     scope.recordedPath?.pay("write");
     this.replay.write(scope, output);
+    this.replay.written.noteWrite(scope, output);
+    if (needsNewAttempt) return awaitedLater(awaitNewAttempt(this, scope).then(() => this.#sendBuffered(scope)));
     this.sendOutbox();
 
     if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
@@ -486,7 +520,6 @@ export class Attempt {
 
     this.throwIfEnded(scope);
     const commitNumber = this.replay.commit(scope, write());
-    for (const name of this.replay.notTakenBack.splice(0)) this.warn(outputNotTakenBack(name));
     this.#wakeBlocked();
     await this.#untilStored(scope, commitNumber);
   }
@@ -495,6 +528,13 @@ export class Attempt {
   commitWaiting(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
     if (part) scope.buffered.push(part);
     return this.commit(scope, () => [this.replay.record(scope, { ...changes, status: "waiting" }).key]);
+  }
+
+  /** Continues a wait that an earlier attempt began with this part. A restart of the stream has removed the part. */
+  async resumeWaiting(scope: Scope, record: StepRecord, part: Part): Promise<void> {
+    // A record that was converted from a checkpoint has never had `marks`.
+    if (record.marks || this.replay.records.formatAt(record.key) === 0) scope.final = [part];
+    else await this.commitWaiting(scope, {}, part);
   }
 
   /** Stores the record of an operation that has ended. The optional `part` is written in the same commit. */
@@ -507,8 +547,7 @@ export class Attempt {
    * Writes the recorded output of an operation that finished in an earlier attempt, unless the stream already has it.
    */
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
-    // `attempt === 0` means that this task is a retry, and that the record was copied from the original task.
-    if (record.state?.output_omitted && record.attempt === 0) this.warn(outputNotReplayed(record.name));
+    if (record.state?.output_omitted && !record.marks) this.stop(outputNotReplayed(record.name));
     if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
     else this.sendOutbox();
   }
@@ -522,46 +561,16 @@ export class Attempt {
     return this.#untilStored(scope, this.replay.save(charged));
   }
 
-  /**
-   * Logs a warning and stores it with the task. If the warning is about an effect and the attempt is strict, the task
-   * also fails. `cause` is the handler's own error, as the server would store it.
-   */
-  warn(warning: Warning, cause?: { message: string }): void {
-    const { code, message, remedy, stops, step } = warning;
-    const reportedMessages = this.#reportedWarnings.get(code) ?? new Set();
-    this.#reportedWarnings.set(code, reportedMessages);
+  /** Stores a warning with the task. `subject` names what the warning concerns, such as a step. */
+  warn(code: WarningCode, subject?: string): void {
+    const subjects = this.#warnedSubjects.getOrInsert(code, new Set());
+    if (this.isCheck || subjects.has(subject) || subjects.size >= WARNINGS_PER_CODE_MAX) return;
+    subjects.add(subject);
 
-    if (!this.isCheck && !reportedMessages.has(message) && reportedMessages.size < WARNINGS_PER_CODE_MAX) {
-      reportedMessages.add(message);
-      warn(`task ${this.task.id}: ${message} ${remedy} [${code}]`);
-      // The log has the warning, so a server that cannot store it does not fail the task.
-      const send = (): Promise<void> => this.send("renew", { warnings: [{ code, message, remedy }] }).catch(() => {});
-      this.#sendingWarnings = this.#sendingWarnings?.then(send) ?? send();
-    }
-
-    if (!stops || !this.isStrict) return;
-    const failure = cause ? ` The failure was: ${cause.message}` : "";
-    this.failWith(new StrictStop(`${message} ${remedy}${failure}`, { warning: code, step, cause }));
-  }
-
-  /** Like `warn`, but resolves only once the warning is stored. Throws `Interrupted` if the effect must not happen. */
-  async warnBeforeEffect(warning: Warning, scope?: Scope): Promise<void> {
-    this.warn(warning);
-    await this.#sendingWarnings;
-    this.throwIfEnded(scope);
-  }
-
-  /**
-   * Warns if this attempt never ran some operations that an earlier attempt recorded in this scope. That happens, for
-   * example, when a step has been renamed. Unless the attempt stops, the method also flags the records of those
-   * operations, so that later replays do not expect them.
-   */
-  reportUnreachedRecords(scope: Scope): void {
-    const expected = this.replay.pathOf(scope).unreached;
-    const names = expected.map(({ name, key }) => name || key);
-    if (expected.length > 0) this.warn(stepNotReplayed(names, expected.some(hasLastingEffect)));
-
-    if (!this.fatalError && this.replay.flagUnreached(scope).length > 0) this.replay.save();
+    warn(`task ${this.task.id} has the warning ${code}. \`muster task show\` explains it.`);
+    // The log has the warning, so a server that cannot store it does not fail the task.
+    const send = (): Promise<void> => this.send("renew", { warnings: [{ code, subject }] }).catch(() => {});
+    this.#sendingWarnings = this.#sendingWarnings?.then(send) ?? send();
   }
 
   /** Sends pending records and log lines periodically, so that people can follow a long step. */
@@ -579,7 +588,7 @@ export class Attempt {
   /** Reports a handler that may hang. Renewals keep its claim alive, so the server cannot notice that. */
   warnIfHung(): void {
     if (this.hasEnded || this.replay.isWaiting) this.#progressAt = performance.now();
-    else if (this.#progressAt + NO_PROGRESS_MS < performance.now()) this.warn(NO_PROGRESS);
+    else if (this.#progressAt + NO_PROGRESS_MS < performance.now()) this.warn("no_progress");
   }
 
   async send(action: Action, fields: Fields = {}): Promise<void> {
@@ -594,22 +603,31 @@ export class Attempt {
     this.sentAt = performance.now();
     if (Object.keys(fields).length > 0) this.#progressAt = this.sentAt;
     noteRequest(this.seen, fields);
-    await this.interruptIfClaimLost(this.transport.send(action, { ...this.claim, ...fields }));
+    await this.withClaim(() => this.transport.send(action, { ...this.claim, ...fields }));
     if (!this.#isLost) noteAcknowledgement(this.seen, fields);
   }
 
   /**
-   * Awaits a request that is valid only while this worker holds the task's claim, and returns the response. If the
+   * Makes a request that is valid only while this worker holds the task's claim, and returns the response. If the
    * server says that the claim is lost, the method interrupts the attempt and returns `undefined`.
    */
-  async interruptIfClaimLost<T>(request: Promise<T>): Promise<T | undefined> {
+  async withClaim<T>(request: () => Promise<T>): Promise<T | undefined> {
+    if (this.keeping.isFrozen) await this.keeping.untilThawed();
+    this.#claimedRequests += 1;
     try {
-      return await request;
+      return await request();
     } catch (error) {
-      if (!(error instanceof MusterError && ["claim_lost", "task_not_active"].includes(error.code))) throw error;
-      this.interrupt(reasonOfStatus(error.details.status), { isLost: true });
+      this.interruptIfClaimLost(error);
       return undefined;
+    } finally {
+      this.#claimedRequests -= 1;
     }
+  }
+
+  /** Rethrows any other error. */
+  interruptIfClaimLost(error: unknown): void {
+    if (!(error instanceof MusterError && ["claim_lost", "task_not_active"].includes(error.code))) throw error;
+    this.interrupt(reasonOfStatus(error.details.status), { isLost: true });
   }
 
   /** Resolves once the server has stored all output, records and log lines, or has rejected a request. */
@@ -621,6 +639,7 @@ export class Attempt {
   }
 
   sendOutbox(): void {
+    if (this.keeping.isFrozen) return;
     const next = this.replay.outbox.take();
     if (next) void this.#sendFrom(next);
   }
@@ -653,37 +672,39 @@ export class Attempt {
     this.interrupt("lost");
   }
 
-  /**
-   * Finds the scope for a write from outside the handler's async context, such as a listener on a shared emitter. The
-   * write is attributed to the running step if there is exactly one.
-   */
+  /** Like `failWith`, but the caller gets no further. */
+  stop(error: Error): never {
+    this.failWith(error);
+    throw new Interrupted();
+  }
+
+  /** Finds the scope for a write from outside the handler's async context, such as a listener on a shared emitter. */
   #scopeOfOutsideWrite(): Scope {
     const root = this.scope();
     if (root.open.size === 0) return root;
-    const [only, other] = this.replay.working;
-    // A scope gets its `order` when it ends, so a step without an `order` is still running.
-    if (only?.operation.kind === "step" && only.order === undefined && !other) {
-      this.warn(listenerUnbound(only.label));
-      return only;
-    }
 
     // Fail the task explicitly. Throwing `Fatal` from an event listener would end the process.
-    this.failWith(
+    return this.stop(
       new Fatal(
         "a callback wrote output, but Muster cannot determine which step the output belongs to. Inside " +
           "the step, wrap the callback with Node's AsyncResource.bind()",
       ),
     );
-
-    throw new Interrupted();
   }
 
-  /** Waits until the task is parked, so that the next attempt can remove a failed operation's output. */
+  /** Sends what a scope wrote while it waited for a new claim, so that its later output need not be buffered. */
+  #sendBuffered(scope: Scope): void {
+    if (scope.open.size > 0) return;
+    for (const output of scope.buffered.splice(0)) this.replay.write(scope, output);
+    this.sendOutbox();
+  }
+
+  /** Waits until the task is parked, so that the next claim can remove invalid output. */
   #waitForParking(scope: Scope): Promise<void> {
-    // The operation will not end in this attempt, so other operations must not wait for its turn to end.
+    // The operation will not end under this claim, so other operations must not wait for its turn to end.
     this.replay.setOrder(scope, undefined);
     this.#afterLeaving();
-    return this.wait(scope, { until: this.replay.now(), isBackoff: true, needsNewAttempt: true }, () => false);
+    return this.waitForNewClaim(scope);
   }
 
   async #untilStored(scope: Scope, commitNumber: number): Promise<void> {

@@ -14,7 +14,6 @@ import type { Attempt } from "./attempt.js";
 import { checkedDepth, checkedJson } from "../replay/encoding.js";
 import { throwFatalIfPermanent, NoDeal } from "../errors.js";
 import type { Child } from "./outcomes.js";
-import { CHILD_BLOCKED } from "./warnings.js";
 
 const BATCH_MAX = 100;
 /**
@@ -163,6 +162,16 @@ export class Children {
     this.#startSending();
   }
 
+  /** Repeats the requests that a budget or the limit on open children has held back. */
+  askAgain(): void {
+    this.#capacity = Infinity;
+    this.#requeueOverBudget();
+  }
+
+  forgetBlocked(): void {
+    this.#blockedChildIds.clear();
+  }
+
   async #createForDid(did: string, creation: ChildCreation): Promise<void> {
     const lookup = this.#idsByDid.get(did) ?? agentId(this.#attempt.api, did).catch(throwFatalIfPermanent);
     this.#idsByDid.set(did, lookup);
@@ -198,8 +207,9 @@ export class Children {
 
     let lastUnblockedMs = replay.now();
     for (; !attempt.hasEnded; await pause(WATCH_MS)) {
+      await attempt.keeping.untilThawed();
       if (!this.areBlocked) lastUnblockedMs = replay.now();
-      else if (replay.now() > lastUnblockedMs + BLOCKED_MS_MAX) attempt.warn(CHILD_BLOCKED);
+      else if (replay.now() > lastUnblockedMs + BLOCKED_MS_MAX) attempt.warn("child_blocked");
 
       // If the request fails, the next round repeats it.
       if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked().catch(() => {});
@@ -225,14 +235,17 @@ export class Children {
 
   async #retryOverBudget(): Promise<void> {
     await sleep(BUDGET_POLL_MS, undefined, { ref: false });
-    if (this.#attempt.hasEnded) return;
+    if (!this.#attempt.hasEnded) this.#requeueOverBudget();
+  }
+
+  #requeueOverBudget(): void {
     this.#queue = [...this.#overBudget.splice(0), ...this.#queue];
     this.budgetWaitMs = 0;
     this.#startSending();
   }
 
   #startSending(): void {
-    if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0) return;
+    if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0 || this.#attempt.keeping.isFrozen) return;
     this.#isCreating = true;
     // Tell the supervisor that a request is being sent. Otherwise the supervisor might park the task now, and the
     // request would be dropped.

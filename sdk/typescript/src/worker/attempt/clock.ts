@@ -5,18 +5,18 @@ export const clockOffset = { ms: 0 };
 
 export const now = (): number => Date.now() + clockOffset.ms;
 
-/**
- * The local clock is corrected only if it is at least this far behind the server's clock. A smaller difference may not
- * be real: the server's time is taken from the task's `updated_at`, which can be a few milliseconds too high.
- */
+/** Smaller differences are ignored, because a task's `updated_at` can be a few milliseconds ahead of the server. */
 const SKEW_MS_MIN = 20;
 
 /**
- * Returns a clock that is not behind the server's. The worker computes a deadline from its own clock, but the server
- * timestamps the events. If the worker's clock were behind, the deadline would be too early, and an event that arrived
- * in time could seem late.
+ * Returns how far the server's clock is ahead of this one. Call it as soon as a claim has arrived. `leadMs` is how far
+ * this machine is known to be ahead.
+ *
+ * The worker computes the end of a timeout, but the server timestamps the events. If their clocks differed, an event
+ * could lose a race although it came in time.
  */
-export function serverClock(claimedAt: unknown): () => number {
-  const behindMs = Date.parse(String(claimedAt)) - now();
-  return behindMs >= SKEW_MS_MIN ? () => now() + behindMs : now;
+export function serverOffsetMs(claimedAt: unknown, leadMs = 0): number {
+  // The claim left the server some time ago, so it proves only how far this machine is behind.
+  const offsetMs = Math.max(Date.parse(String(claimedAt)) - now(), -leadMs);
+  return Math.abs(offsetMs) >= SKEW_MS_MIN ? offsetMs : 0;
 }

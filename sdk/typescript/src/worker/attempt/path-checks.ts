@@ -1,21 +1,20 @@
 // Runs before an operation does anything. If the operation follows a failure, the failure is stored first, so that a
 // replay takes the same path. If the operation has no record, it is compared with the recorded path (see
-// `recorded-path.ts`), and the task stops or gets a warning if the replay has left that path.
+// `recorded-path.ts`), and the task stops if the replay has left that path.
 
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { awaitedLater } from "../errors.js";
-import { pathNameOf, targetPrefixOf } from "../replay/recorded-path.js";
-import type { StepRecord } from "../replay/records.js";
+import { targetPrefixOf } from "../replay/recorded-path.js";
 import { nameOnPath, type Scope } from "../replay/scope.js";
+import { childInputChanged, stepNotReplayed } from "../stops.js";
 import type { Attempt } from "./attempt.js";
-import { childInputChanged, outputNotTakenBack, stepNotReplayed } from "./warnings.js";
 
 /**
  * Another branch of the handler may still be on its way to the unreached records. A new operation therefore waits until
- * the replay has made no progress for this long.
+ * the replay has made no progress for this long, and the task then stops.
  */
 const QUIET_MS = 1_000;
-/** The longer wait if the handler is known to have parallel branches, and the task would otherwise be stopped. */
+/** The longer wait if the handler is known to have parallel branches. */
 const PARALLEL_QUIET_MS = 10_000;
 const HOLD_POLL_MS = 25;
 
@@ -27,32 +26,19 @@ const HOLD_POLL_MS = 25;
 export function goOn(attempt: Attempt, scope: Scope, next: string): boolean {
   if (scope.failures.length === 0 && !scope.hasPartialOutput) return scope.needsNewAttempt;
 
-  // A task that was sent directly to an agent never gets a new attempt.
-  const canTakeBack = attempt.claim.attempt !== undefined;
-  for (const { label, hasPermanentText } of scope.failures) {
-    if (hasPermanentText || (scope.hasPartialOutput && !canTakeBack)) attempt.warn(outputNotTakenBack(label));
-  }
-
-  attempt.replay.goOn(scope, next, canTakeBack);
+  attempt.replay.goOn(scope, next);
   attempt.sendOutbox();
   return scope.needsNewAttempt;
 }
 
-/** Waits inside a scope until the task is parked. The promise never resolves. It rejects when the attempt ends. */
-export function awaitNewAttempt(attempt: Attempt, scope: Scope): Promise<never> {
-  // Every operation that begins in such a scope waits for the new attempt, so this one never gets to its work.
+/** Waits inside a scope until the task is parked. The promise resolves only if the worker has kept the task. */
+export function awaitNewAttempt(attempt: Attempt, scope: Scope): Promise<void> {
+  // Every operation that begins in such a scope waits for the new attempt, so this one needs no work of its own.
   return awaitedLater(attempt.operation({ name: "take back output" }, () => Promise.resolve(), scope));
 }
 
-/**
- * Waits until `condition` is false, or until no branch seems able to change that. Returns the condition's last value.
- */
-async function holdWhile(
-  attempt: Attempt,
-  scope: Scope,
-  wouldStop: boolean,
-  condition: () => boolean,
-): Promise<boolean> {
+/** Waits until `condition` is false, or until no branch seems able to change that. */
+async function holdWhile(attempt: Attempt, scope: Scope, condition: () => unknown): Promise<void> {
   const { replay } = attempt;
   const parent = scope.parent ?? replay.root;
   let progress = replay.progress;
@@ -65,12 +51,10 @@ async function holdWhile(
     progress = replay.progress;
 
     const isParallel = parent.open.size > 1 || replay.pathOf(parent).hasOverlap;
-    if (performance.now() - quietSince > (wouldStop && isParallel ? PARALLEL_QUIET_MS : QUIET_MS)) return true;
+    if (performance.now() - quietSince > (isParallel ? PARALLEL_QUIET_MS : QUIET_MS)) break;
     await sleep(HOLD_POLL_MS);
   }
-
   attempt.throwIfEnded(scope);
-  return false;
 }
 
 /**
@@ -78,36 +62,25 @@ async function holdWhile(
  * `undefined` if the operation may continue at once.
  */
 export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.key): Promise<void> | undefined {
-  const { replay, isStrict } = attempt;
-  const { childTarget } = scope.operation;
-  const name = nameOnPath(scope.operation);
-  const path = replay.pathOf(scope.parent ?? replay.root);
+  const { operation, matchGroup, parent = attempt.replay.root } = scope;
+  const { childTarget } = operation;
+  const name = nameOnPath(operation);
+  const path = attempt.replay.pathOf(parent);
+  parent.hasNewOperation = true;
 
-  // `muster-agents check` reports an unmatched child itself, unless a worker would stop for it.
-  const prefix = childTarget !== undefined && (isStrict || !attempt.isCheck) ? targetPrefixOf(key) : undefined;
-  const hasChangedInput = (): boolean => prefix !== undefined && path.hasUnmatchedChild(prefix);
-  const owesOtherPath = (): boolean => path.divergenceBefore(name) !== undefined;
-  // A charge or a message that stays unmatched fails the task later anyway, so stop before the duplicate.
-  const skipped = (): StepRecord[] => [
-    ...new Set([...path.skippedBy(name), ...(scope.matchGroup?.matcher.unmatchedEffects() ?? [])]),
-  ];
-  const skipsWork = (): boolean => isStrict && skipped().length > 0;
+  const hasChangedInput = (): boolean => childTarget !== undefined && path.hasUnmatchedChild(targetPrefixOf(key) ?? "");
+  const skipsEffects = (): boolean => path.hasSkippedEffects && !path.mayBeOtherItem(operation);
+  // A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.
+  const unmatchedEffects = () => matchGroup?.matcher.unmatchedEffects() ?? [];
+  const hasMismatch = (): unknown =>
+    hasChangedInput() || path.divergenceBefore(name) || skipsEffects() || unmatchedEffects().length > 0;
 
   async function check(): Promise<void> {
-    if (hasChangedInput() && (await holdWhile(attempt, scope, isStrict, hasChangedInput))) {
-      await attempt.warnBeforeEffect(childInputChanged(childTarget ?? ""), scope);
-      return path.forgetChildren(prefix ?? "");
-    }
-
-    if (owesOtherPath()) await holdWhile(attempt, scope, true, owesOtherPath);
-    const divergence = path.divergenceBefore(name);
-    if (divergence) throw divergence;
-
-    if (skipsWork() && (await holdWhile(attempt, scope, true, skipsWork))) {
-      const names = skipped().map((record) => record.name || pathNameOf(record));
-      await attempt.warnBeforeEffect(stepNotReplayed(names, true), scope);
-    }
+    await holdWhile(attempt, scope, hasMismatch);
+    if (!hasMismatch()) return;
+    if (hasChangedInput()) throw childInputChanged(childTarget ?? "");
+    throw path.divergenceBefore(name) ?? stepNotReplayed(skipsEffects() ? [...path.skippedEffects()] : unmatchedEffects());
   }
 
-  return hasChangedInput() || owesOtherPath() || skipsWork() ? check() : undefined;
+  return hasMismatch() ? check() : undefined;
 }

@@ -1,17 +1,20 @@
 // Records the error of an operation that was rejected before it could do its work, such as a call that the buyer cannot
 // afford. The cause may have gone by the time of a replay, which must still take the same path.
 
-import { errorToJson } from "../errors.js";
+import { errorToJson, ReplayDiverged } from "../errors.js";
 import { restoreError, serializeError } from "../replay/error-copies.js";
 import type { RecordChanges, RecordState, StepRecord } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
 import type { Attempt } from "./attempt.js";
-import { errorNotRestored } from "./warnings.js";
 
-/** Returns a copy of the error that a record stores. */
+/** Returns a copy of the error that a record stores. Reading a gap in the copy stops the replay. */
 export function recordedError(attempt: Attempt, { state, name }: StepRecord): unknown {
   return restoreError(state?.thrown, () => {
-    if (!attempt.hasEnded) attempt.warn(errorNotRestored(name));
+    if (attempt.hasEnded) return;
+    const message =
+      `the handler read a part of the error of step '${name}' that a replay's copy lacks. Catch the error inside the ` +
+      "step, and return what the handler needs";
+    attempt.stop(new ReplayDiverged(message, name));
   });
 }
 

@@ -12,7 +12,7 @@ import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promi
 import { Unavailable } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import type { Fields } from "../../client/values.js";
-import { causesOf, Interrupted } from "../errors.js";
+import { Interrupted } from "../errors.js";
 import { encodeResult } from "../replay/encoding.js";
 import { OWN_ORIGIN } from "../replay/records.js";
 import type { Attempt } from "./attempt.js";
@@ -22,28 +22,6 @@ const WAIT_MS = 60_000;
 const RETRY_MS = 1_000;
 /** The server's limit on the results in one report. */
 const RESULTS_MAX = 100;
-
-/** Whether an error or one of its causes has such a name or code. Each HTTP client has its own classes. */
-function hasErrorLike(pattern: RegExp, error: unknown): boolean {
-  return causesOf(error).some((cause) => {
-    if (!(cause instanceof Error)) return false;
-    const { code } = cause as { code?: unknown };
-    return [cause.name, cause.constructor.name, code].some((name) => typeof name === "string" && pattern.test(name));
-  });
-}
-
-/** Whether a client has given up waiting for a response. */
-export const isTimeout = (error: unknown): boolean =>
-  !(error instanceof Interrupted) && hasErrorLike(/Timeout|Abort|ETIMEDOUT|ECONNABORTED/, error);
-
-/** Whether an abort signal has interrupted something other than a timer or an operation of the task. */
-export function isAbortedRequest(error: unknown, abortReasons: WeakSet<object>): boolean {
-  if (!(error instanceof Error)) return false;
-  if (error.name === "AbortError" && error.stack?.includes("node:timers/promises")) return false;
-  // `fetch` rejects with the signal's reason, whereas an operation of the task throws a new `Interrupted`.
-  if (causesOf(error).some((cause) => abortReasons.has(cause as object))) return true;
-  return !(error instanceof Interrupted) && hasErrorLike(/Abort|Cancel/, error);
-}
 
 export class StopReports {
   /**
@@ -67,9 +45,11 @@ export class StopReports {
     return performance.now() - this.#interruptedAt < WAIT_MS;
   }
 
-  /** Notes that a step has ended without the response to a request that it may have sent. */
-  noteInterruption(): void {
-    this.#interruptedAt = performance.now();
+  /** Notes that an abandoned step has thrown. It may have given up on a request, unless it was in an operation. */
+  noteInterruption(error: unknown): void {
+    // `fetch` rejects with the signal's reason, whereas an operation of the task throws a new `Interrupted`.
+    const wasInOperation = error instanceof Interrupted && !this.abortReasons.has(error);
+    if (!wasInOperation) this.#interruptedAt = performance.now();
   }
 
   /** Runs a step's function, and counts it as running until it has returned. */

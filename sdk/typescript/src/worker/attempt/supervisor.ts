@@ -3,24 +3,23 @@
 //
 // A running task occupies one of the worker's slots. When all of the handler's operations (steps, calls, sleeps and so
 // on) are waiting, the supervisor parks the task: it frees the slot and tells the server when to wake the task. The
-// handler later runs again from the start, and reuses its recorded results. This is called a replay.
+// handler later runs again from the start, and reuses its recorded results. This is called a replay. A task
+// that waits inside a step stays in memory instead (see `keeping.ts`).
 
 import { inSpan } from "../../client/tasks/tracing.js";
-import { warnOfAbandonedCalls } from "./abandoned-calls.js";
+import type { Fields } from "../../client/values.js";
 import { type Attempt, warn } from "./attempt.js";
 import { captureConsole } from "./console.js";
-import { warnIfRetryingForDays } from "./endless-retries.js";
 import { errorToJson, isFatal, Retry, RetryLater, TimedOut } from "../errors.js";
 import { awaitsHandover, hasRunningStep } from "../operations/handover.js";
 import { checkBudget } from "../operations/usage.js";
-import type { Wait } from "../replay/scope.js";
+import type { Replay } from "../replay/replay.js";
 import { sendStates } from "../operations/turn-states.js";
 import type { StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, goOn } from "./path-checks.js";
 import { failureToJson } from "./shared-errors.js";
-import { warnOfRestarts } from "./step-restarts.js";
-import { stepAfterFailure } from "./warnings.js";
-import { extendDeadline, warnOfLateMessages } from "../operations/waits.js";
+import { isMismatch, stepAfterFailure } from "../stops.js";
+import { extendDeadline, isStalled, warnOfLateMessages } from "../operations/waits.js";
 
 /** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
 const HOLD_MS = 2_000;
@@ -47,14 +46,14 @@ const CAPACITY_POLL_MS = 5_000;
 const YIELD_MS_PER_ATTEMPT = 1_000;
 const YIELD_MS_MAX = 30_000;
 const DELAY_MS_MAX = 30 * 86_400_000;
+/**
+ * A worker that shuts down gives a step's function this long to return. If it does not, the task sleeps for `EXIT_MS`,
+ * until the process has exited, so that the step's next try cannot overlap with that function.
+ */
+const SHUTDOWN_GRACE_MS = 1_000;
+const EXIT_MS = 10_000;
 
-interface ParkRequest {
-  waits: Wait[];
-  listensForMessages: boolean;
-  blocksChild: boolean;
-}
-
-type HandlerOutcome = { output: unknown } | { error: unknown } | ParkRequest;
+type HandlerOutcome = { output: unknown } | { error: unknown } | { release: Fields };
 
 export async function supervise(attempt: Attempt, handler: () => Promise<unknown>, timeoutMs?: number): Promise<void> {
   captureConsole();
@@ -71,34 +70,28 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       });
     }
 
-    while (!attempt.hasEnded) {
-      const admission = attempt.transport.admit?.(attempt);
-      if (!admission) break;
-      await admission;
-    }
-
+    await awaitAdmission(attempt);
     const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
-    await attempt.unstoppedSteps.warnBeforeNextAttempt();
     if (outcome && "error" in outcome && !attempt.failure) attempt.checkThrown(attempt.replay.root, outcome.error);
-    if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
-    if (outcome && "output" in outcome) {
-      // Fail or warn if this replay took a different path through the handler than an earlier attempt did.
-      attempt.replay.checkOutput(attempt.replay.root);
-      attempt.reportUnreachedRecords(attempt.replay.root);
-      warnOfAbandonedCalls(attempt);
-      await warnOfLateMessages(attempt);
-    }
+    if (attempt.fatalError) throw attempt.fatalError;
 
-    await flush(attempt);
-    if (attempt.sleepMs) await attempt.send("release", { wake_at_first: true, sleep_ms: attempt.sleepMs });
-    else if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
-    else if ("waits" in outcome) await park(attempt, outcome);
+    if (!outcome) await handBack(attempt);
+    else if ("error" in outcome) await fail(attempt, outcome.error);
     else if ("output" in outcome) await complete(attempt, outcome.output);
+    else await release(attempt, outcome.release);
   } catch (error) {
     attempt.interrupt("lost");
     await attempt.transport.reportFailure(attempt, error);
     await attempt.flush();
-    await attempt.send("fail", { error: errorToJson(error), retry: false });
+    await attempt.send("fail", { error: errorToJson(error), retry: false, diverged: isMismatch(error) || undefined });
+  }
+}
+
+async function awaitAdmission(attempt: Attempt): Promise<void> {
+  while (!attempt.hasEnded) {
+    const admission = attempt.transport.admit?.(attempt);
+    if (!admission) break;
+    await admission;
   }
 }
 
@@ -107,9 +100,28 @@ async function flush(attempt: Attempt): Promise<void> {
   if (attempt.fatalError) throw attempt.fatalError;
 }
 
+async function release(attempt: Attempt, fields: Fields): Promise<void> {
+  await flush(attempt);
+  await attempt.send("release", fields);
+}
+
+const sleepFor = (attempt: Attempt, ms: number): Promise<void> =>
+  release(attempt, { wake_at_first: true, sleep_ms: ms });
+
+/** Gives back a task whose handler was interrupted from outside. */
+async function handBack(attempt: Attempt): Promise<void> {
+  if (attempt.sleepMs) return sleepFor(attempt, attempt.sleepMs);
+
+  const isShutdown = attempt.stopReason === "shutdown" && !attempt.isLost;
+  if (isShutdown && !(await attempt.unstoppedSteps.haveReturnedWithin(SHUTDOWN_GRACE_MS))) {
+    return sleepFor(attempt, EXIT_MS);
+  }
+  return release(attempt, { delay_ms: 0, reason: "the worker is shutting down" });
+}
+
 /**
  * Starts the handler, and watches it until it returns or until all its operations have been waiting for a while. In the
- * second case, the function interrupts the handler and returns what the task is waiting for. Returns `undefined` if the
+ * second case, the function interrupts the handler and returns the request that parks the task. Returns `undefined` if the
  * attempt was interrupted from outside, or if the task is to be handed over to another worker.
  */
 async function runHandler(
@@ -117,9 +129,9 @@ async function runHandler(
   handler: () => Promise<unknown>,
   timeoutMs: number | undefined,
 ): Promise<HandlerOutcome | undefined> {
-  const { replay, changed, task, children, outcomes } = attempt;
+  const { replay, changed, task, children } = attempt;
   let returned: HandlerOutcome | undefined;
-  let parking: ParkRequest | undefined;
+  let parking: HandlerOutcome | undefined;
 
   const settle = (outcome: HandlerOutcome): void => {
     if ((parking || attempt.stopReason === "timed_out") && "output" in outcome) {
@@ -138,40 +150,39 @@ async function runHandler(
 
   const onError = (error: unknown): void => settle({ error });
   const onOutput = (output: unknown): void => {
-    if (!attempt.hasEnded && goOn(attempt, replay.root, "return")) awaitNewAttempt(attempt, replay.root).catch(onError);
-    else settle({ output });
+    if (attempt.hasEnded || !goOn(attempt, replay.root, "return")) return settle({ output });
+    awaitNewAttempt(attempt, replay.root).then(() => settle({ output }), onError);
   };
 
-  const timer = timeoutMs === undefined ? undefined : startTimeout(attempt, timeoutMs);
+  let stopTimeout = startTimeout(attempt, timeoutMs);
   attempt.isHandlerRunning = true;
   attempt.runIn(replay.root, () => inSpan(task, attempt.signal, handler)).then(onOutput, onError);
 
   try {
     while (!attempt.hasEnded) {
       // Even if the handler has thrown, let running steps finish and commit. Otherwise the next try would repeat them.
-      if (returned && replay.working.size === 0) {
+      // A child that is being created needs its record, or else nothing could cancel it.
+      if (returned && replay.working.size === 0 && !children.isSending) {
         // A step that the handler has not awaited must still run before the task completes.
         if ("output" in returned && awaitsHandover(attempt)) break;
         attempt.end();
         return returned;
       }
 
-      // The handler is idle if all its operations are waiting, or if the remaining operations can safely be
-      // interrupted.
-      const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || mayInterruptListeners(attempt)));
-      if (!isIdle || children.isSending || outcomes.messageReaders > 0) {
+      if (!isIdle(attempt) || (returned && !replay.isWaiting)) {
         await changed.wait();
       } else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) {
         break;
-      } else if (!(await holdSlotUntilChange(attempt))) {
-        if (awaitsHandover(attempt)) break;
-        replay.checkWaits();
-        warnOfRestarts(attempt);
-        parking = {
-          waits: replay.waits,
-          listensForMessages: replay.listening.length > 0,
-          blocksChild: children.areBlocked,
-        };
+      } else if (await holdSlotUntilChange(attempt)) {
+        continue;
+      } else if (awaitsHandover(attempt)) {
+        break;
+      } else if (replay.unrepeatableSteps.size > 0 && !attempt.isDraining) {
+        stopTimeout();
+        await waitInsideStep(attempt);
+        stopTimeout = startTimeout(attempt, timeoutMs);
+      } else {
+        parking = { release: prepareToDrop(attempt) };
         attempt.interrupt("parked");
       }
     }
@@ -179,8 +190,39 @@ async function runHandler(
     if (!attempt.hasEnded) attempt.interrupt("shutdown");
     return attempt.failure ? { error: attempt.failure } : parking;
   } finally {
-    clearTimeout(timer);
+    stopTimeout();
   }
+}
+
+/** Whether all operations of the handler are waiting, or the remaining ones can safely be interrupted. */
+function isIdle(attempt: Attempt): boolean {
+  if (attempt.children.isSending || attempt.outcomes.messageReaders > 0) return false;
+  return attempt.replay.isWaiting || awaitsBackoff(attempt) || mayInterruptListeners(attempt);
+}
+
+/** Parks the task without dropping its handler. The function may return early, so the caller must look again. */
+async function waitInsideStep(attempt: Attempt): Promise<void> {
+  attempt.replay.checkWaits();
+  if (!attempt.transport.canKeep) {
+    if (attempt.replay.records.hasPending) await attempt.flush();
+    else await attempt.keeping.waitInSlot();
+  } else if (attempt.isSettled) {
+    await attempt.keeping.park(parkingRequest(attempt));
+  } else {
+    await attempt.flush();
+  }
+  await awaitAdmission(attempt);
+}
+
+/** Returns the request that parks a task whose handler will be replayed. */
+function prepareToDrop(attempt: Attempt): Fields {
+  const { replay, claim } = attempt;
+  replay.checkWaits();
+  // A task that was sent directly to an agent has no numbered attempts, so only a restart can remove its output.
+  if (claim.attempt === undefined && replay.isPartlyStreamed) replay.written.markOutdated();
+
+  const request = parkingRequest(attempt);
+  return replay.written.isOutdated ? { ...request, sleep_ms: 0 } : request;
 }
 
 /**
@@ -208,9 +250,17 @@ function mayInterruptListeners(attempt: Attempt): boolean {
   return [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope));
 }
 
-function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
+/** Starts the handler's timeout, and returns the function that stops it. */
+function startTimeout(attempt: Attempt, ms: number | undefined): () => void {
+  if (ms === undefined) return () => {};
+
   attempt.timesOutAt = performance.now() + ms;
-  return setTimeout(() => abortWith(attempt, new TimedOut(`the handler took longer than ${ms} ms`), "timed_out"), ms);
+  const timeOut = (): void => abortWith(attempt, new TimedOut(`the handler took longer than ${ms} ms`), "timed_out");
+  const timer = setTimeout(timeOut, ms);
+  return () => {
+    attempt.timesOutAt = Infinity;
+    clearTimeout(timer);
+  };
 }
 
 /**
@@ -228,7 +278,11 @@ export function abortWith(attempt: Attempt, error: Error, reason: StopReason): v
   attempt.interrupt(reason);
 }
 
-const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = Infinity }) => until - now);
+/** Returns how long each wait and each timeout of a waiting step has left. */
+function timersMs({ waits, unrepeatableSteps, now }: Replay): number[] {
+  const timeouts = [...unrepeatableSteps].map(({ timeoutAt }) => timeoutAt);
+  return [...waits.map(({ until = Infinity }) => until), ...timeouts].map((end) => end - now());
+}
 
 const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DELAY_MS_MAX));
 
@@ -239,7 +293,7 @@ const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DEL
 async function holdSlotUntilChange({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
   const { count } = changed;
   const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
-  const wakesSoon = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
+  const wakesSoon = (): boolean => timersMs(replay).some((ms) => ms <= HOLD_MS);
 
   // A handler that polls with short sleeps would normally never be parked. Park it at once if its child needs the slot.
   if (children.areBlocked && wakesSoon()) return hasChanged(0);
@@ -267,15 +321,16 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   return false;
 }
 
-/** Releases the task, and tells the server which children, answers, events or timer should wake it. */
-function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: ParkRequest): Promise<void> {
+/** Returns the request that tells the server which children, answers, events or timer should wake the task. */
+function parkingRequest(attempt: Attempt): Fields {
+  const { waits, listening } = attempt.replay;
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
   const events = waits
     .flatMap(({ event }) => event ?? [])
     .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
 
-  const { budgetWaitMs, hasQueued } = attempt.children;
+  const { budgetWaitMs, hasQueued, areBlocked } = attempt.children;
   // A call whose child could not be created yet has no question, event, timer or child to wait for. Nothing would wake
   // the task for such a call, so set a timer.
   const awaitsCreation =
@@ -283,26 +338,34 @@ function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: Park
   const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);
   const creationMs = Math.min(budgetWaitMs || Infinity, lacksCapacity ? CAPACITY_POLL_MS : Infinity);
 
-  const yieldMs = blocksChild ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
-  const sleepMs = timersMs(waits, attempt.replay.now())
+  const yieldMs = areBlocked ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
+  const sleepMs = timersMs(attempt.replay)
     .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
     .reduce((first, ms) => Math.min(first, ms), creationMs);
 
-  return attempt.send("release", {
+  return {
     wake_at_first: true,
-    wake_at_message: listensForMessages || undefined,
+    wake_at_message: listening.length > 0 || undefined,
     tasks,
     unanswered,
     events: events.length > 0 ? Object.fromEntries(events) : undefined,
     sleep_ms: sleepMs === Infinity ? undefined : asDelay(sleepMs),
-  });
+  };
 }
 
 async function complete(attempt: Attempt, output: unknown): Promise<void> {
-  if (attempt.hasEarlierOutput && attempt.replay.outbox.sentChunks === 0) {
+  const { replay } = attempt;
+  replay.checkEnd(replay.root);
+  if (replay.written.isOutdated) return sleepFor(attempt, 0);
+
+  replay.withdrawOpenCalls();
+  await warnOfLateMessages(attempt);
+  await flush(attempt);
+  if (attempt.hasEarlierOutput && replay.outbox.sentChunks === 0) {
     // An earlier attempt may have left unfinished output in the stream. The server discards that output only when this
     // attempt sends a chunk, so send one.
-    await attempt.send("stream_chunk", { part: { type: "step" }, idempotency_key: "end" });
+    const resume = replay.outbox.resumesOutput || undefined;
+    await attempt.send("stream_chunk", { part: { type: "step" }, resume, idempotency_key: "end" });
   }
   // Send the values that `task.keep` has saved for later tasks of the conversation.
   await sendStates(attempt);
@@ -310,6 +373,8 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
 }
 
 async function fail(attempt: Attempt, error: unknown): Promise<void> {
+  if (isMismatch(error)) throw error;
+
   const { replay } = attempt;
   // Mark the failed operations, so that the next try runs them again. `failed[0]` is the operation that threw `error`,
   // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its
@@ -317,21 +382,20 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const { failed, possibleUndo } = replay.failures.prepareRetry(error, replay.root);
   const step = failed[0]?.name || undefined;
 
-  const mayRunAgain = !isFatal(error) && !failed[0]?.state?.exhausted;
-  if (mayRunAgain) attempt.unstoppedSteps.warnBeforeNextTry(failed);
-
-  // A step that ran after the failure may have refunded a payment, which another try would not make again. The step
-  // could also be harmless, such as a notification. So the task is tried again, unless the attempt is strict.
-  if (possibleUndo && mayRunAgain) {
-    if (attempt.isStrict) replay.failures.flagCleanups([possibleUndo]);
-    attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
+  if (error instanceof RetryLater || !(isFatal(error) || failed[0]?.state?.exhausted)) {
+    // A step that ran after the failure may have refunded a payment, which another try would not make again.
+    if (possibleUndo) {
+      replay.failures.flagCleanups([possibleUndo]);
+      throw stepAfterFailure(possibleUndo.name, step, errorToJson(error, step));
+    }
+    await flush(attempt);
+    await attempt.unstoppedSteps.awaitBeforeNextTry(replay.root);
   }
   await flush(attempt);
 
   if (error instanceof RetryLater) {
-    warnIfRetryingForDays(attempt);
-    await extendDeadline(attempt, error.afterMs);
-    return attempt.send("release", { wake_at_first: true, sleep_ms: asDelay(error.afterMs) });
+    if (!isStalled(attempt)) await extendDeadline(attempt, error.afterMs);
+    return sleepFor(attempt, asDelay(error.afterMs));
   }
 
   await attempt.transport.reportFailure(attempt, error);

@@ -26,10 +26,17 @@ export interface Transport {
    * handles uncaught exceptions.
    */
   readonly containsUncaught?: boolean;
-  /** Whether a warning about a possibly repeated or skipped effect fails the task. */
-  readonly isStrict?: boolean;
+  /** How far this machine's clock is known to be ahead of the server's. */
+  readonly clockLeadMs?: number;
+  /** Whether `keep` can take another task. */
+  readonly canKeep?: boolean;
   /**
-   * Called just before the handler. Returns `undefined` if the handler may begin at once. Otherwise it returns a
+   * Parks the task with this request, and frees its slot. Resolves once the attempt has a claim and a slot again, or is
+   * lost. See `keeping.ts`.
+   */
+  keep?(attempt: Attempt, release: Fields): Promise<void>;
+  /**
+   * Called just before the handler begins or continues. Returns `undefined` if it may do so at once. Otherwise it returns a
    * promise, after which the caller must ask again.
    */
   admit?(attempt: Attempt): Promise<unknown> | undefined;
@@ -42,6 +49,10 @@ export interface Claim {
   attempt: number | undefined;
   // The sequence number of the last chunk in the task's output stream, or 0 if the stream is empty.
   last_seq: number;
+  /** The value from which the steps' idempotency keys are derived. Without it, the keys are random. */
+  key_seed?: string | undefined;
+  /** True if this process parked the task with `keep`, and no other process has had the task since. */
+  is_kept?: boolean | undefined;
   // The progress that was saved in a single document, instead of one record for each step.
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;

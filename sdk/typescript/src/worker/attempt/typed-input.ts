@@ -2,13 +2,13 @@
 
 import { dataParts } from "../../client/typed/inputs.js";
 import { jsonSchemaOf } from "../../client/typed/schema.js";
-import { decodeInput, type TaskType, typeMismatch } from "../../client/typed/task-type.js";
-import { type Fields, isFields } from "../../client/values.js";
+import { decodeInput, type TaskType, TypeMismatch, typeMismatch } from "../../client/typed/task-type.js";
+import type { Fields } from "../../client/values.js";
+import { ReplayDiverged } from "../errors.js";
+import { checkedJson } from "../replay/encoding.js";
+import { filledDefaults, withDefaults } from "../replay/input-defaults.js";
 import type { Attempt } from "./attempt.js";
 import { misspeltFields } from "./misspelt-fields.js";
-import { INPUT_VARIES } from "./warnings.js";
-
-const YEAR_MS = 365 * 86_400_000;
 
 /** Returns the JSON Schema of the input. It is empty if the schema library cannot supply one. */
 export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
@@ -21,37 +21,29 @@ export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
 }
 
 export async function typedInput(attempt: Attempt, type: TaskType, schema: Fields, json: unknown): Promise<unknown> {
+  const { records, hasEarlierRecords } = attempt.replay;
+  if (hasEarlierRecords) return withDefaults(await decodeAgain(type, json), records.inputDefaults);
+
   let sentValue: unknown;
   const input = await decodeInput(type, json, (value) => (sentValue = value));
+  if (dataParts(json).length > 1) throw typeMismatch("input", "", "the message must have only one `data` part");
+  const [misspelt] = misspeltFields(schema, sentValue, input);
+  if (misspelt) throw typeMismatch("input", misspelt[0], `the field is unknown. Did you mean "${misspelt[1]}"?`);
 
-  // A task that has records has already run with this input, so it must be able to go on.
-  if (attempt.replay.records.size === 0) {
-    if (dataParts(json).length > 1) throw typeMismatch("input", "", "the message must have only one `data` part");
-    const [misspelt] = misspeltFields(schema, sentValue, input);
-    if (misspelt) throw typeMismatch("input", misspelt[0], `the field is unknown. Did you mean "${misspelt[1]}"?`);
-    return input;
-  }
-
-  // `Date.now()` changes only once a millisecond. A timer would make the handler's start look unpredictable.
-  const sent = isFields(sentValue) ? sentValue : {};
-  const fields = isFields(input) ? Object.entries(input) : [];
-  const hasTimeAsDefault = fields.some(([name, value]) => !Object.hasOwn(sent, name) && isAboutNow(value));
-  if (hasTimeAsDefault) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
-  if (await decodesDifferently(type, json, input)) attempt.warn(INPUT_VARIES);
+  records.inputDefaults = filledDefaults(sentValue, input);
   return input;
 }
 
-function isAboutNow(value: unknown): boolean {
-  const mayBeTime = value instanceof Date || typeof value === "number" || typeof value === "string";
-  return mayBeTime && Math.abs(new Date(value).getTime() - Date.now()) < YEAR_MS;
+async function decodeAgain(type: TaskType, json: unknown): Promise<unknown> {
+  try {
+    return await decodeInput(type, json);
+  } catch (error) {
+    if (!(error instanceof TypeMismatch)) throw error;
+    throw new ReplayDiverged(`the input was valid in an earlier attempt, but now ${error.message}`);
+  }
 }
 
-/** The values are compared as JSON, because a schema may add functions, which are never equal. */
-async function decodesDifferently(type: TaskType, json: unknown, input: unknown): Promise<boolean> {
-  try {
-    return JSON.stringify(input) !== JSON.stringify(await decodeInput(type, json));
-  } catch {
-    // The input was valid, so an error of this extra check must not fail the task.
-    return false;
-  }
+/** The input of a typed undo is the result of its step. A schema describes JSON, so it gets the result's JSON form. */
+export function undoInput(type: TaskType, result: unknown): unknown {
+  return type.input ? decodeInput(type, checkedJson("the result of the step to undo", result)) : result;
 }

@@ -1,17 +1,16 @@
-// Reports a step whose function may overlap with the step's next try. Nothing stops a function that ignores its signal.
+// Keeps a step's next try from overlapping with an earlier one. Nothing stops a function that ignores its signal.
 
-import type { StepRecord } from "../replay/records.js";
+import { isFinished } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
+import { stepStillRunning } from "../stops.js";
 import type { Attempt } from "./attempt.js";
-import { stepOutlivesAttempt, stepStillRunning } from "./warnings.js";
 
-/** A function gets this long to react to its signal. */
-const GRACE_MS = 1_000;
+const RETURN_MS = 60_000;
 
 export class UnstoppedSteps {
   readonly #attempt: Attempt;
   /** The tries whose functions have yet to return. */
-  readonly #running = new Set<{ scope: Scope; generation: number }>();
+  readonly #running = new Set<{ scope: Scope }>();
 
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
@@ -19,37 +18,45 @@ export class UnstoppedSteps {
 
   /** Notes that the application's function begins. Call the result when that function has returned. */
   begin(scope: Scope): () => void {
-    const stepTry = { scope, generation: scope.generation };
+    const stepTry = { scope };
     this.#running.add(stepTry);
-    return () => void this.#running.delete(stepTry);
+    return () => {
+      this.#running.delete(stepTry);
+      this.#attempt.changed.notify();
+    };
   }
 
-  /** Warns of the functions that have timed out, and whose steps are about to run again. */
-  warnBeforeNextTry(repeated: StepRecord[]): void {
-    for (const { scope, generation } of this.#running) {
-      const hasTimedOut = scope.generation !== generation && !scope.isAborted;
-      if (hasTimedOut && repeated.some(({ key }) => key === scope.key)) {
-        this.#attempt.warn(stepStillRunning(scope.label));
-      }
+  /** Counts an uncaught exception as the end of the functions around it, whose promises may never settle. */
+  noteUncaught({ path }: Scope): void {
+    for (const stepTry of this.#running) {
+      if (path.includes(stepTry.scope)) this.#running.delete(stepTry);
     }
   }
 
-  /** Call this after the attempt has ended, and before the server learns of that. */
-  async warnBeforeNextAttempt(): Promise<void> {
+  /** Returns false if a function still runs after this long. */
+  async haveReturnedWithin(ms: number): Promise<boolean> {
+    await this.#attempt.changed.until(() => this.#running.size === 0, ms);
+    return this.#running.size === 0;
+  }
+
+  /**
+   * Call this before the next try of the handler or of a step. It stops the task if a function that will run again does
+   * not return in time, unless the step's idempotency key makes an overlap safe.
+   */
+  async awaitBeforeNextTry(outer: Scope): Promise<void> {
     const attempt = this.#attempt;
-    if (attempt.stopReason !== "timed_out" && attempt.stopReason !== "shutdown") return;
+    const runsAgain = ({ path }: Scope): boolean =>
+      path.includes(outer) && !path.some(({ key }) => isFinished(attempt.replay.records.get(key)));
+    const running = (): Scope[] => [...this.#running].map(({ scope }) => scope).filter(runsAgain);
+    // A step's wait ends with its attempt. The handler's wait begins only after that.
+    const isPointless = (): boolean => attempt.isLost || outer.isAborted || (Boolean(outer.parent) && attempt.hasEnded);
 
-    const deadline = performance.now() + GRACE_MS;
-    while (this.#interruptedNames().length > 0) {
-      if (!(await attempt.changed.wait(Math.max(0, deadline - performance.now())))) break;
-    }
-    for (const name of this.#interruptedNames()) attempt.warn(stepOutlivesAttempt(name));
-  }
-
-  /** Leaves out the tries that a timeout or a lost race had abandoned before the attempt ended. */
-  #interruptedNames(): string[] {
-    return [...this.#running]
-      .filter(({ scope, generation }) => scope.generation === generation && !scope.isAborted)
-      .map(({ scope }) => scope.label);
+    await attempt.changed.until(() => isPointless() || running().length === 0, RETURN_MS);
+    // A step that encloses a running step is only waiting for that one.
+    const steps = running();
+    const unsafe = steps.find((step) => !step.hasTakenKey && !steps.some((inner) => isInside(inner, step)));
+    if (unsafe && !isPointless()) attempt.failWith(stepStillRunning(unsafe.label));
   }
 }
+
+const isInside = (inner: Scope, outer: Scope): boolean => inner !== outer && inner.path.includes(outer);

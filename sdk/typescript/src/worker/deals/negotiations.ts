@@ -15,7 +15,7 @@ import { receiveDeal } from "../operations/events.js";
 import { signerOf, makeMove, type Negotiation, readNegotiation, negotiationState } from "./negotiation-moves.js";
 import { offerStatement } from "../../client/agents/statements.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
-import { retryLaterAtLimit } from "./open-limits.js";
+import { remainingMs, retryLaterAtLimit } from "./open-limits.js";
 
 /** When a task fails or is cancelled, the server ends the task's negotiations and gives this text as the reason. */
 const TASK_ENDED = "its task has ended";
@@ -89,7 +89,7 @@ async function sendOffer(attempt: Attempt, id: string, sellerId: string, offer: 
       terms,
       signature: key.sign(offerStatement({ id, terms }, agent, 1, amount)),
       waiting_task_id: task.id,
-      timeout_ms: timeoutMs,
+      timeout_ms: timeoutMs && remainingMs(attempt, timeoutMs),
     });
   } catch (error) {
     // An earlier attempt may have opened the negotiation, before the seller's price changed.
@@ -172,9 +172,7 @@ export async function negotiate(
   // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
-      id: await openNegotiation(attempt, seller, { amount: offer, terms, timeoutMs }).catch((error: unknown) =>
-        retryLaterAtLimit(attempt, error),
-      ),
+      id: await openNegotiation(attempt, seller, { amount: offer, terms, timeoutMs }).catch(retryLaterAtLimit),
       opener: attempt.task.id,
     }));
 

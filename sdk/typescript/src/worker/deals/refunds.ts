@@ -4,7 +4,6 @@ import { toMicros } from "../../client/agents/amounts.js";
 import * as requests from "../../client/agents/refunds.js";
 import type { Dispute } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { stepInputChanged } from "../attempt/warnings.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 
 export async function refund(
@@ -20,7 +19,7 @@ export async function refund(
   const made = await requestStep(attempt, step, post);
 
   if (options.amount !== undefined && toMicros(options.amount, "a refund") !== toMicros(made.amount)) {
-    attempt.warn(stepInputChanged(step.name));
+    attempt.warn("step_input_changed", step.name);
   }
   return made;
 }

@@ -13,7 +13,7 @@ import { type Attempt, warn } from "../attempt/attempt.js";
 import { asFatalRejection, Fatal, isNotFound, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
-import { retryLaterAtLimit } from "./open-limits.js";
+import { remainingMs, retryLaterAtLimit } from "./open-limits.js";
 
 const DAY_MS = 86_400_000;
 const LATE_BALLOT = "The vote has closed, so this ballot does not count, unless an earlier try has cast it.";
@@ -66,7 +66,7 @@ export async function vote(
     const request = {
       question,
       options,
-      period_s: Math.ceil(timeoutMs / 1_000),
+      period_s: Math.ceil(remainingMs(attempt, timeoutMs) / 1_000),
       quorum,
       key,
       waiting_task_id: task.id,
@@ -76,7 +76,7 @@ export async function vote(
 
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, () =>
-      open().catch((error: unknown) => retryLaterAtLimit(attempt, error)),
+      open().catch(retryLaterAtLimit),
     );
     // Wait for the event in which the server announces the result of the vote.
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);

@@ -109,7 +109,7 @@ export async function post(
     }
   }
 
-  await deliveryStep(attempt, "post an instruction", send, [turn.instruction, splitTarget(target)[0], conversation]);
+  await deliveryStep(attempt, { name: "post an instruction" }, send, [turn.instruction, splitTarget(target)[0], conversation]);
 }
 
 export async function setTitle(attempt: Attempt, rawInput: string): Promise<void> {
@@ -127,7 +127,7 @@ export async function setTitle(attempt: Attempt, rawInput: string): Promise<void
     }
   }
 
-  await deliveryStep(attempt, "set the title", patch, [title]);
+  await deliveryStep(attempt, { name: "set the title", reversesNothing: true }, patch, [title]);
 }
 
 export async function schedule(
@@ -158,7 +158,7 @@ export function schedules(attempt: Attempt): Promise<unknown> {
   const read = (): Promise<unknown> => scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
   // With a fixed id, a replay matches these steps to their records simply in the order in which they start, even if
   // they run in parallel.
-  return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
+  return libraryStep(attempt, { name: "list schedules", id: "schedules", reversesNothing: true }, read, []);
 }
 
 export async function deleteSchedule(attempt: Attempt, name: string): Promise<unknown> {

@@ -47,12 +47,12 @@ export interface CallOptions extends TaskOptions {
   /**
    * A name that you choose for this call, such as "translate-title". A replay finds the existing child task by this
    * name, so the child is not created twice. If you omit `id`, the replay looks for a child with the same target and
-   * input. A changed input then causes the warning `child_input_changed`.
+   * input. If the input has changed, the replay stops.
    */
   id?: string;
   /**
-   * If true, the child's output also appears live in the parent task's stream. If the child fails and its output cannot
-   * be removed, the parent gets the warning `output_not_taken_back`. Only `task.call` accepts this option.
+   * If true, the child's output also appears live in the parent task's stream. If the child fails and the parent goes
+   * on, the child's text is removed. Only `task.call` accepts this option.
    */
   stream?: boolean | undefined;
 }
@@ -94,13 +94,13 @@ export function variantOf(recordedAs: string, { capability, agreement_id }: Task
   return isId(recordedAs) ? digest([capability, agreement_id]) : undefined;
 }
 
-function checkInput(record: StepRecord | undefined, inputDigest: string, name: string): void {
-  if (record?.digest && record.digest !== inputDigest) {
-    throw new ReplayDiverged(
-      `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
-        "use the same target and input. Compute any changing value, such as a timestamp, in a step",
-    );
-  }
+function changedCallError(record: StepRecord | undefined, inputDigest: string, name: string): Error | undefined {
+  if (!record?.digest || record.digest === inputDigest) return undefined;
+  return new ReplayDiverged(
+    `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
+      "use the same target and input. Compute any changing value, such as a timestamp, in a step",
+    name,
+  );
 }
 
 /**
@@ -149,14 +149,15 @@ async function createChild(attempt: Attempt, scope: Scope, request: ChildCreatio
  * Restores how much of the child's output an earlier attempt has copied to this task's stream. A retry is a new task
  * with its own stream, so it copies from the start.
  */
-function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined): void {
+async function restoreRelay(attempt: Attempt, scope: Scope, task: Fields, record?: StepRecord): Promise<void> {
   scope.state.relayed = 0;
   if (record?.status !== "waiting" || !record.child || !record.attempt) return;
   const { relayed = 0, relayed_text, restart } = record.state ?? {};
   Object.assign(scope.state, { relayed, relayed_text, restart });
   // The `task` part introduces the child in the stream, and the parts copied from the child refer to it. It must
   // therefore come first in the call's recorded output.
-  scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
+  const capability = asText(task.capability ?? scope.label);
+  await attempt.resumeWaiting(scope, record, taskPart({ id: record.child, capability, status: "pending" }));
 }
 
 async function awaitChildEnd(attempt: Attempt, scope: Scope, id: string, streams: boolean): Promise<Child> {
@@ -179,7 +180,7 @@ async function awaitChildEnd(attempt: Attempt, scope: Scope, id: string, streams
 async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
   const { outcomes, replay } = attempt;
   const isStreamed = Boolean(task.stream);
-  if (isStreamed) restoreRelay(scope, task, record);
+  if (isStreamed) await restoreRelay(attempt, scope, task, record);
 
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
@@ -255,7 +256,9 @@ export function call(
   const task = { ...request, ...(stream && { stream: true }) };
 
   const output = attempt.operation(operation, async (scope, earlierRecord) => {
-    checkInput(earlierRecord, operation.digest, operation.name.slice("call:".length));
+    const divergence = changedCallError(earlierRecord, operation.digest, operation.name.slice("call:".length));
+    if (divergence) throw divergence;
+
     if (hasCallEnded(earlierRecord)) await attempt.replayOutput(scope, earlierRecord);
     else await runCall(attempt, scope, task, earlierRecord);
     const record = attempt.replay.records.get(scope.key) as StepRecord;
@@ -360,7 +363,8 @@ class MapRun {
   #restore(index: number): void {
     const record = this.#attempt.replay.reach(this.#parent, this.#keyOf(index));
     this.#hasRecordedChild ||= record !== undefined;
-    checkInput(record, this.#digests[index] ?? "", asText(this.id));
+    const error = changedCallError(record, this.#digests[index] ?? "", asText(this.id));
+    if (error) this.#attempt.stop(error);
     if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
     if (hasCallEnded(record)) {
@@ -380,6 +384,7 @@ class MapRun {
     const error = new ReplayDiverged(
       `the map() calls to ${this.target} started in a different order than in an earlier attempt: give each call ` +
         "an id",
+      this.target,
     );
     this.#attempt.failWith(error);
     throw error;

@@ -9,11 +9,11 @@ import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import type { Fields, Json, TaskView } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkOptions } from "../attempt/new-mistakes.js";
-import { cleanupWithdrawn } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { asRecorded } from "../replay/earlier-ids.js";
 import { checkedJson } from "../replay/encoding.js";
 import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "../errors.js";
+import type { Scope } from "../replay/scope.js";
 import { operationOf, recordsNamed, runOnce, type StepOptions } from "./steps.js";
 
 /** The options of `task.defer`. */
@@ -48,37 +48,39 @@ export function outcomeOf({ outcome }: TaskView): TaskOutcome | null {
   return { taskId: task_id, status, output, error };
 }
 
-/**
- * Runs a step that starts even if a budget is spent or the worker is shutting down. The resource to clean up already
- * exists, so its cleanup must be registered.
- */
-async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => Promise<T>): Promise<T> {
-  const request = (): Promise<T> => work().catch(throwFatalIfPermanent);
-  return (await runOnce(attempt, operationOf(step, []), request, { isExemptFromBudget: true })) as T;
+/** A request about a cleanup. */
+interface CleanupRequest {
+  route: string;
+  fields: Fields;
+  /**
+   * Whether a recorded request inside this step must be sent again. The step's next try may create its resource again,
+   * although an earlier try has withdrawn the cleanup.
+   */
+  needsRepeat: (enclosingStep: Scope, id: string) => boolean;
 }
 
-/**
- * Sends a request about a cleanup, with the key of the current step. The server uses the key to decide whether the
- * request also applies to a retry of the task.
- */
-async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
-  const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
+/** The server uses the step's key to decide whether the request also applies to a retry of the task. */
+async function post(attempt: Attempt, { route, fields }: CleanupRequest, stepKey: string): Promise<string | null> {
   const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
-  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ id: string }>("POST", path, body));
+  const send = (): Promise<{ id?: string }> =>
+    attempt.api.request("POST", path, { attempt: attempt.claim.attempt, step: stepKey, ...fields });
+  const response = await attempt.withClaim(send).catch(throwFatalIfPermanent);
   if (!response) throw new Interrupted();
-  return response;
+  return response.id ?? null;
 }
 
 /**
- * Warns if a step defers a cleanup that the same step withdrew in an earlier try. The cleanup stays withdrawn, because
- * running it could undo work that was meant to stay. But the step may have acquired its resource a second time, and
- * nothing would then release that resource.
+ * Sends a request in a step that starts even if a budget is spent or the worker is shutting down. The resource to clean
+ * up already exists, so its cleanup must be registered.
  */
-async function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): Promise<void> {
-  const { key, parent } = attempt.scope();
-  if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`)) {
-    await attempt.warnBeforeEffect(cleanupWithdrawn(capability));
+function requestInStep(attempt: Attempt, step: StepOptions, request: CleanupRequest): Promise<unknown> {
+  async function onReplayed({ parent, key }: Scope, id: unknown): Promise<void> {
+    if (parent?.parent && request.needsRepeat(parent, id as string) && !attempt.isCheck) await post(attempt, request, key);
   }
+
+  const operation = { ...operationOf(step, []), childTarget: request.fields.capability as string | undefined };
+  const options = { ...step, isExemptFromBudget: true, onReplayed };
+  return runOnce(attempt, operation, () => post(attempt, request, attempt.scope().key), options);
 }
 
 /** @internal */
@@ -102,21 +104,15 @@ export async function defer(
   const stepOf = (input: unknown): StepOptions => ({ name: `defer ${capability}`, id: digest([input, when]) });
   const hasRecord = (input: unknown): boolean => recordsNamed(attempt, operationOf(stepOf(input), []).name).length > 0;
   const input = asRecorded(attempt.task, request.input ?? null, hasRecord);
-  const step = stepOf(input);
 
-  const id = await cleanupStep(
-    attempt,
-    step,
-    async () => (await post(attempt, "cleanups", { capability, input, when })).id,
-  );
+  const wasWithdrawn = ({ key }: Scope, id: string): boolean =>
+    attempt.replay.records.withKeyPrefix(`${key}/step:withdraw ${capability}@${id}`).length > 0;
+  const registration = { route: "cleanups", fields: { capability, input, when }, needsRepeat: wasWithdrawn };
+  const id = (await requestInStep(attempt, { ...stepOf(input), reversesNothing: true }, registration)) as string;
 
-  await warnIfWithdrawn(attempt, capability, id);
-
-  const withdraw = async (): Promise<void> => {
-    await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>
-      post(attempt, "cleanups/withdraw", { id }).then(() => null),
-    );
-  };
-
+  async function withdraw(): Promise<void> {
+    const withdrawal = { route: "cleanups/withdraw", fields: { id }, needsRepeat: () => true };
+    await requestInStep(attempt, { name: `withdraw ${capability}`, id }, withdrawal);
+  }
   return { id, withdraw: () => awaitedLater(withdraw()) };
 }

@@ -231,12 +231,13 @@ export function url(attempt: Attempt, name: string): Promise<string> {
   async function createUrl(): Promise<string | undefined> {
     const path = `${pathOf("tasks", attempt.task.id)}/callbacks`;
     try {
-      return (await attempt.interruptIfClaimLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
+      return (await attempt.withClaim(() => attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
     } catch (error) {
       if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
       throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
     }
   }
 
-  return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, createUrl, []) as Promise<string>;
+  const step = { name: `url of ${name}`, id: "url", reversesNothing: true };
+  return libraryStep(attempt, step, createUrl, []) as Promise<string>;
 }

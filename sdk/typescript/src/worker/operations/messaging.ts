@@ -10,10 +10,10 @@ import { MusterError } from "../../client/errors.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { messageRepeated } from "../attempt/warnings.js";
 import { Fatal } from "../errors.js";
 import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
+import { messageRepeated } from "../stops.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
 /** The handler for the direct messages of agents. */
@@ -22,7 +22,7 @@ export const ON_DIRECT = "on:direct";
 export const ON_DIRECT_FROM_PEERS = "on:direct:peers";
 
 export function discover(attempt: Attempt, capability: string, filters: DiscoverOptions): Promise<DiscoveredAgent[]> {
-  const step = { name: `discover ${capability}`, about: filters };
+  const step = { name: `discover ${capability}`, about: filters, reversesNothing: true };
   return requestStep(attempt, step, () => find(attempt.api, capability, filters));
 }
 
@@ -34,9 +34,9 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
   );
 }
 
-/** A step that fails is repeated anyway, so the message is sent again at once, but not silently. */
-function warnOfRepeat(attempt: Attempt, stepName: string): OnDoubt {
-  return () => attempt.warnBeforeEffect(messageRepeated(stepName));
+/** Returns the function to call if a message may have been sent, and the server cannot drop a repeat. */
+function stopBeforeRepeat(attempt: Attempt, stepName: string): OnDoubt {
+  return () => attempt.stop(messageRepeated(stepName));
 }
 
 export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
@@ -46,7 +46,7 @@ export async function publish(attempt: Attempt, channel: string, rawValue: unkno
     const { wasInterrupted } = attempt.scope();
     const key = await idempotencyKey(attempt);
     try {
-      await publishData(attempt.api, channel, data, key, warnOfRepeat(attempt, name), wasInterrupted);
+      await publishData(attempt.api, channel, data, key, stopBeforeRepeat(attempt, name), wasInterrupted);
     } catch (error) {
       // A mismatch means that an interrupted try has published, and that the data has changed since.
       if (!(error instanceof MusterError && error.code === "idempotency_mismatch")) throw error;
@@ -62,14 +62,14 @@ export async function sendToPeer(attempt: Attempt, peerId: string | null, rawVal
   const data = checkedJson("the data to send", rawValue) ?? null;
   const name = `send to peer ${peerId}`;
   await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
-    const onDoubt = warnOfRepeat(attempt, name);
+    const onDoubt = stopBeforeRepeat(attempt, name);
     if (attempt.scope().wasInterrupted) await onDoubt();
     await sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), onDoubt, attempt.task.id);
   });
 }
 
 export function peers(attempt: Attempt, channel: string): Promise<Peer[]> {
-  return requestStep(attempt, { name: `peers of ${channel}` }, () => listPeers(attempt.api, channel));
+  return requestStep(attempt, { name: `peers of ${channel}`, reversesNothing: true }, () => listPeers(attempt.api, channel));
 }
 
 /** Returns who has sent the message, offer or vote that a task handles. */

@@ -6,12 +6,13 @@
 
 import { MusterError } from "../../client/errors.js";
 import { asText, type Fields, type Part } from "../../client/values.js";
+import { oldQuestionDigests, oldQuestionName } from "../../old-records/questions.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { recordRejection } from "../attempt/rejections.js";
 import { digest } from "../replay/digests.js";
 import { checkedDepth, checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
 import { Fatal, Interrupted, ReplayDiverged } from "../errors.js";
-import { isFinished, type StepRecord } from "../replay/records.js";
+import { FORMAT, isFinished, type StepRecord } from "../replay/records.js";
 import { orderOutcome, orderTimer } from "./race-waits.js";
 import type { Scope } from "../replay/scope.js";
 
@@ -25,18 +26,22 @@ export type SendQuestion = (question: Fields) => Promise<void>;
  * Asks a question and returns the answer's value. A framework integration passes its own `send`, and gets the complete
  * answer part, including its `reason` or `error`.
  */
-export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
+export async function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
   const sendAlone: SendQuestion = (singleQuestion) =>
     attempt.send("renew", { questions: [singleQuestion], expires_ms: timeoutMs });
   // "customer" and "owner" reach the same people, so a parked task may change from one to the other.
-  const questionDigest = digest(question.to === "customer" ? { ...question, to: "owner" } : question);
-  const name = asText(id || questionDigest);
+  const recorded = question.to === "customer" ? { ...question, to: "owner" } : question;
+  // Another default can change neither an answer that was given, nor a question that is open.
+  const questionDigest = digest({ ...recorded, default: undefined });
+  const { records } = attempt.replay;
+  const name = asText(id || (oldQuestionName(records, attempt.scope().key, recorded) ?? questionDigest));
   const kind = question.kind === "approval" ? "approval" : "question";
 
   return attempt.operation(
     { kind, name: `question:${name}`, label: asText(id || kind), digest: questionDigest },
     async (scope, record) => {
-      if (record && record.digest !== questionDigest) {
+      const oldDigests = records.formatAt(scope.key) < FORMAT ? oldQuestionDigests(recorded) : [];
+      if (record && ![questionDigest, ...oldDigests].includes(record.digest ?? "")) {
         throw new ReplayDiverged(
           `the question '${name}' differs from the question that an earlier attempt asked with the same id. A ` +
             "replay must ask the same question. If the question contains a changing value, such as a model's " +
@@ -75,17 +80,16 @@ async function runQuestion(
   const isForStaff = ["owner", "customer", "provider"].includes(question.to as string);
   const writesCall = question.kind === "approval" && !question.call && !isForStaff;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
-  const parts: Part[] = writesCall
-    ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
-    : [];
+  const callPart: Part | undefined = writesCall
+    ? { type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }
+    : undefined;
 
   let id = record?.status === "waiting" ? record.question : undefined;
-  if (id) {
-    // An earlier attempt has asked the question, so the stream already contains these parts.
-    scope.final = parts;
-  } else {
+  if (!id) {
     id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));
-    await attempt.commitWaiting(scope, { question: id }, parts[0]);
+    await attempt.commitWaiting(scope, { question: id }, callPart);
+  } else if (record && callPart) {
+    await attempt.resumeWaiting(scope, record, callPart);
   }
 
   const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, send);

@@ -4,13 +4,12 @@
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { eventNotReturned, raceUncertain } from "../attempt/warnings.js";
 import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
-import { consumedByLosers } from "../replay/event-queues.js";
 import { PARTIAL } from "../replay/record-matching.js";
 import { isFinished } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
+import { raceUncertain } from "../stops.js";
 import { oweRecordedPath, runOnce } from "./steps.js";
 
 type Branches = Record<string, () => unknown>;
@@ -31,7 +30,7 @@ function runBranches(attempt: Attempt, race: Scope, branches: Branches): Promise
   function onSettled(winner: Scope): void {
     const losers = [...race.open].filter((branch) => branch !== winner);
     for (const { participant, label } of losers) {
-      if (participant?.clock.outsideEnd !== undefined) attempt.warn(raceUncertain(label));
+      if (participant?.clock.outsideEnd !== undefined) attempt.stop(raceUncertain(label));
     }
     attempt.signalAborted(losers.flatMap((loser) => replay.abort(loser)));
   }
@@ -67,13 +66,12 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     // A worker that is shutting down leaves a new race to the next worker.
     if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
 
-    // Puts back the events that the losing branches received but did not use, and marks the open records of those
-    // branches as withdrawn. The server then cancels their questions and child tasks.
+    // Puts back the events that the losing branches received, and marks the open records of those branches
+    // as withdrawn. The server then cancels their questions and child tasks.
     async function withdrawLosers(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;
       attempt.wakeAll(attempt.inboxes.withdrawInside(scope.key, replay.records));
-      for (const name of consumedByLosers(scope.key, replay.records)) attempt.warn(eventNotReturned(name));
       replay.withdrawInside(scope.key);
       if (replay.records.hasPending) await attempt.save(scope);
     }

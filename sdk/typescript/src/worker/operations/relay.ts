@@ -48,7 +48,7 @@ export class Relay {
     this.#attempt = attempt;
     this.#scope = scope;
     this.#childId = child;
-    this.#stream = new ChildStream(child, Math.max(relayed, restart));
+    this.#stream = new ChildStream(child, relayed, restart);
     this.#stepSeq = relayed;
     this.#silenceTimer = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
   }
@@ -106,6 +106,7 @@ export class Relay {
     this.#write(stepSeq);
     if (this.#scope.unfinished.length === 0) return;
 
+    this.#stream.finalSeq = stepSeq;
     this.#scope.state.relayed = stepSeq;
     this.#scope.state.relayed_text = this.#stream.takenText;
     await this.#attempt.commitWaiting(this.#scope, {});
@@ -126,15 +127,38 @@ export class Relay {
    * Removes copied output from the parent's stream. Only a new attempt can remove output, so this method parks the task
    * (releases it from the worker). It must do so at once. If another branch committed first, the copied output would
    * become permanent.
+   *
+   * Parking would repeat an enclosing step. Such a call goes on instead, and the whole stream restarts after the step.
    */
   #retract(restartSeq: number): void {
     const attempt = this.#attempt;
+    const { replay } = attempt;
     const scope = this.#scope;
     attempt.throwIfEnded(scope);
     scope.state.restart = restartSeq;
-    attempt.replay.record(scope, { status: "waiting" });
+
+    const isInStep = scope.path.some((outer) => replay.unrepeatableSteps.has(outer));
+    if (isInStep || this.#stream.hasRetractedFinal) replay.written.markOutdated();
+    if (isInStep) return this.#forgetRetracted();
+
+    replay.record(scope, { status: "waiting" });
     attempt.parkFor(1);
     attempt.throwIfEnded();
+  }
+
+  /** Leaves the retracted output out of the call's record. */
+  #forgetRetracted(): void {
+    const scope = this.#scope;
+    const stream = this.#stream;
+    scope.unfinished = [];
+    stream.restartSeq = undefined;
+    if (!stream.hasRetractedFinal) return;
+
+    // The first part only introduces the child.
+    scope.final = scope.final.slice(0, 1);
+    scope.state.relayed = 0;
+    stream.finalSeq = 0;
+    stream.hasRetractedFinal = false;
   }
 
   #startReading(): void {
@@ -171,7 +195,7 @@ export class Relay {
 
   async #onSilence(): Promise<void> {
     const attempt = this.#attempt;
-    if (!this.#maySend) return;
+    if (!this.#maySend || attempt.keeping.isFrozen) return;
     if (this.#stream.hasEnded) {
       if (performance.now() - this.#lastChunkAt >= SILENCE_MS) this.#setChildActive(false);
       return;

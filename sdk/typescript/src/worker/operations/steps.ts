@@ -6,19 +6,15 @@
 // `orderTimer` before it continues. These functions wait until it is certain that no other branch finished earlier.
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
-import { randomUUID } from "node:crypto";
+import { createHash, randomUUID } from "node:crypto";
 import type { TaskType } from "../../client/typed/task-type.js";
 import { RejectedOption } from "../../client/errors.js";
 import { isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { warnIfRetryingForDays } from "../attempt/endless-retries.js";
 import { checkOptions, failIfNew } from "../attempt/new-mistakes.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
-import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
 import { asRecorded, earlierIdsOf, withEarlierIds } from "../replay/earlier-ids.js";
-import { watchCurrentStep, watchForOtherWork } from "../attempt/step-restarts.js";
-import { credentialInResult, stepAfterFailure, stepInputChanged, stepStillRunning } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
@@ -34,15 +30,14 @@ import {
 } from "../errors.js";
 import { logIfStepIsTooLate } from "./cleanup-notices.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
-import { logIfOrderMatters } from "./order-notices.js";
 import { checkBudget } from "./usage.js";
 import { isFinished, type StepRecord } from "../replay/records.js";
-import { containsCredential } from "./result-credentials.js";
-import { orderBranch, orderStep, orderTimer } from "./race-waits.js";
+import { orderBranch, orderStep, orderTimer, TIMER_MS_MAX } from "./race-waits.js";
 import type { Operation, Scope } from "../replay/scope.js";
 import { continueChildren, requestsToContinue } from "./started-children.js";
+import { isMismatch, stepAfterFailure } from "../stops.js";
 import { registerUndo, undoCapability } from "./undos.js";
-import { extendDeadline, extendDeadlineForRetry, waitUntil } from "./waits.js";
+import { extendDeadline, extendDeadlineForRetry, isStalled, waitUntil } from "./waits.js";
 
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
@@ -54,8 +49,7 @@ export interface StepOptions {
    * Distinguishes steps that have the same name. For example, if you run one "send" step per order in parallel, pass
    * the order number as `id`. A replay then finds the right result for each step, even if the steps start in a
    * different sequence. The library can also tell steps apart by simple arguments, such as strings and numbers. For
-   * example, `task.step("send", send, orderNumber)` needs no `id`. The worker logs a warning if it can match steps only
-   * by their order.
+   * example, `task.step("send", send, orderNumber)` needs no `id`.
    */
   id?: string | number;
   /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */
@@ -71,21 +65,44 @@ export interface StepOptions {
   backoffMs?: number;
   /**
    * The time limit for each try of the step. A try that takes longer fails with `TimedOut`, and `task.stepSignal()` is
-   * aborted. If the function keeps running and may overlap the next try, the task gets the warning
-   * `step_still_running`.
+   * aborted. The next try waits for the function to return. If that takes over a minute, the task fails, unless the
+   * step has taken its idempotency key.
    */
   timeoutMs?: number;
   /**
    * The capability or task type that reverses the step, such as "refund". If the task fails, is cancelled or misses its
    * deadline, Muster runs the undos of all steps that have begun, newest first. The handler of the undo reads the
-   * step's idempotency key and result from `task.undoing`. Once a handler has reached a step with an undo, the handler
-   * runs as on a `strict` worker. If the step fails and the task still completes, the task gets the warning
-   * `undo_not_run`.
+   * step's idempotency key and result from `task.undoing`. If the step fails and the task still completes, the task
+   * gets the warning `undo_not_run`.
    */
   undo?: string | TaskType | undefined;
+  /**
+   * Declares that the step's function may run again from its first line.
+   *
+   * While a step waits, for example in `task.call`, its task normally stays in the worker's memory. With this option,
+   * the worker drops the task instead, and the replay runs the step again. A step with `timeoutMs` always stays.
+   */
+  repeatable?: boolean | undefined;
+  /**
+   * Declares that the step reverses no earlier step. A notification is an example.
+   *
+   * If any other step runs between a failure and its rethrow, the task gets no further try.
+   */
+  reversesNothing?: boolean | undefined;
 }
 
-const STEP_OPTIONS = ["name", "id", "formerly", "retries", "backoffMs", "timeoutMs", "undo", "schema"];
+const STEP_OPTIONS = [
+  "name",
+  "id",
+  "formerly",
+  "retries",
+  "backoffMs",
+  "timeoutMs",
+  "undo",
+  "repeatable",
+  "reversesNothing",
+  "schema",
+];
 
 export function operationOf(
   { name, id, formerly, retries = 0, backoffMs = 0, timeoutMs = 1 }: StepOptions,
@@ -125,10 +142,6 @@ export function handlerStep(
   work: (...args: unknown[]) => unknown,
   args: unknown[],
 ): Promise<unknown> {
-  function watchedWork(): unknown {
-    watchForOtherWork(watchCurrentStep(options.timeoutMs !== undefined));
-    return work(...args);
-  }
   checkOptions(attempt, "a step", options, STEP_OPTIONS);
   const surplus = args.length > work.length ? args.at(-1) : undefined;
   if (isFields(surplus) && surplus.undo) {
@@ -136,7 +149,7 @@ export function handlerStep(
     failIfNew(attempt, new RejectedOption(message, "invalid_payload", { field: "undo" }));
   }
   logIfStepIsTooLate(attempt, options.name);
-  return step(attempt, options, watchedWork, args, true);
+  return step(attempt, options, work, args, true);
 }
 
 export async function step(
@@ -148,7 +161,6 @@ export async function step(
 ): Promise<unknown> {
   const { name, schema, undo } = options;
   const capabilityOfUndo = undo === undefined || undo === null ? undefined : undoCapability(name, undo);
-  if (capabilityOfUndo) attempt.isStrict = true;
 
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
   const handlerArguments = hasHandlerArguments ? args : undefined;
@@ -158,13 +170,17 @@ export async function step(
 
   // Validate the result inside the step too, before it is recorded. An invalid result then fails the step, so a retry
   // runs the step again.
-  async function checked(): Promise<unknown> {
+  const checked = async (): Promise<unknown> => {
     const value = await run();
-    await parse(name, schema as Schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
+    const { issue } = await validateSchema(schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
+    if (issue) throw new Fatal(`the result of step "${name}" does not match its schema: ${issue.reason}`);
     return value;
-  }
+  };
 
-  return parse(name, schema, await runOnce(attempt, operation, checked, settings));
+  const parsed = await validateSchema(schema, await runOnce(attempt, operation, checked, settings));
+  if (!parsed.issue) return parsed.value;
+  const problem = `the recorded result of step "${name}" does not match its schema: ${parsed.issue.reason}`;
+  return attempt.stop(new ReplayDiverged(problem, name));
 }
 
 /**
@@ -181,12 +197,12 @@ export async function libraryStep(
 }
 
 /** Runs a library step that only delivers results, such as posting a message. It starts even if a budget is spent. */
-export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
-  return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
+export function deliveryStep(attempt: Attempt, options: StepOptions, work: () => unknown, args: unknown[]): Promise<unknown> {
+  return runOnce(attempt, operationOf(options, args), work, { ...options, isExemptFromBudget: true });
 }
 
 /** A step of the library that makes a request for the handler. */
-interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, "isEffect"> {
+interface RequestStep extends Pick<StepOptions, "name" | "id" | "reversesNothing">, Pick<Operation, "isEffect"> {
   /** A JSON value that distinguishes the step from other steps of the same name. */
   about?: unknown;
 }
@@ -208,18 +224,15 @@ export function requestOperation({ task }: Attempt, step: RequestStep): Operatio
 export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
   return (await runOnce(attempt, requestOperation(attempt, step), () => work().catch(throwFatalIfPermanent), {
     isExemptFromBudget: true,
+    reversesNothing: step.reversesNothing,
   })) as T;
-}
-
-async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
-  const checked = await validateSchema(schema, value);
-  if (!checked.issue) return checked.value;
-  throw new Fatal(`the result of step "${name}" does not match its schema: ${checked.issue.reason}`);
 }
 
 interface RunOptions extends Partial<StepOptions> {
   /** Called when the step has its outcome, before the outcome is recorded. */
   onSettled?: (scope: Scope) => void;
+  /** Called with the recorded result if the step does not run. */
+  onReplayed?: (scope: Scope, result: unknown) => Promise<void>;
   isExemptFromBudget?: boolean;
   /** Whether the step runs the application's code, which may take any amount of time. */
   runsUserCode?: boolean;
@@ -241,7 +254,7 @@ export function warnIfInputChanged(attempt: Attempt, operation: Operation, recor
   for (const earlierId of earlierIdsOf(task)) {
     if (args && record.digest === digestOfArguments(args, { replacement: [task.id, earlierId] })) return;
   }
-  attempt.warn(stepInputChanged(record.name));
+  attempt.warn("step_input_changed", record.name);
 }
 
 /**
@@ -255,11 +268,15 @@ export function runOnce(
   options: RunOptions,
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
-    const { handlerArguments } = options;
-    if (handlerArguments) logIfOrderMatters(attempt, scope);
+    const { handlerArguments, onReplayed } = options;
+    if (options.reversesNothing) scope.state.reverses_nothing = true;
     if (isFinished(record)) {
       if (handlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record, handlerArguments);
-      return replayOutcome(attempt, scope, record);
+      if (!onReplayed) return replayOutcome(attempt, scope, record);
+
+      const result = await replayOutcome(attempt, scope, record);
+      await onReplayed(scope, result);
+      return result;
     }
 
     const { participant } = scope;
@@ -289,15 +306,13 @@ export function runOnce(
       scope.isExecuting = true;
       let encoded: EncodedResult;
       try {
-        const result = await tryOnce(attempt, scope, tracked(attempt, scope, work, options), options);
+        encoded = encodeResult(`the result of step "${scope.label}"`, await runFunction(attempt, scope, work, options));
         attempt.throwIfEnded(scope);
-        if (goOn(attempt, scope, "return")) await awaitNewAttempt(attempt, scope);
-        encoded = encodeResult(`the result of step "${scope.label}"`, result);
-        attempt.replay.checkOutput(scope);
+        attempt.replay.checkEnd(scope);
       } catch (error) {
         attempt.throwIfEnded(scope);
         // A step whose replay has diverged has not failed, so its record must not say that it has.
-        if (error instanceof ReplayDiverged) throw error;
+        if (isMismatch(error)) throw error;
         attempt.checkThrown(scope, error);
         attempt.throwIfEnded(scope);
         await retryOrThrow(attempt, scope, error, options);
@@ -307,8 +322,6 @@ export function runOnce(
       if (participant?.kind === "branch") await orderBranch(attempt, scope, participant);
       attempt.throwIfEnded(scope);
       options.onSettled?.(scope);
-      if (handlerArguments && containsCredential(encoded.result)) attempt.warn(credentialInResult(scope.label));
-      attempt.reportUnreachedRecords(scope);
       await attempt.finish(scope, { status: "completed", ...encoded });
       attempt.stopReports.unstoredResults.delete(scope.key);
       return decodeResult(encoded);
@@ -334,6 +347,23 @@ export function oweRecordedPath({ replay }: Attempt, scope: Scope, record: StepR
   replay.pathOf(scope.parent ?? replay.root).owe(record, copy, isExactCopy(copy));
 }
 
+/** Runs one try of a step, and returns the function's result. */
+async function runFunction(attempt: Attempt, scope: Scope, work: () => unknown, options: RunOptions): Promise<unknown> {
+  const { unrepeatableSteps } = attempt.replay;
+  // A replay would start the timeout again, so that it could never end a wait.
+  const mayBeDropped = options.repeatable && options.timeoutMs === undefined;
+  if (options.runsUserCode && !mayBeDropped) unrepeatableSteps.add(scope);
+
+  try {
+    const result = await withinTimeout(attempt, scope, tracked(attempt, scope, work, options), options.timeoutMs);
+    attempt.throwIfEnded(scope);
+    if (goOn(attempt, scope, "return")) await awaitNewAttempt(attempt, scope);
+    return result;
+  } finally {
+    unrepeatableSteps.delete(scope);
+  }
+}
+
 /** Wraps a step's function, so that cleanups wait for the function even if the step has been abandoned. */
 function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: RunOptions): () => unknown {
   if (scope.operation.kind !== "step") return work;
@@ -341,56 +371,53 @@ function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: R
   if (!options.runsUserCode) return () => stopReports.track(work);
   const { generation } = scope;
 
-  function mayHaveLeftRequest(error: unknown): boolean {
-    const isAbandoned = attempt.hasEnded || scope.isAborted || scope.generation !== generation;
-    if (!isAbandoned) return options.capabilityOfUndo !== undefined && isTimeout(error);
-    return attempt.stopReason !== "parked" && isAbortedRequest(error, stopReports.abortReasons);
-  }
-
   async function watchWork(): Promise<unknown> {
-    const noteReturn = options.handlerArguments && attempt.unstoppedSteps.begin(scope);
+    const noteReturn = attempt.unstoppedSteps.begin(scope);
     try {
       const result = await work();
       if (options.capabilityOfUndo) stopReports.unstoredResults.set(scope.key, result);
       return result;
     } catch (error) {
-      if (mayHaveLeftRequest(error)) stopReports.noteInterruption();
+      const isAbandoned = attempt.hasEnded || scope.isAborted || scope.generation !== generation;
+      if (isAbandoned && attempt.stopReason !== "parked") stopReports.noteInterruption(error);
       throw error;
     } finally {
-      noteReturn?.();
+      noteReturn();
     }
   }
   return () => stopReports.track(watchWork);
 }
 
-function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, options: RunOptions): unknown {
-  const { timeoutMs } = options;
+function withinTimeout(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs: number | undefined): unknown {
   if (timeoutMs === undefined) return attempt.runIn(scope, work);
 
-  let timer: NodeJS.Timeout;
-  let isRunning = true;
-  let hasTimedOut = false;
-  // An undo waits for the function, so only another try could overlap with it.
-  const mayOverlap = options.capabilityOfUndo === undefined || Boolean(options.retries);
+  const { keeping, replay } = attempt;
+  const outcome = Promise.withResolvers<unknown>();
+  scope.timeoutAt = replay.now() + timeoutMs;
+  let timer = setTimeout(checkTime, Math.min(timeoutMs, TIMER_MS_MAX));
 
-  return new Promise((resolve, reject) => {
-    timer = setTimeout(() => {
-      const error = new TimedOut(`step '${scope.label}' took longer than ${timeoutMs} ms`);
-      hasTimedOut = true;
-      attempt.signalAborted([...attempt.replay.abandonTry(scope), scope], error);
-      // A function that obeys its signal has ended by the next turn of the event loop.
-      setImmediate(() => {
-        if (isRunning && mayOverlap && !attempt.hasEnded) attempt.warn(stepStillRunning(scope.label));
-        reject(error);
-      });
-    }, timeoutMs);
+  // The server's clock decides, and is read again whenever a kept task continues.
+  function checkTime(): void {
+    clearTimeout(timer);
+    if (keeping.isFrozen) return;
+    const leftMs = scope.timeoutAt - replay.now();
+    if (leftMs > 0) {
+      timer = setTimeout(checkTime, Math.min(leftMs, TIMER_MS_MAX));
+      return;
+    }
 
-    const settling = (settle: (outcome: unknown) => void) => (outcome: unknown) => {
-      isRunning = false;
-      if (!hasTimedOut) settle(outcome);
-    };
-    Promise.resolve(attempt.runIn(scope, work)).then(settling(resolve), settling(reject));
-  }).finally(() => clearTimeout(timer));
+    const error = new TimedOut(`step '${scope.label}' took longer than ${timeoutMs} ms`);
+    attempt.signalAborted([...replay.abandonTry(scope), scope], error);
+    outcome.reject(error);
+  }
+
+  keeping.thawListeners.add(checkTime);
+  Promise.try(() => attempt.runIn(scope, work)).then(outcome.resolve, outcome.reject);
+  return outcome.promise.finally(() => {
+    clearTimeout(timer);
+    keeping.thawListeners.delete(checkTime);
+    scope.timeoutAt = Infinity;
+  });
 }
 
 /** Returns the delay before the next try, or `undefined` if the step is not tried again. */
@@ -428,33 +455,31 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   // If the failed try streamed output, that output must be removed from the stream before the next try. Only a new
   // attempt (a new run of the whole handler) can remove it.
   const { hasUnfinished, failed, cleanups, possibleUndo } = replay.restart(scope, error);
-  attempt.unstoppedSteps.warnBeforeNextTry(failed);
-
   if (possibleUndo) {
     const step = failed[0]?.name;
-    if (attempt.isStrict) {
-      replay.failures.flagCleanups([...cleanups, possibleUndo]);
-      replay.record(scope, { status: "failed", error: errorToJson(error), ...replay.endFields() });
-    }
-    attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
-    attempt.throwIfEnded(scope);
+    replay.failures.flagCleanups([...cleanups, possibleUndo]);
+    replay.record(scope, { status: "failed", error: errorToJson(error), ...replay.endFields() });
+    attempt.stop(stepAfterFailure(possibleUndo.name, step, errorToJson(error, step)));
   }
 
+  await attempt.unstoppedSteps.awaitBeforeNextTry(scope);
+  attempt.throwIfEnded(scope);
+
   const until = replay.now() + Math.round(delayMs);
-  if (error instanceof RetryLater) warnIfRetryingForDays(attempt);
-  else scope.state.failures = failures + 1;
+  if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
   const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
   replay.record(scope, { status: "waiting", error: errorToJson(error), state });
   await attempt.save(scope);
 
-  await extendDeadline(attempt, delayMs);
+  if (!(error instanceof RetryLater && isStalled(attempt))) await extendDeadline(attempt, delayMs);
   await backOff(attempt, scope, until, hasUnfinished);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
   const at = attempt.replay.records.get(scope.key)?.state?.at ?? until;
   if (scope.participant) scope.participant.backoff = { at, until, since: scope.startedMs };
-  await waitUntil(attempt, scope, { until, isBackoff: true, needsNewAttempt });
+  if (needsNewAttempt) await attempt.waitForNewClaim(scope, until);
+  await waitUntil(attempt, scope, { until, isBackoff: true });
   if (scope.participant) {
     await orderTimer(attempt, scope, at);
     scope.participant.resume(attempt.replay.now(), true);
@@ -466,16 +491,25 @@ async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAt
 }
 
 /**
- * Returns the step's idempotency key. The key is random, and is stored in the step's record before it is returned.
- * Every later try therefore gets the same key.
+ * Returns the step's idempotency key. The key is stored in the step's record before it is returned. Every later try
+ * therefore gets the same key.
  */
 export async function idempotencyKey(attempt: Attempt): Promise<string> {
-  return storeKey(attempt, currentStep(attempt, "idempotencyKey"));
+  const scope = currentStep(attempt, "idempotencyKey");
+  scope.hasTakenKey = true;
+  return storeKey(attempt, scope);
+}
+
+/** Returns a UUID that stays the same even if the server loses the task's records. */
+function deriveKey({ keySeed }: Attempt, { key, operation }: Scope): string {
+  if (keySeed === undefined) return randomUUID();
+  const hex = createHash("sha256").update(JSON.stringify([keySeed, key, operation.digest])).digest("hex");
+  return hex.replace(/^(.{8})(.{4})(.{3})(.{3})(.{12}).*/, "$1-$2-4$3-8$4-$5");
 }
 
 async function storeKey(attempt: Attempt, scope: Scope): Promise<string> {
   if (!scope.state.idempotency_key) {
-    scope.state.idempotency_key = randomUUID();
+    scope.state.idempotency_key = deriveKey(attempt, scope);
     attempt.replay.record(scope, { status: "running" });
   }
   await attempt.flush();

@@ -16,7 +16,7 @@ const statePath = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/st
 export async function readState<State>(attempt: Attempt, name: string): Promise<State> {
   if (!attempt.task.conversation_id) return {} as State;
   const path = `${statePath(attempt)}?name=${encodeURIComponent(name)}`;
-  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ state: State | null }>("GET", path));
+  const response = await attempt.withClaim(() => attempt.api.request<{ state: State | null }>("GET", path));
   if (!response) throw new Interrupted();
   return response.state ?? ({} as State);
 }
@@ -55,6 +55,6 @@ export async function sendStates(attempt: Attempt): Promise<void> {
 
   for (const [name, state] of attempt.states) {
     const body = { attempt: attempt.claim.attempt, name, state: state ?? null };
-    await attempt.interruptIfClaimLost(attempt.api.request("PUT", statePath(attempt), body));
+    await attempt.withClaim(() => attempt.api.request("PUT", statePath(attempt), body));
   }
 }

@@ -62,7 +62,7 @@ export async function registerUndo(attempt: Attempt, scope: Scope, capability: s
   const body = { attempt: attempt.claim.attempt, step: scope.key, key, capability };
 
   try {
-    await attempt.interruptIfClaimLost(attempt.api.request("POST", path, body));
+    await attempt.withClaim(() => attempt.api.request("POST", path, body));
   } catch (error) {
     if (error instanceof Unavailable) attempt.parkFor(OUTAGE_SLEEP_MS);
     else attempt.failWith(registrationError(scope.label, error as Error));

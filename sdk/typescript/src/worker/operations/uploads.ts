@@ -29,5 +29,5 @@ export async function upload(
   }
 
   const stepName = addsToStream ? "write a file" : "upload a file";
-  return (await libraryStep(attempt, { name: stepName }, store, [name])) as StoredFile;
+  return (await libraryStep(attempt, { name: stepName, reversesNothing: true }, store, [name])) as StoredFile;
 }

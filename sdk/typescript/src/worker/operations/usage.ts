@@ -2,9 +2,9 @@
 // the rate limits and budgets have capacity for that usage. During a long wait, the task is parked (released from the
 // worker). The exception is a task whose replay would repeat earlier work.
 //
-// A replay runs the handler's code again, and must not report the same usage twice. A report is therefore identified by
-// its place in the code. That place is given by `scope.lastOrder`, the number of the last operation that ended before
-// the report (0 if none has).
+// A replay repeats the code outside steps, so a report from there counts in every attempt. Inside a step, a report that
+// follows a finished operation counts once. It is identified by `scope.lastOrder`, the number of the last operation that
+// ended before the report.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -12,10 +12,9 @@ import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { amountMissing } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
 import { Interrupted } from "../errors.js";
-import { endStretch, type Scope, type UsageReports } from "../replay/scope.js";
+import type { Scope, UsageReports } from "../replay/scope.js";
 import { waitUntil } from "./waits.js";
 
 /**
@@ -39,7 +38,7 @@ const TOKEN_DETAILS = ["cached_tokens", "cache_write_tokens", "reasoning_tokens"
 function warnOfMissingAmounts(attempt: Attempt, amounts: UsedAmounts): void {
   for (const [meter, amount] of Object.entries(amounts)) {
     const isMissing = amount === undefined || amount === null;
-    if (isMissing && !TOKEN_DETAILS.includes(meter)) attempt.warn(amountMissing(meter));
+    if (isMissing && !TOKEN_DETAILS.includes(meter)) attempt.warn("usage_missing", meter);
   }
 }
 
@@ -63,15 +62,14 @@ export async function useFromApplication(attempt: Attempt, amounts: UsedAmounts)
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
   warnOfMissingAmounts(attempt, amounts);
-  endStretch(scope);
-  const parkableScope = followsOtherWork(attempt, scope) ? undefined : scopeIfParkable(scope);
+  const parkableScope = scopeIfParkable(attempt, scope);
   const report = buildReport(attempt, scope, amounts, true);
   if (report) await waitForCapacity(attempt, parkableScope, report);
 }
 
 /** Waits until the budgets allow new work. Call it before a step if `attempt.checksBudget` is true. */
 export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
-  return waitForCapacity(attempt, scopeIfParkable(scope), { id: randomUUID() });
+  return waitForCapacity(attempt, scopeIfParkable(attempt, scope), { id: randomUUID() });
 }
 
 /**
@@ -102,28 +100,13 @@ function wouldRepeatUsage(scope: Scope): boolean {
   return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
 }
 
-const wouldRepeatWork = (scope: Scope): boolean =>
-  wouldRepeatUsage(scope) || scope.stepTry?.hasAwaitedOtherWork === true || scope.stepTry?.hasSlowStretch === true;
-
-/** Whether a step's function has awaited something else since its last operation ended. */
-const followsOtherWork = (attempt: Attempt, { stepTry, lastOrder }: Scope): boolean =>
-  stepTry?.runningAgentCount === 0 && lastOrder > 0 && !attempt.isStartDeterministic;
-
-const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatWork) ? undefined : scope);
-
-/**
- * Whether an earlier attempt is known to have run past this point of the handler. If this task is a retry, the attempts
- * of the original task count too.
- */
-function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
-  // There are two signs that an earlier attempt got this far. One is that the last operation's record was copied from
-  // the original task into this retry (its number is at most `lastInheritedOrder`). The other is that the handler is
-  // repeating code whose output is already in the stream (`isReplaying`).
-  if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
-  return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
+/** Parking repeats nothing if the worker keeps the task, as it does inside a step of the application. */
+function scopeIfParkable({ replay }: Attempt, scope: Scope): Scope | undefined {
+  const isKept = scope.path.some((outer) => replay.unrepeatableSteps.has(outer));
+  return isKept || !scope.path.some(wouldRepeatUsage) ? scope : undefined;
 }
 
-/** Builds a usage report. Returns `undefined` if an earlier attempt has run the same code and reported its usage. */
+/** Builds a usage report. Returns `undefined` if the task that this one retries has reported the same usage. */
 function buildReport(
   attempt: Attempt,
   scope: Scope | undefined,
@@ -138,11 +121,11 @@ function buildReport(
   const reports = reportsOf(scope);
   reports.hasAcquired ||= isAcquiring;
 
-  // A handler often reports usage right after an operation has ended. In a replay, that operation only returned its
-  // recorded result, so the report may be a duplicate. A report is certainly new only inside a step, and only if the
-  // step has called `acquire` or no operation has ended in the step yet.
-  const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
-  if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
+  // A step often runs an operation, and then reports what the operation used. A replay skips the operation but still
+  // reaches the report, which would count the usage twice. That is ruled out if the step has called `acquire`, or if no
+  // operation has ended in the step yet.
+  const isNewUsage = !parent || reports.hasAcquired || lastOrder === 0;
+  if (!isNewUsage && lastOrder <= attempt.lastInheritedOrder) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });
 
   const tries = parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [];
@@ -152,7 +135,7 @@ function buildReport(
   // The ticket is the same in every replay. A report that may be a repeat uses the ticket as its id, so that the server
   // counts the report only once.
   const ticket = `${reportHash}-${occurrence}`;
-  return { id: lastOrder > 0 && !isNewUsage ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
+  return { id: isNewUsage ? randomUUID() : ticket, ticket, amounts, step: parent && scope.label };
 }
 
 async function waitForCapacity(attempt: Attempt, parkableScope: Scope | undefined, report: Fields): Promise<void> {
@@ -165,7 +148,7 @@ async function waitForCapacity(attempt: Attempt, parkableScope: Scope | undefine
 
 /** Waits before the caller repeats a request that a budget has refused. */
 export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
-  return pause(attempt, scopeIfParkable(attempt.scope()), ms);
+  return pause(attempt, scopeIfParkable(attempt, attempt.scope()), ms);
 }
 
 async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: number): Promise<void> {
@@ -183,7 +166,7 @@ async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: num
 /** Tries to acquire the amounts in the report. Returns how long to wait before the next try, or 0 on success. */
 async function tryAcquire(attempt: Attempt, report: Fields): Promise<number> {
   try {
-    const response = await attempt.interruptIfClaimLost(attempt.reportUsage({ ...report, acquire: true }));
+    const response = await attempt.withClaim(() => attempt.reportUsage({ ...report, acquire: true }));
     if (response) {
       attempt.isBudgetSpent = response.is_spent;
       return response.wait_ms;

@@ -7,7 +7,6 @@ import { pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { MESSAGE_NEVER_READ, MESSAGE_UNREAD } from "../attempt/warnings.js";
 import { RaceParticipant } from "../replay/race-order.js";
 import { Fatal } from "../errors.js";
 import type { StepRecord } from "../replay/records.js";
@@ -15,6 +14,7 @@ import { holdForCompetitors, orderTimer, TIMER_MS_MAX, timerStart } from "./race
 import type { Scope, Wait } from "../replay/scope.js";
 
 const DAY_MS = 86_400_000;
+const WEEK_MS = 7 * DAY_MS;
 /**
  * The longest sleep that counts as short. A short sleep does not park the task (release it from the worker). It extends
  * the task's deadline only if the sleep would otherwise end after that deadline.
@@ -40,6 +40,13 @@ export async function extendDeadline(attempt: Attempt, ms: number): Promise<bool
   }
 }
 
+/** Whether the task has finished no step for a week. `RetryLater` then extends its deadline no more. */
+export function isStalled({ replay, task }: Attempt): boolean {
+  const weekAgo = replay.now() - WEEK_MS;
+  const isRecent = ({ status, ended_ms = 0 }: StepRecord): boolean => status === "completed" && ended_ms >= weekAgo;
+  return Date.parse(task.created_at) < weekAgo && !Iterator.from(replay.records.all()).some(isRecent);
+}
+
 /**
  * Extends the task's deadline if the task is a retry that continues a wait of the original task. The original task's
  * deadline was extended for that wait, but a retry is a new task with a new deadline.
@@ -50,27 +57,29 @@ export async function extendDeadlineForRetry(attempt: Attempt, record: StepRecor
   if (!record.attempt && remainingMs > 0) await extendDeadline(attempt, remainingMs);
 }
 
-/** Waits until `wait.until`, but at most for `msMax`. The task may be parked meanwhile. */
+/**
+ * Waits until `wait.until`. The task may be parked meanwhile. With `pollMs`, the wait also ends after that time, and
+ * whenever the server has woken the task.
+ */
 export async function waitUntil(
   attempt: Attempt,
   scope: Scope,
   wait: Wait & { until: number },
-  msMax = Infinity,
+  pollMs?: number,
 ): Promise<void> {
-  // `needsNewAttempt` means that a failed step has streamed output, which only a new attempt can remove. In that case,
-  // wait on a condition that is never true, so that the wait lasts until the task is parked.
-  if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
-  const { now } = attempt.replay;
-  const until = Math.min(wait.until, now() + msMax);
+  const { keeping, replay } = attempt;
+  const { thawCount } = keeping;
+  const until = Math.min(wait.until, replay.now() + (pollMs ?? Infinity));
+  const isOver = (): boolean => replay.now() >= until || (pollMs !== undefined && keeping.thawCount > thawCount);
 
-  while (now() < until) {
+  while (!isOver()) {
     let hasTimerFired = false;
     const onTimer = (): void => {
       hasTimerFired = true;
       attempt.wake(scope);
     };
-    const timer = setTimeout(onTimer, Math.min(until - now(), TIMER_MS_MAX));
-    await attempt.wait(scope, wait, () => hasTimerFired || now() >= until).finally(() => clearTimeout(timer));
+    const timer = setTimeout(onTimer, Math.min(until - replay.now(), TIMER_MS_MAX));
+    await attempt.wait(scope, wait, () => hasTimerFired || isOver()).finally(() => clearTimeout(timer));
   }
 }
 
@@ -110,6 +119,12 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
   );
 }
 
+/** A restart of the stream removes the marks, so the records of this task's earlier attempts count too. */
+function isBehindEarlierAttempt({ replay }: Attempt, scope: Scope): boolean {
+  const isOwnProgress = ({ attempt, status }: StepRecord): boolean => Boolean(attempt) && status === "completed";
+  return scope.isReplaying || replay.pathOf(scope).skippedEffects().some(isOwnProgress);
+}
+
 export async function* messages(attempt: Attempt, shouldWait: boolean): AsyncGenerator<string, void> {
   const { replay, outcomes } = attempt;
   const scope = attempt.scope();
@@ -119,7 +134,7 @@ export async function* messages(attempt: Attempt, shouldWait: boolean): AsyncGen
     const key = `${prefix}/${number}`;
     const recorded = replay.records.get(key);
     // An earlier attempt ran past this point without finding another message, so the replay must not find one either.
-    if (!recorded && scope.isReplaying && !shouldWait) return;
+    if (!recorded && !shouldWait && isBehindEarlierAttempt(attempt, scope)) return;
 
     const outer = scope.participant;
     const participant = outer && new RaceParticipant(outer, "message", key, outer.clock, replay.now());
@@ -230,5 +245,5 @@ export async function warnOfLateMessages(attempt: Attempt): Promise<void> {
   // The handler has finished, so a failed check must not fail the task.
   const messages = await readSteering(attempt).catch(() => []);
   if (messages.every(({ id }) => attempt.messageIds.has(id))) return;
-  attempt.warn(attempt.hasSteeredAgent ? MESSAGE_UNREAD : MESSAGE_NEVER_READ);
+  attempt.warn("message_unread");
 }

@@ -36,6 +36,10 @@ export class ChildStream {
    * child's stream. The parent's next attempt must read that far before it copies anything.
    */
   restartSeq: number | undefined;
+  /** The child's output up to this sequence number is final in the parent's stream. */
+  finalSeq: number;
+  /** Whether the child has retracted even that output, which it does if a replay has written something else. */
+  hasRetractedFinal = false;
   readonly #childId: string;
   #parts: { seq: number; part: Part }[] = [];
   #hasJoined = false;
@@ -49,9 +53,10 @@ export class ChildStream {
    * include a restart, which would retract the parts that are buffered so far. `isCurrent` therefore stays false until
    * the buffer has read up to `storedSeq`.
    */
-  constructor(child: string, storedSeq: number) {
+  constructor(child: string, finalSeq: number, storedSeq: number) {
     this.#childId = child;
-    this.#storedSeq = storedSeq;
+    this.finalSeq = finalSeq;
+    this.#storedSeq = Math.max(finalSeq, storedSeq);
   }
 
   get isCurrent(): boolean {
@@ -70,8 +75,7 @@ export class ChildStream {
         this.#storedSeq = Math.max(this.#storedSeq, data.seq);
         break;
       case "stream.restart":
-        this.#parts = this.#parts.filter(({ seq }) => seq <= data.keep_seq);
-        if (this.#takenSeq > data.keep_seq) this.restartSeq = this.#readSeq + 1;
+        this.#restart(data.keep_seq);
         break;
       case "stream.chunk":
         this.#addChunk(data.seq, { type: "text", ...data.part } as Part, data.content);
@@ -141,6 +145,14 @@ export class ChildStream {
     );
     this.stepSeq = 0;
     this.hasEnded = true;
+  }
+
+  #restart(keepSeq: number): void {
+    this.#parts = this.#parts.filter(({ seq }) => seq <= keepSeq);
+    // The parent has never copied what a restart before `finalSeq` retracts.
+    this.hasRetractedFinal ||= keepSeq < this.finalSeq && this.finalSeq <= this.#readSeq;
+    if (this.#takenSeq > keepSeq || this.hasRetractedFinal) this.restartSeq = this.#readSeq + 1;
+    this.#takenSeq = Math.min(this.#takenSeq, keepSeq);
   }
 
   #addChunk(seq: number, chunkPart: Part, text: string): void {

@@ -11,6 +11,7 @@ import { PARTIAL } from "./record-matching.js";
  */
 const VALUES_MAX = 500;
 const CHARS_MAX = 64 * 1024;
+const UNHASHED_PIECES_MAX = 1_000;
 
 const hashOf = (text: string): string => createHash("sha256").update(text).digest("hex").slice(0, 24);
 
@@ -34,10 +35,13 @@ export class TextDigest {
   readonly #hash = createHash("sha256").update('"');
   #unhashed = "";
   #length = 0;
+  #pieceCount = 0;
 
   add(text: string): void {
     this.#unhashed += text;
     this.#length += text.length;
+    this.#pieceCount += 1;
+    if (this.#pieceCount % UNHASHED_PIECES_MAX === 0) this.current();
   }
 
   /** Returns the length of the text, and what `digest` returns for it. */

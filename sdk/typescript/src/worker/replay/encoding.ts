@@ -1,5 +1,5 @@
 // Converts values to JSON in two ways. Values for other programs become plain JSON. Step results use a tagged encoding,
-// from which a replay restores types such as `Map` and `Uint8Array`.
+// from which a replay restores types such as `Date`, `Map` and `Uint8Array`.
 
 import { toMicros } from "../../client/agents/amounts.js";
 import { withNumericAmount } from "../../client/tasks/targets.js";
@@ -103,6 +103,7 @@ function tagOf(original: unknown): [string, unknown] | undefined {
   if (typeof original === "bigint") return ["bigint", String(original)];
   if (typeof original === "number") return Number.isFinite(original) ? undefined : ["number", String(original)];
   if (typeof original !== "object" || original === null) return undefined;
+  if (original instanceof Date) return ["Date", Date.prototype.toJSON.call(original)];
   if (Buffer.isBuffer(original)) return ["Buffer", base64(original)];
   if (original instanceof Uint8Array) return ["Uint8Array", base64(original)];
   if (original instanceof ArrayBuffer) return ["ArrayBuffer", base64(new Uint8Array(original))];
@@ -120,6 +121,7 @@ function tagOf(original: unknown): [string, unknown] | undefined {
 const REVIVERS: Record<string, (encoded: never) => unknown> = {
   bigint: BigInt,
   number: Number,
+  Date: (text: string | null) => new Date(text ?? NaN),
   Buffer: (text: string) => Buffer.from(text, "base64"),
   Uint8Array: bytesOf,
   ArrayBuffer: (text: string) => bytesOf(text).buffer,

@@ -12,9 +12,11 @@
 // Other classes cannot become known that way, such as that of a nested response. Their stand-ins report an `instanceof`
 // test instead, because the test may be false for the copy although it was true for the original.
 
+import { inspect, type InspectOptions } from "node:util";
 import * as clientErrors from "../../client/errors.js";
 import { TypeMismatch } from "../../client/typed/task-type.js";
 import { ChildFailed, Fatal, NoDeal, Retry, RetryLater, TimedOut } from "../errors.js";
+import { asOwnRead } from "../gaps.js";
 
 type AnyClass = { prototype: object };
 /** Returns the index of a class among a copy's class names, or -1. */
@@ -51,17 +53,13 @@ const originals = new WeakMap<object, string[]>();
 /** The classes that have the same names as the class of a thrown error, but are known to be different classes. */
 const namesakes = new WeakSet<AnyClass>();
 let isInstanceofExtended = false;
-/** Whether the library itself is following a prototype chain, which says nothing about the handler's branches. */
-let isOwnSearch = false;
 
-function asOwnSearch<T>(search: () => T): T {
-  const wasOwnSearch = isOwnSearch;
-  isOwnSearch = true;
-  try {
-    return search();
-  } finally {
-    isOwnSearch = wasOwnSearch;
+/** Printing a copy, as `console.error` does, reads its gaps but decides no branch of the handler. */
+export function allowPrinting<T extends object>(copy: T): T {
+  function print(this: object, depth: number, options: InspectOptions): string {
+    return asOwnRead(() => inspect(this, { ...options, depth, customInspect: false }));
   }
+  return Object.defineProperty(copy, inspect.custom, { value: print, configurable: true });
 }
 
 /** Returns a prototype that inherits from `base`, and calls `onTest` when `instanceof` searches it for a class. */
@@ -69,11 +67,10 @@ export function watchedPrototype(base: object, onTest: () => void): object {
   extendInstanceof();
 
   function getPrototypeOf(): object {
-    // `console.log` searches the prototypes of a value too.
-    if (!isOwnSearch && !new Error().stack?.includes("node:internal/util/inspect")) onTest();
+    onTest();
     return base;
   }
-  return new Proxy(Object.create(base) as object, { getPrototypeOf });
+  return new Proxy(allowPrinting(Object.create(base) as object), { getPrototypeOf });
 }
 
 /** Whether `instanceof` can give a copy the class of this error. A class in the style of ES5 does not inherit the test. */
@@ -88,7 +85,7 @@ export function isAdoptable(error: object): boolean {
 /** Returns a prototype and those that it inherits from, except for the prototypes of `Error` and `Object`. */
 export function prototypeChain(first: object | null): object[] {
   const chain: object[] = [];
-  const next = (prototype: object) => asOwnSearch(() => Object.getPrototypeOf(prototype) as object | null);
+  const next = (prototype: object) => asOwnRead(() => Object.getPrototypeOf(prototype) as object | null);
   for (let prototype = first; prototype; prototype = next(prototype)) {
     if (prototype !== Error.prototype && prototype !== Object.prototype) chain.push(prototype);
   }
@@ -150,7 +147,7 @@ function extendInstanceof(): void {
   for (const Base of [Error, DOMException]) {
     const usualTest = Base[Symbol.hasInstance];
     function hasInstance(this: AnyClass, value: object): boolean {
-      return asOwnSearch(() => usualTest.call(this, value)) || adoptClass(value, this);
+      return asOwnRead(() => usualTest.call(this, value)) || adoptClass(value, this);
     }
     Reflect.defineProperty(Base, Symbol.hasInstance, { value: hasInstance, configurable: true, writable: true });
   }

@@ -2,16 +2,18 @@
 // handler must take the same branch for the copy as for the original, so the copy has the original's class and its
 // nested data, such as `error.response.status` and `error.cause.code`.
 //
-// A copy is only data. It omits functions, credentials, and whatever exceeds the size limits. The handler gets
-// `undefined` for an omitted field, and the caller of `restoreError` is told that the field was read. The same holds
-// for a method, and for an `instanceof` test of a class that cannot be restored.
+// A copy is only data. It omits functions, credentials, and whatever exceeds the size limits. The caller of
+// `restoreError` is told when the handler reads such a gap. The same holds for a method, and for an `instanceof` test
+// of a class that cannot be restored.
 
 import { EventEmitter } from "node:events";
-import { types } from "node:util";
+import { inspect, types } from "node:util";
 import type { Fields } from "../../client/values.js";
 import { restoreSummary } from "../../old-records/error-summaries.js";
 import { printable } from "../errors.js";
+import { asOwnRead, gapListener } from "../gaps.js";
 import {
+  allowPrinting,
   isAdoptable,
   isFixedName,
   prototypeChain,
@@ -94,6 +96,7 @@ function keysOf(object: object): (string | symbol)[] {
   const holders = prototypeChain(object).filter((holder) => holder !== DOMException.prototype);
   const standardKeys = isError(object) ? ["name", "message"] : [];
   const keys = new Set([...holders.flatMap((holder) => Reflect.ownKeys(holder)), ...standardKeys]);
+  keys.delete(inspect.custom);
   return [...keys].filter((key) => typeof key === "string" || Symbol.keyFor(key) !== undefined);
 }
 
@@ -243,9 +246,14 @@ class Copier {
     const isStream = object instanceof EventEmitter;
     if (isStream && name.startsWith("_")) return undefined;
 
+    // The object may itself be a copy, whose gaps must stay gaps.
+    let isGap = false;
     let value: unknown;
     try {
-      value = (object as Record<string | symbol, unknown>)[key];
+      value = asOwnRead(
+        () => (object as Record<string | symbol, unknown>)[key],
+        () => (isGap = true),
+      );
     } catch {
       return undefined;
     }
@@ -265,7 +273,7 @@ class Copier {
     const isRequestContent = REQUEST_FIELD.test(objectName) && (isObject(value) || REQUEST_BODY_FIELD.test(name));
     const isStreamInternal = isStream && isObject(value) && !STREAM_DATA_FIELD.test(name);
 
-    this.#isPartial = false;
+    this.#isPartial = isGap;
     const copy = isSecret || isRequestContent || isStreamInternal ? undefined : this.copy(value, name);
     if (copy !== undefined) field.value = copy;
     if (copy === undefined || this.#isPartial) field.isPartial = true;
@@ -299,7 +307,8 @@ function copyOf(thrown: unknown): StoredCopy {
 }
 
 /** Returns the text that a record stores in `state.thrown`. Any value can be thrown, not only an `Error`. */
-export const serializeError = (thrown: unknown): string => JSON.stringify({ [COPY_FIELD]: copyOf(thrown) });
+export const serializeError = (thrown: unknown): string =>
+  JSON.stringify({ [COPY_FIELD]: asOwnRead(() => copyOf(thrown)) });
 
 /** Called when the handler reads a field that the copy lacks, or has only in part. */
 type OnPartialRead = () => void;
@@ -332,7 +341,7 @@ function restoreErrorObject(copy: Extract<Copy, { type: "error" }>, onPartialRea
 
   restoreClass(restoreFields(error, fields, onPartialRead), classes, { methods, isAdoptable, onUse: onPartialRead });
   if (text !== undefined) Object.defineProperty(error, "toString", { value: () => text, writable: true });
-  return error;
+  return allowPrinting(error);
 }
 
 function instanceStandIn(methods: string[], onPartialRead: OnPartialRead): object {
@@ -386,7 +395,7 @@ export const isExactCopy = (copy: unknown): boolean => !isObject(copy) || !inexa
 export function restoreError(text: string | undefined, onPartialRead: OnPartialRead): unknown {
   const { [COPY_FIELD]: stored, ...summary } = JSON.parse(text ?? "{}") as Fields;
   const { value, isExact = false } = (stored ?? {}) as Partial<StoredCopy>;
-  const copy = value === undefined ? restoreSummary(summary) : restore(value, onPartialRead);
+  const copy = value === undefined ? restoreSummary(summary) : restore(value, gapListener(onPartialRead));
   if (!isExact && isObject(copy)) inexactCopies.add(copy);
   return copy;
 }

@@ -120,26 +120,21 @@ export class Inboxes {
   }
 
   /**
-   * Puts back the events that the losing branches of a race received, so that other receivers can get them. An event is
-   * not put back if its branch started another operation afterwards, because the branch has then acted on the event.
-   * Returns the operations to wake.
+   * Puts back the events that the losing branches of a race received, so that other receivers can get them. Returns
+   * the operations to wake.
    *
    * The losing branches are found through their stored records, because a replay may not run those branches at all.
    */
   withdrawInside(key: string, records: Records): Scope[] {
-    const losers = records.inside(key).filter(isOpen);
-    return losers.flatMap((loser) => {
-      const inner = records.inside(loser.key);
-      const lastBegan = inner.reduce((last, { began = 0 }) => Math.max(last, began), 0);
-      // `order` numbers the operations as they end, and `began` is how many had ended when an operation began. So
-      // `order > lastBegan` means that the branch began no operation after it received the event.
-      const unused = inner.filter(({ event, order = 0 }) => event && order > lastBegan);
-      for (const record of unused) this.#requeue(record.key, record.result as StoredEvent, records);
-      return [
-        ...unused.flatMap(({ name }) => this.forName(name).receivers),
-        ...this.withdrawInside(loser.key, records),
-      ];
-    });
+    const unvisited = records.inside(key).filter(isOpen);
+    const names = new Set<string>();
+    for (let record = unvisited.pop(); record; record = unvisited.pop()) {
+      for (const inner of records.inside(record.key)) unvisited.push(inner);
+      if (!record.event) continue;
+      this.#requeue(record.key, record.result as StoredEvent, records);
+      names.add(record.name);
+    }
+    return [...names].flatMap((name) => this.forName(name).receivers);
   }
 
   #requeue(key: string, event: StoredEvent, records: Records): void {
@@ -152,15 +147,4 @@ export class Inboxes {
       records.put(key, { status: "withdrawn", event: undefined, result: undefined, order: undefined });
     }
   }
-}
-
-/** Returns the names of the events that the losing branches of a race have consumed, at any depth. */
-export function consumedByLosers(raceKey: string, records: Records): string[] {
-  const unvisited = records.inside(raceKey).filter(isOpen);
-  const names: string[] = [];
-  for (let record = unvisited.pop(); record; record = unvisited.pop()) {
-    if (record.event) names.push(record.name);
-    for (const inner of records.inside(record.key)) unvisited.push(inner);
-  }
-  return names;
 }

@@ -47,6 +47,8 @@ function failuresBehind(cause: unknown, outer: Scope, failures: Failure[]): Fail
   return found;
 }
 
+const mayReverseWork = (record: StepRecord): boolean => isWork(record) && !record.state?.reverses_nothing;
+
 /** What the next try of a handler or step must know about the try that has failed. */
 export interface FailedTry {
   /**
@@ -200,18 +202,19 @@ export class Failures {
       if (isFirst) firstByParent.set(scope.parent, { endedAt, key: scope.key });
     }
 
-    const last = failures.findLast(({ scope: { parent, operation, key } }) => {
+    const last = failures.findLast(({ scope: { parent, operation, key, state } }) => {
       const first = firstByParent.get(parent);
-      if (!first || operation.kind !== "step") return false;
+      if (!first || operation.kind !== "step" || state.reverses_nothing) return false;
       return Number(this.#indexByKey.get(key)) >= first.endedAt && keyPrefixOf(key) !== keyPrefixOf(first.key);
     });
     return last && this.#records.get(last.scope.key);
   }
 
-  /** Whether the record is of a completed step or call, or of a completed race that contains one. */
+  /** Whether the record is of a completed step or call that may reverse work, or of a race that contains one. */
   #hasDoneWork(record: StepRecord): boolean {
-    if (record.kind !== "race" && record.kind !== "branch") return record.status === "completed" && isWork(record);
-    return record.status === "completed" && this.#records.inside(record.key).some((inner) => this.#hasDoneWork(inner));
+    if (record.status !== "completed") return false;
+    if (record.kind !== "race" && record.kind !== "branch") return mayReverseWork(record);
+    return this.#records.inside(record.key).some((inner) => this.#hasDoneWork(inner));
   }
 
   /** Moves a scope's mark back to the first operation that started inside the scope at or after `index`. */

@@ -33,6 +33,8 @@ interface Commit {
   logs: LogLine[];
   /** The total that the task has charged, including the charges among these records. */
   charged?: string;
+  /** Whether the commit makes readers discard all earlier output. */
+  restartsStream?: boolean;
   size: number;
   number: number;
 }
@@ -70,7 +72,10 @@ function chunkOf(output: Output): Fields {
 }
 
 export class Outbox {
+  /** How many chunks were sent under the current claim. */
   sentChunks = 0;
+  /** Whether the next chunk is the first under a new claim, and continues the unfinished output. */
+  resumesOutput = false;
   /** The number of the last commit that the server has acknowledged. */
   storedCommits = 0;
   #addedCommits = 0;
@@ -129,6 +134,21 @@ export class Outbox {
     return commit.number;
   }
 
+  /** Queues a commit that makes readers discard all earlier output. */
+  addRestart(records: StepRecord[]): void {
+    this.#addedCommits += 1;
+    const commit = { isStep: true, restartsStream: true, records, logs: [], size: 0, number: this.#addedCommits };
+    this.#unsent.push({ commit });
+    this.#lastCommit = undefined;
+  }
+
+  /** Call this when the handler continues under a new claim. Without `keepsUnfinished`, readers drop that output. */
+  beginClaim(keepsUnfinished: boolean): void {
+    // If the last claim has sent nothing, it has yet to retract the output that it had to.
+    this.resumesOutput = keepsUnfinished && (this.sentChunks > 0 || this.resumesOutput);
+    this.sentChunks = 0;
+  }
+
   /** Returns the next request to send, or `undefined` if none is queued or one is already in flight. */
   take(): ["stream_chunk" | "renew", Fields] | undefined {
     while (!this.#inFlight) {
@@ -146,7 +166,8 @@ export class Outbox {
       next.commit = undefined;
       const { records, logs, charged } = commit;
       const fields = { records, ...(logs.length > 0 && { logs }), ...(charged && { charged }) };
-      return commit.isStep ? this.#chunk({ part: { type: "step" }, ...fields }) : ["renew", fields];
+      if (!commit.isStep) return ["renew", fields];
+      return this.#chunk({ part: { type: "step" }, ...fields, ...(commit.restartsStream && { restart: true }) });
     }
 
     return undefined;
@@ -159,7 +180,9 @@ export class Outbox {
   }
 
   #chunk(fields: Fields): ["stream_chunk", Fields] {
+    const resumption = this.resumesOutput && { resume: true };
+    this.resumesOutput = false;
     this.sentChunks += 1;
-    return ["stream_chunk", { ...fields, idempotency_key: String(this.sentChunks) }];
+    return ["stream_chunk", { ...fields, ...resumption, idempotency_key: String(this.sentChunks) }];
   }
 }

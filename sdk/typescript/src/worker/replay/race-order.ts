@@ -368,8 +368,10 @@ export function joinRace(
     clock = { ...startClock(clock.position, now + START_MS), jumps: true };
   } else if (kind === "step" && hasNoInnerRecords && record && record.status !== "waiting") {
     // An earlier attempt was interrupted during this step. Set the clock to the real time, so that the time since the
-    // interruption counts as running time of the step.
-    clock = clockAt(now, now);
+    // interruption counts as running time of the step. A shutdown must not decide the race, so it leaves the step's
+    // starting time in the record.
+    const startMs = record.status === "running" ? record.state?.at : undefined;
+    clock = clockAt(startMs ?? now, now);
   }
 
   const participant = new RaceParticipant(parent, kind, key, clock, now);

@@ -41,7 +41,6 @@ export class RecordMatcher {
   readonly #hasOverlapped: boolean;
   readonly #recordsByKey: Map<string, StepRecord>;
   readonly #byDigest = new Map<string, StepRecord[]>();
-  readonly #completedPartialDigests = new Set<string>();
   readonly #takenKeys = new Set<string>();
   /**
    * A match is only a guess if the operation differs from the record in its arguments or its position. This set holds
@@ -67,9 +66,6 @@ export class RecordMatcher {
     for (const record of recorded) {
       this.#highestNumber = Math.max(this.#highestNumber, Number(record.key.slice(keyPrefix.length + 1)) || 0);
       if (!record.digest) continue;
-      if (record.status === "completed" && record.digest.startsWith(PARTIAL)) {
-        this.#completedPartialDigests.add(record.digest);
-      }
 
       const sameDigest = this.#byDigest.get(record.digest) ?? [];
       sameDigest.push(record);
@@ -111,11 +107,6 @@ export class RecordMatcher {
       ...(this.#isUnordered && { unordered: true }),
       ...(Number(this.#countByDigest.get(digest)) > 1 && { repeated: true }),
     };
-  }
-
-  /** Whether several steps have begun that only their order tells apart, and an earlier attempt has completed one. */
-  reliesOnOrder(digest: string): boolean {
-    return Number(this.#countByDigest.get(digest)) > 1 && this.#completedPartialDigests.has(digest);
   }
 
   keyByPosition(position: number): string {
@@ -282,6 +273,7 @@ export class RecordMatcher {
 function orderError(name: string, problem: string): ReplayDiverged {
   return new ReplayDiverged(
     `the steps named '${name}' ${problem}: give each step an id, or pass each step different arguments`,
+    name,
   );
 }
 
@@ -290,5 +282,6 @@ function repeatedEffectError(name: string, problem: string): ReplayDiverged {
     `'${name}' ${problem} a call from an earlier attempt, because the arguments or the order of the calls ` +
       "changed. If an argument can vary, compute it in a step. If you use Promise.all(), wrap each " +
       "parallel branch in a step that has an id",
+    name,
   );
 }

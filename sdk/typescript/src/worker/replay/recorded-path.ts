@@ -10,9 +10,11 @@
 
 import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
-import { hasLastingEffect, isFinished, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
+import { PARTIAL } from "./record-matching.js";
+import { isFinished, isOpen, isWork, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
+import { nameOnPath, type Operation } from "./scope.js";
 
-/** Matches the key of a child without an id. The first group is the key up to the digest of the child's input. */
+/** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
 const CHILD_KEY = /^(.*[:@])[0-9a-f]{24}(?::\$start)?#\d+(?:\/call:\d+#1)?$/s;
 
 /** A caught error whose copy the replay has thrown. */
@@ -49,6 +51,7 @@ function divergence({ name, number, error }: StepRecord): ReplayDiverged {
     `the step '${name}' failed with ${type} in an earlier attempt, and the handler took another path after the copy ` +
       "of that error. The copy may lack a class or a field: catch the error inside the step, and return what the " +
       `handler needs. To run the step again, retry the task with \`from\` set to ${number}`,
+    name,
   );
 }
 
@@ -58,9 +61,13 @@ export class RecordedPath {
   readonly #expectedKeys = new Set<string>();
   /** The expected siblings that this try has not reached, by key. */
   readonly #unreached = new Map<string, StepRecord>();
+  /** Those of them that have or may have had an effect. */
+  readonly #unreachedEffects = new Map<string, StepRecord>();
+  /** The keys of the expected steps, by their name and digest. */
+  readonly #stepsByWork = new Map<string, string[]>();
   /** The keys of the unreached children, by their target prefix. */
   readonly #unreachedChildren = new Map<string, Set<string>>();
-  /** The children that are still expected, by their target prefix. The oldest child is last. */
+  /** In a task with old records, the children that are still expected, by their target prefix, newest first. */
   readonly #childrenInOrder = new Map<string, StepRecord[]>();
   readonly #recordedNames = new Set<string>();
   /** The copies that still owe the operation which their record names in `state.next`, by that name. */
@@ -74,44 +81,47 @@ export class RecordedPath {
    * `records` are the records directly inside the scope, in the order of their numbers. `firstGap` is the lowest number
    * that no record of the task has. A retry drops records, and the copies above such a gap may never be reached.
    */
-  constructor(records: StepRecord[], firstGap = Infinity) {
+  constructor(records: StepRecord[], firstGap = Infinity, hasOldFormat = false) {
     const siblings = records.filter(
       ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
     );
-    this.hasOverlap = siblings.slice(1).some(({ began = 0 }, index) => began < (siblings[index]?.order ?? Infinity));
+    this.hasOverlap = siblings.some(
+      ({ began = 0, state }, index) => state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
+    );
 
     // An operation that began before the `horizon` belongs to an earlier try of a step that has since run again.
     let horizon = 0;
     for (const record of siblings) {
-      const { key, status, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
+      const { status, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
       const isCurrent = began >= horizon && !cleanup && !(attempt === 0 && number > firstGap);
-      if (isCurrent && (isFinished(record) || status === "waiting")) {
-        this.#expectedKeys.add(key);
-        this.#unreached.set(key, record);
-      }
+      if (isCurrent && (isFinished(record) || isOpen(record))) this.#expect(record);
 
       if (status === "failed" || status === "pending") horizon = Infinity;
       else if (tries > 1) horizon = Math.max(horizon, order);
 
       this.#recordedNames.add(pathNameOf(record));
-      if (namesChild(record)) this.#addChild(record);
+      if (namesChild(record)) this.#addChild(record, hasOldFormat);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
   }
 
-  /** The expected siblings that this try has not reached. */
-  get unreached(): StepRecord[] {
-    return [...this.#unreached.values()];
+  get hasSkippedEffects(): boolean {
+    return this.#unreachedEffects.size > 0;
+  }
+
+  /** The steps and calls that this try has yet to reach, and that have or may have had an effect. */
+  skippedEffects(): MapIterator<StepRecord> {
+    return this.#unreachedEffects.values();
   }
 
   reach({ key, number }: StepRecord): void {
-    this.#unreached.delete(key);
+    this.#stopExpecting(key);
     const prefix = targetPrefixOf(key) ?? "";
     this.#unreachedChildren.get(prefix)?.delete(key);
 
-    // This child may have replaced an older one whose input had changed. The task was warned of that at the time.
+    // In the records of an old format, this child may have replaced an older one whose input had changed.
     const children = this.#childrenInOrder.get(prefix) ?? [];
-    while (Number(children.at(-1)?.number) <= number) this.#unreached.delete(children.pop()?.key ?? "");
+    while (Number(children.at(-1)?.number) <= number) this.#stopExpecting(children.pop()?.key ?? "");
   }
 
   /** Counts an operation that begins. Returns the value of `state.next` that identifies the operation. */
@@ -153,16 +163,15 @@ export class RecordedPath {
     return Boolean(this.#unreachedChildren.get(targetPrefix)?.size);
   }
 
-  /** Stops expecting the unmatched children of a target, after the task has been warned of them. */
-  forgetChildren(targetPrefix: string): void {
-    for (const key of this.#unreachedChildren.get(targetPrefix) ?? []) this.#unreached.delete(key);
-    this.#unreachedChildren.delete(targetPrefix);
-  }
+  /** Whether a new operation may belong to a loop that visits its items in another order. */
+  mayBeOtherItem(operation: Operation): boolean {
+    const { kind, recognition, digest = PARTIAL } = operation;
+    const name = nameOnPath(operation);
+    if (!this.#recordedNames.has(name) || (kind === "step" && recognition === "step")) return false;
+    if (kind !== "step" || digest.startsWith(PARTIAL)) return true;
 
-  /** Returns the finished work that a new operation of this name would pass over, as a renamed step does. */
-  skippedBy(name: string): StepRecord[] {
-    if (this.#unreached.size === 0 || this.#recordedNames.has(name)) return [];
-    return this.unreached.filter(hasLastingEffect);
+    // With the arguments of a recorded step, this is the same work under another id.
+    return !this.#stepsByWork.get(`${name} ${digest}`)?.some((key) => this.#unreached.has(key));
   }
 
   /**
@@ -183,14 +192,24 @@ export class RecordedPath {
     return unhandled && divergence(unhandled.record);
   }
 
-  #addChild(record: StepRecord): void {
+  #expect(record: StepRecord): void {
+    const { key, kind, status, digest } = record;
+    this.#expectedKeys.add(key);
+    this.#unreached.set(key, record);
+    if (isWork(record) && status !== "caught") this.#unreachedEffects.set(key, record);
+    if (kind === "step") this.#stepsByWork.getOrInsert(`${pathNameOf(record)} ${digest}`, []).push(key);
+  }
+
+  #stopExpecting(key: string): void {
+    this.#unreached.delete(key);
+    this.#unreachedEffects.delete(key);
+  }
+
+  #addChild(record: StepRecord, hasOldFormat: boolean): void {
     const prefix = targetPrefixOf(record.key);
     if (!prefix) return;
-
-    const children = this.#childrenInOrder.get(prefix) ?? [];
-    children.push(record);
-    this.#childrenInOrder.set(prefix, children);
-    this.#unreachedChildren.set(prefix, (this.#unreachedChildren.get(prefix) ?? new Set()).add(record.key));
+    this.#unreachedChildren.getOrInsert(prefix, new Set()).add(record.key);
+    if (hasOldFormat) this.#childrenInOrder.getOrInsert(prefix, []).push(record);
   }
 
   /** Returns the copies for which something is owed, in the order in which their operations ended. */

@@ -9,6 +9,7 @@
 
 import type { Fields } from "../../client/values.js";
 import { formatOf } from "../../old-records/formats.js";
+import type { EncodedResult } from "./encoding.js";
 import type { Output } from "./outbox.js";
 
 /** The key of the handler's own scope. */
@@ -47,6 +48,8 @@ export interface RecordState {
    */
   unordered?: boolean;
   repeated?: boolean;
+  /** True if the operation began while another one was open in its scope. */
+  is_parallel?: boolean;
   /** The time at which a sleep or a backoff ends, or a wait for an event times out. */
   until?: number;
   /**
@@ -79,6 +82,14 @@ export interface RecordState {
   final?: number;
   output_omitted?: boolean;
   idempotency_key?: string;
+  /** True if the step may run between a failure and its next try. */
+  reverses_nothing?: boolean;
+  /** For a question, the digest of the output that its enclosing scopes wrote before it. */
+  written?: string;
+  /** Only in the first record. */
+  defaults?: InputDefault[];
+  /** Only in the handler's record. It is true if the next attempt must restart the whole stream. */
+  is_stream_outdated?: boolean;
   /**
    * The ids that this question had before it was withdrawn and asked again. They cannot be reused, because the server
    * treats them as answered.
@@ -100,6 +111,9 @@ export interface RecordState {
   /** The number of the batch in which `task.map` yielded the child's result. */
   pull?: number;
 }
+
+/** The path of a field that a typed input's schema has filled in, and the value that the field got. */
+export type InputDefault = [path: string[], value: EncodedResult];
 
 /** The fields of `state` that say which library has created a record. They never change. */
 export type RecordOrigin = Pick<RecordState, "language" | "format">;
@@ -145,9 +159,9 @@ export interface StepRecord {
    * Says how much output was permanently in the task's stream when this record was sent. `scopes` maps the key of each
    * scope (the handler or a step) to the scope's mark. `at` orders the marks: if several records name the same scope,
    * the one with the highest `at` applies. `marks` is absent until this record's own output is permanently in the
-   * stream.
+   * stream. `written` has the digest of what each scope wrote before its mark.
    */
-  marks?: { at: number; scopes: Record<string, string | null> } | undefined;
+  marks?: { at: number; scopes: Record<string, string | null>; written?: Record<string, string> } | undefined;
   state?: RecordState;
   output?: Output[] | undefined;
   result?: unknown;
@@ -161,10 +175,6 @@ export const isFinished = (record: StepRecord | undefined): record is StepRecord
 
 /** Whether the record is of an operation that can have an effect, as opposed to a wait. */
 export const isWork = ({ kind }: StepRecord): boolean => kind === "step" || kind === "call";
-
-/** Whether the record is of finished work that the handler's usual path has done, such as a payment. */
-export const hasLastingEffect = (record: StepRecord): boolean =>
-  record.status === "completed" && isWork(record) && !record.cleanup;
 
 /** Whether the record is of a call whose child has failed. Another try would find the same child. */
 export const isFailedChild = ({ kind, status, state }: StepRecord): boolean =>
@@ -187,6 +197,9 @@ export class Records {
    * permanently in the task's stream.
    */
   readonly marks: Map<string, string>;
+  /** For an operation's key, the digest of what its parent wrote before it. A mark of an old format has no entry. */
+  readonly writtenBefore = new Map<string, string>();
+  #inputDefaults: InputDefault[];
   lastOrder = 0;
   /** The lowest format among the records. The task's message lists have that format. */
   lowestFormat = FORMAT;
@@ -207,6 +220,7 @@ export class Records {
   /** `stored` must be sorted by record number. */
   constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
     this.marks = new Map(Object.entries(marks));
+    this.#inputDefaults = stored.find(({ number }) => number === 1)?.state?.defaults ?? [];
 
     const keys = new Map(stored.map(({ number, key }) => [number, key]));
     for (const record of stored) {
@@ -216,10 +230,11 @@ export class Records {
       if (record.number === this.firstGap) this.firstGap += 1;
     }
 
-    for (const { scopes } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {
+    for (const { scopes, written } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {
       for (const [scope, mark] of Object.entries(scopes)) {
         if (mark === null) this.marks.delete(scope);
         else this.marks.set(scope, mark);
+        if (mark !== null && written?.[scope] !== undefined) this.writtenBefore.set(mark, written[scope]);
       }
     }
   }
@@ -230,6 +245,18 @@ export class Records {
 
   get hasPending(): boolean {
     return this.#pending.size > 0;
+  }
+
+  /** The defaults of a typed input. They are sent with the first record, because a task without records has no replay. */
+  get inputDefaults(): InputDefault[] {
+    return this.#inputDefaults;
+  }
+
+  set inputDefaults(defaults: InputDefault[]) {
+    this.#inputDefaults = defaults;
+    // A middleware may have run a step already.
+    const first = this.#byKey.values().find(({ number }) => number === 1);
+    if (first) this.put(first.key, {});
   }
 
   get(key: string): StepRecord | undefined {
@@ -261,7 +288,14 @@ export class Records {
   /** Returns the current marks of these scopes, in the format of a record's `marks` field. */
   marksOf(scopes: string[]): StepRecord["marks"] {
     const entries = scopes.map((scope) => [scope, this.marks.get(scope) ?? null] as const);
-    return { at: this.#revision + 1, scopes: Object.fromEntries(entries) };
+    const written: Record<string, string> = {};
+    for (const [scope, mark] of entries) {
+      const digest = mark === null ? undefined : this.writtenBefore.get(mark);
+      if (digest !== undefined) written[scope] = digest;
+    }
+
+    const marks = { at: this.#revision + 1, scopes: Object.fromEntries(entries) };
+    return Object.keys(written).length > 0 ? { ...marks, written } : marks;
   }
 
   /**
@@ -285,7 +319,8 @@ export class Records {
     this.#pending.clear();
     return pending.map((record) => {
       const origin = this.#origins.get(record.key) ?? OWN_ORIGIN;
-      return { ...record, state: { ...record.state, ...origin } };
+      const defaults = record.number === 1 && this.#inputDefaults.length > 0 && { defaults: this.#inputDefaults };
+      return { ...record, state: { ...record.state, ...origin, ...defaults } };
     });
   }
 

@@ -13,20 +13,25 @@
 // attempt sends its first chunk. In the example, that happens to the first "Done".
 //
 // A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
-// until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
-// `order`, so that they end in the same order in every attempt.
+// until it has reached that operation. If that differs from what readers have, the stream is outdated, and a new attempt
+// sends all output again (see `written-output.ts`).
+//
+// Parallel steps hold back their output until they end, and their records store an `order`, so that they end in the
+// same order in every attempt.
 //
 // An operation commits by sending its changed records together with a `step` part.
 
 import { type Checkpoint, importEntries } from "../../old-records/checkpoints.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
-import { Fatal, ReplayDiverged } from "../errors.js";
+import { Fatal } from "../errors.js";
+import { stepNotReplayed } from "../stops.js";
 import { type FailedTry, Failures } from "./failures.js";
 import { Logs } from "./logs.js";
 import { pathNameOf, RecordedPath } from "./recorded-path.js";
 import { RecordMatcher } from "./record-matching.js";
 import { append, Outbox, type Output } from "./outbox.js";
 import {
+  FORMAT,
   type RecordChanges,
   isFailedChild,
   isFinished,
@@ -36,13 +41,14 @@ import {
   STARTED_CHILD_PREFIX,
   type StepRecord,
 } from "./records.js";
-import { beginStretch, endStretch, nameOnPath, type Operation, Scope, type Wait } from "./scope.js";
+import { nameOnPath, type Operation, Scope, type Wait } from "./scope.js";
+import { WrittenOutput } from "./written-output.js";
 
 /** A record omits the step's output if the output would make it too large for a request. */
 const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
 const OUTPUT_CHARS_ALWAYS_KEPT = 128 * 1024;
 
-const hasText = (outputs: Output[]): boolean => outputs.some(({ type }) => type === "text" || type === undefined);
+const isText = ({ type }: Output): boolean => type === "text" || type === undefined;
 
 export interface SavedProgress {
   records?: StepRecord[];
@@ -54,6 +60,9 @@ export class Replay {
   readonly logs = new Logs();
   readonly records: Records;
   readonly failures: Failures;
+  readonly written: WrittenOutput;
+  /** Whether earlier attempts, or an earlier task, have left records. */
+  readonly hasEarlierRecords: boolean;
   readonly root = new Scope(undefined, { name: ROOT });
   /** The open operations that are neither waiting nor running other operations. */
   readonly working = new Set<Scope>();
@@ -64,30 +73,36 @@ export class Replay {
   readonly raceScopes = new Map<RaceParticipant, Scope>();
   /** Increases whenever the replay reaches a record, or leaves an operation that has one. */
   progress = 0;
-  /** The names of the failed operations whose partial text a commit has just made permanent. */
-  readonly notTakenBack: string[] = [];
+  /** The steps whose function is running, and must not run again merely because the task is parked. */
+  readonly unrepeatableSteps = new Set<Scope>();
   /** The open operations that are about to end, sorted by their `order`. */
   readonly #endingScopes: Scope[] = [];
   readonly #reachedKeys = new Set<string>();
-  /** The records that were converted from a checkpoint. They are sent before the first new record. */
-  readonly #imported: StepRecord[];
+  /** The records that changed before the handler began. They are sent before the first new record. */
+  #preparedRecords: StepRecord[];
   /** The scope that has written output to the stream since the last `step` part. That output is not final yet. */
   #writer = this.root;
   /** Whether a step has failed since the last `step` part. */
   #hasFailed = false;
-  /** The operations that have failed since the last `step` part, and have left unfinished output in the stream. */
-  #partialOutputs: { label: string; hasText: boolean }[] = [];
+  /** Whether an operation has failed since the last `step` part, and has left unfinished output in the stream. */
+  #isPartlyStreamed = false;
+  /** Whether the handler itself has sent output since the last `step` part. */
+  #hasRootWritten = false;
   /** The keys of the records whose output has been sent since the last `step` part. */
   readonly #unfinishedRecords = new Set<string>();
 
   constructor(
     { records = [], checkpoint }: SavedProgress,
-    readonly attempt: number,
+    public attempt: number,
     readonly now: () => number,
+    idReplacement?: [string, string],
   ) {
     this.records = new Records(records, checkpoint?.marks);
-    this.#imported = importEntries(this.records, checkpoint ?? {}, Math.max(attempt - 1, 1), now());
+    this.#preparedRecords = importEntries(this.records, checkpoint ?? {}, Math.max(attempt - 1, 1), now());
     this.failures = new Failures(this.records);
+    this.written = new WrittenOutput(this.records, idReplacement);
+    this.hasEarlierRecords = this.records.size > 0;
+    if (this.written.isOutdated) this.#restartStream();
     this.root.isReplaying = this.records.marks.has(ROOT);
   }
 
@@ -104,9 +119,7 @@ export class Replay {
     scope.pathId = this.pathOf(parent).begin(nameOnPath(operation));
     scope.startedMs = this.now();
     scope.began = this.records.lastOrder;
-    const isDelayed = !isStartDeterministic && parent.open.size === 0;
-    if (isDelayed && parent.stepTry?.runningAgentCount === 0) parent.stepTry.hasDelayedOperation = true;
-    endStretch(parent);
+    if (parent.open.size > 0) scope.state.is_parallel = true;
     this.working.delete(parent);
     parent.open.add(scope);
     this.working.add(scope);
@@ -135,9 +148,8 @@ export class Replay {
 
     if (!scope.key) return false;
 
-    const { marks } = this.records;
-    parent.isReplaying &&= marks.get(parent.key) !== scope.key;
-    scope.isReplaying = marks.has(scope.key);
+    this.written.noteOperation(parent, scope);
+    scope.isReplaying = this.records.marks.has(scope.key);
     this.failures.recordStart(scope);
 
     const record = this.reach(parent, scope.key);
@@ -159,7 +171,8 @@ export class Replay {
 
   /** Returns the path that earlier attempts or tries have recorded in a scope. */
   pathOf(scope: Scope): RecordedPath {
-    scope.recordedPath ??= new RecordedPath(this.records.inside(scope.key), this.records.firstGap);
+    const { records } = this;
+    scope.recordedPath ??= new RecordedPath(records.inside(scope.key), records.firstGap, records.lowestFormat < FORMAT);
     return scope.recordedPath;
   }
 
@@ -230,7 +243,6 @@ export class Replay {
     if (!parent?.open.delete(scope)) return;
 
     parent.lastOrder = scope.order ?? parent.lastOrder;
-    beginStretch(parent);
     this.setOrder(scope, undefined);
     this.working.delete(scope);
     this.#waiting.delete(scope);
@@ -249,7 +261,8 @@ export class Replay {
     }
 
     if (scope.isRestored) this.progress += 1;
-    if (scope.failure) parent.failures.push(scope.failure);
+    if (scope.isNewFailure) parent.failures.push(scope);
+    parent.hasInvalidText ||= scope.isNewFailure && scope.hasInvalidText;
     parent.hasPartialOutput ||= scope.hasPartialOutput;
 
     scope.clearOutput();
@@ -261,6 +274,7 @@ export class Replay {
   abort(scope: Scope): Scope[] {
     const inner = [...scope.open].flatMap((open) => this.abort(open));
     scope.isAborted = true;
+    this.unrepeatableSteps.delete(scope);
     this.leave(scope);
     return [...inner, scope];
   }
@@ -276,11 +290,15 @@ export class Replay {
     const hasUnfinished = scope.unfinished.length > 0 || this.#hasPartialOutput(scope);
     const failedTry = this.failures.prepareRetry(error, scope);
     this.#hasFailed ||= hasUnfinished;
+    this.#isPartlyStreamed ||= hasUnfinished;
     this.#stopWriting(scope);
     scope.matcher.clear();
     scope.clearOutput();
     scope.isReplaying = this.records.marks.has(scope.key);
     scope.hasDropped = false;
+    scope.written = undefined;
+    scope.hasInvalidText = false;
+    scope.hasNewOperation = false;
     scope.lastOrder = 0;
     scope.recordedPath = undefined;
     scope.failures = [];
@@ -293,11 +311,14 @@ export class Replay {
    * Notes that a scope goes on after failures inside it. `next` identifies the operation that begins, or is "write" or
    * "return". The failures are sent with that name, so that a replay can tell whether it takes the same path.
    */
-  goOn(scope: Scope, next: string, canTakeBack: boolean): void {
-    scope.needsNewAttempt ||= canTakeBack && this.#hasPartialOutput(scope);
+  goOn(scope: Scope, next: string): void {
+    const hasInvalidText = scope.failures.some((failure) => failure.hasInvalidText);
+    if (hasInvalidText) this.written.markOutdated();
+
+    scope.needsNewAttempt ||= this.#hasPartialOutput(scope) || (hasInvalidText && next === "write" && this.mayRestart);
     scope.hasPartialOutput = false;
     // If the attempt dies after a write, the next attempt retracts that output, so the failures need not be stored yet.
-    if ((next === "write" || next === "return") && !scope.needsNewAttempt) return;
+    if ((next === "write" || next === "return") && !scope.needsNewAttempt && !hasInvalidText) return;
 
     for (const { key } of scope.failures.splice(0)) {
       const { kind, state } = this.records.get(key) ?? {};
@@ -306,7 +327,27 @@ export class Replay {
     scope.failuresCommit = this.records.hasPending ? this.save() : this.outbox.lastCommitNumber;
   }
 
+  /** Records when each unfinished step of a race began, so that the time until the next worker does not count. */
+  stopRaceClocks(): void {
+    for (const [{ clock }, scope] of this.raceScopes) {
+      const isUnfinished = scope.operation.kind === "step" && scope.order === undefined;
+      if (isUnfinished && !scope.isHeld && !scope.wait?.isBackoff) {
+        this.record(scope, { status: "running", state: { at: clock.position.time } });
+      }
+    }
+  }
+
   // Output
+
+  /** Whether the stream is outdated, and no step would have to run again if a new attempt restarted the stream now. */
+  get mayRestart(): boolean {
+    return this.written.isOutdated && this.unrepeatableSteps.size === 0;
+  }
+
+  /** Whether the stream has unfinished output of a failed operation. */
+  get isPartlyStreamed(): boolean {
+    return this.#isPartlyStreamed;
+  }
 
   /**
    * Whether the scope's output can be sent at once. While parallel branches are running, output has to be buffered
@@ -321,6 +362,8 @@ export class Replay {
     if (scope.isReplaying) {
       scope.hasDropped = true;
       if (scope.parent) append(scope.final, output);
+    } else if (scope.needsNewAttempt) {
+      append(scope.buffered, output);
     } else if (scope.open.size > 0) {
       throw new Fatal(
         "the handler wrote output outside a step while parallel branches were running (for example, in " +
@@ -331,9 +374,27 @@ export class Replay {
       this.#writer = scope;
       this.outbox.add(output);
       if (scope.parent) append(scope.unfinished, output);
+      else this.#hasRootWritten = true;
     } else {
       append(scope.buffered, output);
     }
+  }
+
+  /**
+   * Lets the handler go on, without a replay, after failed operations have left output in the stream. Under a new claim,
+   * readers drop all unfinished output, which may include valid output too.
+   */
+  discardPartialOutput(isDroppedByReaders: boolean): void {
+    const openScopes = new Set([...this.working, ...this.#waiting].flatMap(({ path }) => path));
+    const hasValidOutput =
+      this.#hasRootWritten ||
+      this.#unfinishedRecords.size > 0 ||
+      openScopes.values().some(({ unfinished }) => unfinished.length > 0);
+    if (hasValidOutput || !isDroppedByReaders) this.written.markOutdated();
+
+    for (const scope of openScopes) scope.needsNewAttempt = false;
+    this.#isPartlyStreamed = false;
+    this.#hasFailed = false;
   }
 
   /**
@@ -456,8 +517,9 @@ export class Replay {
    */
   recordFailure(scope: Scope, error: unknown, changes?: RecordChanges, lastPart?: Output): void {
     if (changes) {
-      const { final, unfinished, label } = scope;
-      if (unfinished.length > 0) this.#partialOutputs.push({ label, hasText: hasText(unfinished) });
+      this.noteFailure(scope);
+      const { final, unfinished } = scope;
+      this.#isPartlyStreamed ||= unfinished.length > 0;
       scope.hasPartialOutput ||= unfinished.length > 0;
       scope.hasDiscarded = scope.buffered.length > 0;
       scope.buffered = [];
@@ -477,7 +539,6 @@ export class Replay {
         this.outbox.add(lastPart);
         this.#unfinishedRecords.add(scope.key);
       }
-      this.noteFailure(scope);
     }
 
     this.failures.add(scope, error);
@@ -485,9 +546,14 @@ export class Replay {
     this.#stopWriting(scope);
   }
 
-  /** Notes that an operation has failed in this attempt, as opposed to repeating a recorded failure. */
+  /**
+   * Notes that an operation has failed in this attempt. Its final text is left out of its record, and so out of a
+   * restarted stream.
+   */
   noteFailure(scope: Scope): void {
-    scope.failure = { key: scope.key, label: scope.label, hasPermanentText: hasText(scope.final) };
+    scope.isNewFailure = true;
+    scope.hasInvalidText ||= scope.final.some(isText);
+    scope.final = scope.final.filter((output) => !isText(output));
   }
 
   /**
@@ -526,11 +592,11 @@ export class Replay {
     for (const key of this.#unfinishedRecords) this.records.put(key, { marks: this.records.marksOf([]) });
     for (const key of keys) this.records.put(key, { marks: this.records.marksOf(enclosingKeys) });
 
-    for (const { label, hasText } of this.#partialOutputs) {
-      if (hasText) this.notTakenBack.push(label);
-    }
+    // This commit makes the partial output of another branch's failed operation final.
+    if (this.#isPartlyStreamed) this.written.markOutdated();
 
-    this.#partialOutputs = [];
+    this.#isPartlyStreamed = false;
+    this.#hasRootWritten = false;
     this.#unfinishedRecords.clear();
     this.#hasFailed = false;
     this.#writer = this.root;
@@ -545,15 +611,63 @@ export class Replay {
   /** Marks all open records inside a record as withdrawn. The server then cancels their questions and child tasks. */
   withdrawInside(key: string): void {
     for (const record of this.records.inside(key).filter(isOpen)) {
-      this.records.put(record.key, { status: "withdrawn", ended_ms: this.now() });
+      this.#withdraw(record);
       this.withdrawInside(record.key);
+    }
+  }
+
+  /** Makes the server cancel the children that the handler has stopped waiting for. */
+  withdrawOpenCalls(): void {
+    for (const record of this.records.all()) {
+      // A map may be left early on purpose, and a child of `task.start` is meant to keep running.
+      const isDetached = record.key.includes("/map:") || record.key.startsWith(STARTED_CHILD_PREFIX);
+      if (record.child && record.status === "waiting" && !isDetached) this.#withdraw(record);
     }
   }
 
   // Divergence
 
-  /** Flags the records directly inside a scope that the replay has not reached, and returns them. */
-  flagUnreached(scope: Scope): StepRecord[] {
+  /** Flags the records that a scope has ended without reaching, withdraws the waits among them, and returns them. */
+  leaveUnreached(scope: Scope): StepRecord[] {
+    const unreached = this.#unreachedInside(scope);
+    for (const record of unreached) {
+      this.records.put(record.key, { left_behind: true });
+      if (record.status === "waiting") this.#withdraw(record);
+    }
+    return unreached;
+  }
+
+  /** Call this when a scope has returned. Throws if the scope has left the recorded path. */
+  checkEnd(scope: Scope): void {
+    const path = this.pathOf(scope);
+    path.pay("return");
+    const divergence = path.divergenceBefore();
+    if (divergence) throw divergence;
+
+    this.#checkEffects(scope);
+    if (path.hasSkippedEffects) throw stepNotReplayed([...path.skippedEffects()]);
+    this.leaveUnreached(scope);
+    this.written.settleMark(scope);
+  }
+
+  /**
+   * Call this before the task is parked. A scope that waits at a new operation gets no further in any replay, until
+   * that wait is over. So a recorded question that the scope has not reached is withdrawn, and its mark is settled now.
+   */
+  checkWaits(): void {
+    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) {
+      this.#checkEffects(outer);
+      for (const record of outer.hasNewOperation ? this.#unreachedInside(outer) : []) {
+        if (record.question && record.status === "waiting") this.#withdraw(record);
+      }
+    }
+
+    for (const { wait, isRestored, path } of this.#waiting) {
+      if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.written.settleMark(outer));
+    }
+  }
+
+  #unreachedInside(scope: Scope): StepRecord[] {
     const isUnreached = (record: StepRecord): boolean =>
       !this.#reachedKeys.has(record.key) &&
       !record.left_behind &&
@@ -561,56 +675,26 @@ export class Replay {
       record.kind !== "message" &&
       (isFinished(record) || record.status === "waiting");
 
-    return this.records
-      .inside(scope.key)
-      .filter(isUnreached)
-      .map(({ key }) => this.records.put(key, { left_behind: true }));
+    return this.records.inside(scope.key).filter(isUnreached);
   }
 
-  /**
-   * Throws if a scope returns although it has left the recorded path.
-   *
-   * One sign of that is a scope that is still discarding its output. A replay discards output until it reaches the
-   * scope's mark, which is the last operation whose output is already in the stream. If the scope never reached that
-   * operation, the replay took a different path, and some of the discarded output may have been new.
-   */
-  checkOutput(scope: Scope): void {
-    scope.recordedPath?.pay("return");
-    const divergence = scope.recordedPath?.divergenceBefore();
-    if (divergence) throw divergence;
-
-    this.#checkEffects(scope);
-    if (scope.hasDropped) this.#checkMark(scope);
+  #withdraw({ key }: StepRecord): void {
+    this.records.put(key, { status: "withdrawn", ended_ms: this.now() });
   }
 
-  /**
-   * Throws if the handler starts a new wait while it is still catching up with an earlier attempt. The earlier attempt
-   * never waited at this point, so the replay has taken a different path. Parking the task would not help, because
-   * every later replay would stop at the same point.
-   */
-  checkWaits(): void {
-    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);
-    for (const { wait, isRestored, path } of this.#waiting) {
-      if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.#checkMark(outer));
-    }
+  /** Makes readers discard all output. The replay then sends the output again, as a retry does. */
+  #restartStream(): void {
+    this.#preparedRecords = this.#preparedRecords.concat(this.written.forgetStream());
+    this.save();
+    this.outbox.addRestart(this.written.markCurrent());
   }
 
   #hasPartialOutput(scope: Scope): boolean {
-    return scope.hasPartialOutput && this.#partialOutputs.length > 0;
+    return scope.hasPartialOutput && this.#isPartlyStreamed;
   }
 
   #checkEffects(scope: Scope): void {
     for (const matcher of scope.matcher.values()) matcher.checkEffects();
-  }
-
-  #checkMark({ isReplaying, key }: Scope): void {
-    if (!isReplaying) return;
-    const mark = this.records.marks.get(key);
-    throw new ReplayDiverged(
-      `the replay did not reach ${mark}, which an earlier attempt reached. The handler took a different ` +
-        "path this time. If the path depends on a changing value, such as the time or a model's response, " +
-        "move the code that computes the value into a step",
-    );
   }
 
   #matcherFor(parent: Scope, { name, formerName }: Operation): RecordMatcher {
@@ -639,6 +723,7 @@ export class Replay {
 
     const formerIds = [...(state.former_ids ?? []), ...(!continuesRecord && record.question ? [record.question] : [])];
     if (formerIds.length > 0) scope.state.former_ids = formerIds;
+    if (continuesRecord && state.written) scope.state.written = state.written;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
     scope.wasInterrupted = status === "running" && state.idempotency_key !== undefined;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
@@ -660,7 +745,7 @@ export class Replay {
   }
 
   #send(isStep: boolean, charged?: string): number {
-    for (const record of this.#imported.splice(0)) this.outbox.addCommit(false, [record]);
+    for (const record of this.#preparedRecords.splice(0)) this.outbox.addCommit(false, [record]);
     return this.outbox.addCommit(isStep, this.records.takePending(), this.logs.take(), charged);
   }
 }

@@ -10,6 +10,7 @@
 // * A try has *acquired* once it has called `acquire`. That call waits until the limits allow some usage, such as
 //   tokens, and then records the usage.
 
+import type { TextDigest } from "./digests.js";
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";
 import type { RecordedPath } from "./recorded-path.js";
@@ -58,7 +59,7 @@ export interface Operation {
    * may be all that distinguishes two calls to the same agent, so a replay needs the hash to tell the calls apart.
    */
   variant?: string | undefined;
-  /** The target of a child that has no id. A replay finds such a child by its input. */
+  /** The target of a cleanup, or of a child that has no id. A replay finds these by their input. */
   childTarget?: string | undefined;
   /** Replaces `label` when the operation is compared with the recorded path. */
   pathLabel?: string;
@@ -67,14 +68,6 @@ export interface Operation {
 /** Returns an operation's kind and name as `pathNameOf` returns them for the operation's record. */
 export const nameOnPath = ({ kind = "call", label = "", pathLabel }: Operation): string =>
   `${kind}:${pathLabel ?? label}`;
-
-/** An operation's failure that this attempt has recorded. */
-export interface NewFailure {
-  key: string;
-  label: string;
-  /** Whether the operation wrote text that can no longer be removed from the stream. */
-  hasPermanentText: boolean;
-}
 
 /** The reports of usage in one try of a scope. */
 export interface UsageReports {
@@ -86,39 +79,6 @@ export interface UsageReports {
    */
   lastOrder?: number;
   counts: Map<string, number>;
-}
-
-/** What is known of the application's code in the current try of a step. See `step-restarts.ts`. */
-export interface StepTry {
-  hasTimeout: boolean;
-  hasUsedTask: boolean;
-  hasAwaitedOtherWork: boolean;
-  /** True if the function awaited something else just before any of its operations. */
-  hasDelayedOperation: boolean;
-  /** The number of AI agents that an adapter is running in this step. A framework awaits between its operations. */
-  runningAgentCount: number;
-  /**
-   * When the function began its current *stretch*, which is the code before an operation or between two operations. It
-   * is `undefined` once the function has begun an operation, `acquire` or an AI agent.
-   */
-  stretchBeganAt: number | undefined;
-  /** True if the function took long for any stretch. */
-  hasSlowStretch: boolean;
-}
-
-/** A step's function that runs for longer than this without an operation has probably made a blocking request. */
-const QUICK_STRETCH_MS_MAX = 50;
-
-/** Call this when an operation or an AI agent inside a step has ended. */
-export function beginStretch({ stepTry, open }: Scope): void {
-  if (stepTry?.runningAgentCount === 0 && open.size === 0) stepTry.stretchBeganAt = performance.now();
-}
-
-/** Call this when the function of a step begins an operation or `acquire`. */
-export function endStretch({ stepTry }: Scope): void {
-  if (stepTry?.stretchBeganAt === undefined) return;
-  stepTry.hasSlowStretch ||= performance.now() - stepTry.stretchBeganAt > QUICK_STRETCH_MS_MAX;
-  stepTry.stretchBeganAt = undefined;
 }
 
 export class Scope {
@@ -136,6 +96,8 @@ export class Scope {
   // While `isReplaying` is true, the stream already has what the scope writes, so its output is dropped.
   isReplaying = false;
   hasDropped = false;
+  /** Covers what the scope itself has written in this try, whether that was sent or dropped. */
+  written: TextDigest | undefined;
   /**
    * True if the scope failed while it had buffered output, which was then never sent. A replay drops a scope's output
    * up to a recorded point, called the mark. Once this flag is set, the mark no longer advances, so that the unsent
@@ -158,15 +120,19 @@ export class Scope {
    * retry would then let the operation pass.
    */
   isHeld = false;
-  /** Set if this operation has failed in this attempt. */
-  failure: NewFailure | undefined;
+  /** Whether this try has begun an operation that has no record. */
+  hasNewOperation = false;
+  /** Whether this operation has failed in this attempt, as opposed to repeating a recorded failure. */
+  isNewFailure = false;
+  /** True if this scope, or an operation that has ended inside it, failed and left final text in the stream. */
+  hasInvalidText = false;
   /** The failures directly inside this scope, after which the scope has not yet begun another operation. */
-  failures: NewFailure[] = [];
+  failures: Scope[] = [];
   /** The number of the commit that stores those failures. Later operations in this scope wait for that commit. */
   failuresCommit = 0;
   /** True if this scope, or an operation that has ended inside it, failed and left unfinished output in the stream. */
   hasPartialOutput = false;
-  /** True once the scope has gone on after such a failure. It then does nothing more in this attempt. */
+  /** True once the scope has gone on after such a failure. It then does nothing more under this claim. */
   needsNewAttempt = false;
 
   wait: Wait | undefined;
@@ -198,7 +164,10 @@ export class Scope {
   generation = 0;
 
   reports: UsageReports | undefined;
-  stepTry: StepTry | undefined;
+  /** The time at which the current try of the step times out. */
+  timeoutAt = Infinity;
+  /** Whether the step's function has asked for its idempotency key in this attempt. */
+  hasTakenKey = false;
 
   tries = 1;
   startedMs = 0;
@@ -216,6 +185,10 @@ export class Scope {
 
   get label(): string {
     return this.operation.label ?? "";
+  }
+
+  get writtenDigest(): string {
+    return this.written?.current()[1] ?? "";
   }
 
   clearOutput(): void {

@@ -13,8 +13,10 @@ import type { Accepted, Parsed, Schema } from "../../client/typed/schema.js";
 import type { TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../../client/values.js";
 import { Attempt } from "../attempt/attempt.js";
+import { now } from "../attempt/clock.js";
 import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
 import { checkedJson } from "../replay/encoding.js";
+import { isMismatch } from "../stops.js";
 import { type Middleware, withMiddleware } from "./middleware.js";
 import { Notifier } from "../notifier.js";
 import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
@@ -22,7 +24,7 @@ import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
 import { logIfCleanupHasMoved } from "../operations/cleanup-notices.js";
-import { inputSchemaOf, typedInput } from "../attempt/typed-input.js";
+import { inputSchemaOf, typedInput, undoInput } from "../attempt/typed-input.js";
 import { typedOutput } from "../attempt/typed-output.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
@@ -48,6 +50,8 @@ const RENEW_MS = 3_000;
 const SHUTDOWN_REPLY_MS = 1_000;
 const REJOIN_POLL_MS = 100;
 const STICKY_MS = 30_000;
+/** The server's limit on the parked tasks that one connection keeps in memory. */
+const KEPT_MAX = 5_000;
 
 /**
  * A function that processes a task. The return value becomes the result of the task. If the function is a generator,
@@ -131,6 +135,21 @@ export interface Registration extends HandlerOptions {
 
 /** Several processes can have the same name, so the console tells them apart by this id. */
 const PROCESS_ID = randomUUID();
+/**
+ * The attempts that this process keeps while their tasks are parked, by task id. The server gives such a task back to
+ * any consumer of the process.
+ */
+const keptAttempts = new Map<string | undefined, Attempt>();
+
+interface ReadyReply {
+  /** The tasks whose claims the worker has lost, with the reasons for some of them. */
+  lost: string[];
+  reasons?: Fields;
+  /** The parked tasks that the process should no longer keep. */
+  dropped: string[];
+  connection: string;
+  now: string;
+}
 
 /** The objects that all consumers of one worker share. */
 export interface WorkerContext {
@@ -155,22 +174,29 @@ async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
   const schema = inputSchemaOf(type);
   return async (task) => {
-    // An undo has no input. It reads `task.undoing` instead.
-    const input = task.undoing ? undefined : await typedInput(attemptOf(task), type, schema, task.input);
+    let input: unknown;
+    if (!task.undoing) input = await typedInput(attemptOf(task), type, schema, task.input);
+    else if (task.undoing.finished) input = await undoInput(type, task.undoing.result);
     return typedOutput(type, await collectOutput(await handler(task, input), task));
   };
 }
+
+/** A kept attempt may move to another consumer. */
+const consumerOf = ({ transport }: Attempt): Consumer => transport as Consumer;
 
 export class Consumer implements Transport, ChannelListener {
   readonly channel: Channel;
   readonly api: Api;
   readonly signer: Signer;
   readonly containsUncaught = true;
-  readonly isStrict: boolean;
+  clockLeadMs = 0;
   readonly #id = randomUUID();
   readonly #registration: Registration;
   readonly #context: WorkerContext;
-  readonly #attempts = new Set<Attempt>();
+  /** The attempts that have a claim, each with the function that ends the watchdog's care for that claim. */
+  readonly #attempts = new Map<Attempt, () => void>();
+  /** The attempts whose tasks are parked, and stay in memory. They have no claim and no slot. */
+  readonly #kept = new Set<Attempt>();
   /** The attempts whose handler has started. The other attempts are waiting for an interrupted handler to return. */
   readonly #startedAttempts = new Set<Attempt>();
   /** The newest attempt at each task. */
@@ -185,7 +211,6 @@ export class Consumer implements Transport, ChannelListener {
   constructor(context: WorkerContext, registration: Registration) {
     this.api = context.api;
     this.signer = context.signer;
-    this.isStrict = context.isStrict;
     this.channel = new Channel(context.api, context.agent, registration.capability, this);
     this.#registration = registration;
     this.#context = context;
@@ -193,21 +218,25 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   get claimedTasks(): TaskView[] {
-    return [...this.#attempts].map(({ task }) => task);
+    return [...this.#attempts.keys()].map(({ task }) => task);
   }
 
   get needsSlot(): boolean {
     return this.#attempts.size >= this.#slots;
   }
 
+  get canKeep(): boolean {
+    return this.#kept.size < KEPT_MAX;
+  }
+
   async run(): Promise<void> {
     const renewTimer = setInterval(() => {
-      for (const attempt of this.#attempts) {
+      for (const attempt of this.#attempts.keys()) {
         attempt.reportProgress();
         if (this.#registration.timeoutMs === undefined) attempt.warnIfHung();
       }
 
-      const dueForRenewal = [...this.#attempts].filter(
+      const dueForRenewal = [...this.#attempts.keys()].filter(
         ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
       );
 
@@ -226,7 +255,7 @@ export class Consumer implements Transport, ChannelListener {
     // An assignment may have been lost with the socket. Without this request, that task would lose a try.
     const releasing = this.channel.isReady ? undefined : this.#releaseOthers([...this.#startedAttempts]);
     this.channel.close();
-    for (const attempt of this.#attempts) attempt.interrupt("lost", { isLost: true });
+    for (const attempt of [...this.#attempts.keys(), ...this.#kept]) attempt.interrupt("lost", { isLost: true });
     await Promise.race([releasing, sleep(SHUTDOWN_REPLY_MS, undefined, { ref: false })]);
   }
 
@@ -246,16 +275,36 @@ export class Consumer implements Transport, ChannelListener {
    */
   admit(attempt: Attempt): Promise<unknown> | undefined {
     const { watchdog } = this.#context;
+    const { timeoutMs } = this.#registration;
     watchdog.begin(attempt.claim);
+    if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
     if (watchdog.releaseCount === this.#confirmedReleaseCount) return undefined;
     if (this.channel.isReady) this.channel.reconnect();
     return attempt.changed.wait(REJOIN_POLL_MS);
   }
 
+  async keep(attempt: Attempt, release: Fields): Promise<void> {
+    const { claim } = attempt;
+    this.#freeSlot(attempt);
+    this.#kept.add(attempt);
+    keptAttempts.set(claim.task_id, attempt);
+
+    try {
+      await this.send("release", { ...claim, ...release, keep: true });
+    } catch (error) {
+      // The next claim can arrive before the reply, and then a repeated request is rejected.
+      if (attempt.claim === claim) attempt.interruptIfClaimLost(error);
+    }
+
+    await attempt.changed.until(() => attempt.claim !== claim || attempt.isLost);
+    await consumerOf(attempt).#awaitSlot(attempt);
+  }
+
   /** Stops taking tasks, and resolves when all claimed tasks have ended or been released. */
   async drain(): Promise<void> {
     this.#slots = 0;
-    for (const attempt of this.#attempts) {
+    for (const attempt of this.#kept) attempt.interrupt("shutdown", { isLost: true });
+    for (const attempt of this.#attempts.keys()) {
       attempt.isDraining = true;
       if (!this.#startedAttempts.has(attempt)) attempt.interrupt("shutdown");
     }
@@ -276,7 +325,7 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   releaseAll(): void {
-    for (const attempt of this.#attempts) attempt.interrupt("shutdown");
+    for (const attempt of this.#attempts.keys()) attempt.interrupt("shutdown");
   }
 
   async send(action: Action, payload: Fields): Promise<unknown> {
@@ -294,7 +343,8 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   reportFailure({ claim }: Attempt, error: unknown): void {
-    console.error(`task ${claim.task_id} failed in attempt ${claim.attempt}:`, error);
+    const outcome = isMismatch(error) ? "does not match its records" : "failed";
+    console.error(`task ${claim.task_id} ${outcome} in attempt ${claim.attempt}:`, error);
   }
 
   onReadinessChange(): void {
@@ -302,7 +352,8 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   async onJoin(): Promise<void> {
-    const claimedAttempts = [...this.#attempts];
+    const claimedAttempts = [...this.#attempts.keys()];
+    const keptClaims = new Map([...this.#kept].map((attempt) => [attempt, attempt.claim]));
     const { capability, version, continues, sticky } = this.#registration;
     const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
 
@@ -313,17 +364,24 @@ export class Consumer implements Transport, ChannelListener {
       sticky_ms: this.#slots > 0 && stickyMs > 0 ? stickyMs : undefined,
       silence_ms: SILENCE_MS,
       capabilities: [capability],
-      records: { version, continues, strict: this.isStrict || undefined, reports_stops: true },
+      records: { version, continues, strict: this.#context.isStrict || undefined, reports_stops: true },
       holding: claimedAttempts.map(({ claim, seen }) => ({ ...claim, seen })),
+      keeping: [...this.#kept].map(({ task }) => task.id),
     };
 
     const { watchdog } = this.#context;
     const { releaseCount } = watchdog;
-    const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
-    const { lost, reasons, connection } = reply as { lost: string[]; reasons?: Fields; connection: string };
+    const sentMs = now();
+    const reply = (await this.channel.pushOnce("work.ready", JSON.stringify(ready))) as unknown as ReadyReply;
+    const { lost, dropped, reasons, connection } = reply;
+    this.clockLeadMs = Math.max(0, sentMs - Date.parse(reply.now));
+
+    for (const [attempt, claim] of keptClaims) {
+      if (attempt.claim === claim && dropped.includes(claim.task_id)) attempt.interrupt("lost", { isLost: true });
+    }
 
     // Assignments may have been lost with the previous connection.
-    void this.#releaseOthers([...this.#attempts]);
+    void this.#releaseOthers([...this.#attempts.keys()]);
     this.#connection = connection;
     watchdog.setConnection(this.#id, connection);
     this.#confirmedReleaseCount = releaseCount;
@@ -347,21 +405,55 @@ export class Consumer implements Transport, ChannelListener {
     // with the latest data that it knows was stored (`seen`). If any of that data is missing from the database, the
     // server ends the attempt's claim.
     if (event === "work.verify") {
-      void Promise.allSettled([...this.#attempts].map((attempt) => attempt.send("renew", { seen: attempt.seen })));
+      void Promise.allSettled([...this.#attempts.keys()].map((attempt) => attempt.send("renew", { seen: attempt.seen })));
     }
 
-    // A new assignment of a task also ends this worker's earlier claim on that task.
-    const revokes = event === "task.revoked" || event === "task.assigned";
-    const earlierAttempt = revokes ? this.#attemptsByTaskId.get(payload.task_id ?? payload.task?.id) : undefined;
-    if (earlierAttempt && Number(earlierAttempt.claim.attempt) <= Number(payload.attempt)) {
-      earlierAttempt.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
-      this.#attempts.delete(earlierAttempt);
+    if (event === "task.revoked") this.#revoke(payload.task_id, payload.attempt, payload.reason);
+    if (event === "task.assigned") this.#takeClaim(payload as Claim);
+  }
+
+  #revoke(taskId: string | undefined, lastAttempt: number | undefined, reason?: string): void {
+    const attempt = this.#attemptsByTaskId.get(taskId) ?? keptAttempts.get(taskId);
+    if (!attempt || Number(attempt.claim.attempt) > Number(lastAttempt)) return;
+    attempt.interrupt(reasonOfRevocation(reason), { isLost: true });
+    consumerOf(attempt).#freeSlot(attempt);
+  }
+
+  #takeClaim(claim: Claim): void {
+    const kept = keptAttempts.get(claim.task.id);
+    if (!kept || kept.isLost || !claim.is_kept) {
+      // A new assignment of a task also ends this worker's earlier claim on that task.
+      this.#revoke(claim.task.id, claim.attempt);
+      return void this.#runAttempt(new Attempt(this, claim));
     }
 
-    if (event === "task.assigned") {
-      const claim = payload as Claim;
-      void this.#runAttempt(new Attempt(this, claim));
-    }
+    consumerOf(kept).#forget(kept);
+    kept.transport = this;
+    kept.takeClaim(claim);
+    this.#add(kept);
+    kept.changed.notify();
+  }
+
+  #add(attempt: Attempt): void {
+    this.#attempts.set(attempt, this.#context.watchdog.watch(attempt.claim));
+    this.#attemptsByTaskId.set(attempt.task.id, attempt);
+    if (this.#slots === 0) attempt.interrupt("shutdown");
+  }
+
+  #freeSlot(attempt: Attempt): void {
+    this.#attempts.get(attempt)?.();
+    this.#attempts.delete(attempt);
+    this.#startedAttempts.delete(attempt);
+    this.#changed.notify();
+    this.#context.unwinding.changed.notify();
+  }
+
+  #forget(attempt: Attempt): void {
+    const { id } = attempt.task;
+    if (this.#attemptsByTaskId.get(id) === attempt) this.#attemptsByTaskId.delete(id);
+    if (keptAttempts.get(id) === attempt) keptAttempts.delete(id);
+    this.#kept.delete(attempt);
+    this.#freeSlot(attempt);
   }
 
   /**
@@ -375,18 +467,17 @@ export class Consumer implements Transport, ChannelListener {
     return usedSlots < this.#registration.slots && !unwinding.conflictsWith(attempt);
   }
 
+  async #awaitSlot(attempt: Attempt): Promise<void> {
+    while (!this.#mayStart(attempt)) await this.#context.unwinding.changed.wait();
+    this.#startedAttempts.add(attempt);
+  }
+
   async #runAttempt(attempt: Attempt): Promise<void> {
     const { watchdog, unwinding } = this.#context;
-    const { timeoutMs } = this.#registration;
-
-    this.#attempts.add(attempt);
-    this.#attemptsByTaskId.set(attempt.task.id, attempt);
-    const unwatch = watchdog.watch(attempt.claim);
     attempt.signal.addEventListener("abort", () => void unwinding.add(attempt), { once: true });
-    if (this.#slots === 0) attempt.interrupt("shutdown");
+    this.#add(attempt);
 
     const handler = (): Promise<unknown> => {
-      if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
       attempt.handler = this.#registration.ownHandler;
       return callHandler(this.#registration, createWorkerTask(attempt));
     };
@@ -397,23 +488,21 @@ export class Consumer implements Transport, ChannelListener {
       await Promise.resolve();
       // If the event loop was blocked, another worker may have the task by now. Renew the claim to find out.
       if (watchdog.wasBlocked) await attempt.send("renew");
-      while (!this.#mayStart(attempt)) await unwinding.changed.wait();
-      this.#startedAttempts.add(attempt);
-      await supervise(attempt, handler, timeoutMs);
+      await this.#awaitSlot(attempt);
+      await supervise(attempt, handler, this.#registration.timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
-      // The server may still count the task as this connection's, and must not take it for one that never began.
-      this.#connection = undefined;
-      watchdog.setConnection(this.#id, undefined);
+      consumerOf(attempt).#forgetConnection();
     }
 
-    unwatch();
     unwinding.addReport(attempt.stopReports.reportStopped());
-    if (this.#attemptsByTaskId.get(attempt.task.id) === attempt) this.#attemptsByTaskId.delete(attempt.task.id);
-    this.#attempts.delete(attempt);
-    this.#startedAttempts.delete(attempt);
-    this.#changed.notify();
-    unwinding.changed.notify();
+    consumerOf(attempt).#forget(attempt);
+  }
+
+  /** The server may still count a task as this connection's, and must not take it for one that never began. */
+  #forgetConnection(): void {
+    this.#connection = undefined;
+    this.#context.watchdog.setConnection(this.#id, undefined);
   }
 }
 

@@ -32,9 +32,8 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   probePort?: number | undefined;
   /**
-   * If true, the worker fails a task before an effect that may be repeated or skipped. The task's error
-   * has the type `strict_stop`. By default, the worker stores a warning with the task and continues. Use `strict` in
-   * production.
+   * If a replay does not match its task's records, Muster holds the task until a worker with matching code claims it.
+   * With this option, the task fails instead, which suits tests.
    */
   strict?: boolean | undefined;
 }

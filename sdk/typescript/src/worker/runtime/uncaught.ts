@@ -7,7 +7,6 @@ import { inspect } from "node:util";
 import { type Attempt, currentContext, warn } from "../attempt/attempt.js";
 import { Interrupted } from "../errors.js";
 import { abortWith } from "../attempt/supervisor.js";
-import { BACKGROUND_ERROR } from "../attempt/warnings.js";
 
 let isContaining = false;
 
@@ -19,7 +18,7 @@ function reportBackgroundError(attempt: Attempt, error: unknown): void {
     `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
       `threw ${inspect(error)}`,
   );
-  if (!attempt.hasEnded) attempt.warn(BACKGROUND_ERROR);
+  if (!attempt.hasEnded) attempt.warn("background_error");
 }
 
 /** Fails the attempt that the error came from. Returns false if it did not come from a worker's handler. */
@@ -34,6 +33,7 @@ function contain(error: unknown): boolean {
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
     reportBackgroundError(attempt, error);
   } else {
+    attempt.unstoppedSteps.noteUncaught(scope);
     abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
   }
 

@@ -1,0 +1,111 @@
+// Checks that the output which a replay drops is the output that readers have. It does no I/O.
+//
+// Each mark is stored with a digest of what its scope wrote before the mark. If a replay has written something else by
+// then, the stream is *outdated*. The next attempt makes readers discard all output, and sends it again.
+//
+// A person may have answered a question because of the output before it. So a question's record has a digest too, and a
+// replay that differs from it stops.
+
+import { ReplayDiverged } from "../errors.js";
+import { digest, TextDigest } from "./digests.js";
+import type { Output } from "./outbox.js";
+import { isFinished, type Records, ROOT, type StepRecord } from "./records.js";
+import type { Scope } from "./scope.js";
+
+/** The handler may split the same text differently in each run, so text counts without its part. */
+function contentOf(output: Output): string {
+  if (output.type === undefined) return String(output.chunk.content);
+  if (output.type === "text" || output.type === "reasoning") return output.text ?? "";
+  // Only live readers get a transient part.
+  return output.type === "data" && output.transient ? "" : JSON.stringify(output);
+}
+
+export class WrittenOutput {
+  readonly #records: Records;
+  readonly #idReplacement: [string, string] | undefined;
+
+  /** In a retry, `idReplacement` has the task's id and its work id. Output that differs only in those is the same. */
+  constructor(records: Records, idReplacement: [string, string] | undefined) {
+    this.#records = records;
+    this.#idReplacement = idReplacement;
+  }
+
+  get isOutdated(): boolean {
+    return this.#records.get(ROOT)?.state?.is_stream_outdated ?? false;
+  }
+
+  noteWrite(scope: Scope, output: Output): void {
+    const content = contentOf(output);
+    if (!content) return;
+    scope.written ??= new TextDigest();
+    scope.written.add(this.#idReplacement ? content.replaceAll(...this.#idReplacement) : content);
+  }
+
+  /** Call this when an operation has got its key. The parent stops replaying once it has reached its mark. */
+  noteOperation(parent: Scope, scope: Scope): void {
+    const written = parent.writtenDigest;
+    const expected = this.#writtenBeforeMark(parent);
+    this.#records.writtenBefore.set(scope.key, written);
+    if (!parent.isReplaying) return;
+
+    if (scope.key === this.#records.marks.get(parent.key)) {
+      parent.isReplaying = false;
+      if (expected !== undefined && expected !== written) this.markOutdated();
+    } else if (expected === written && scope.operation.kind && !this.#records.get(scope.key)) {
+      // Changed code has put a new operation in the mark's place.
+      parent.isReplaying = false;
+    }
+  }
+
+  /** Call this if a scope will not reach its mark. */
+  settleMark(scope: Scope): void {
+    if (!scope.isReplaying) return;
+    const expected = this.#writtenBeforeMark(scope);
+    const hasChanged = expected === undefined ? scope.hasDropped : expected !== scope.writtenDigest;
+    if (hasChanged) this.markOutdated();
+  }
+
+  /** Notes what was written before a question, and throws if the question's record has something else. */
+  checkQuestion(scope: Scope, record: StepRecord | undefined): void {
+    const written = digest(scope.path.slice(0, -1).map(({ writtenDigest }) => writtenDigest));
+    const wasAsked = record?.status === "waiting" || isFinished(record);
+    if (!wasAsked) {
+      scope.state.written = written;
+    } else if ((record.state?.written ?? written) !== written) {
+      throw new ReplayDiverged(
+        `the output before the question '${record.name}' differs from what the person saw. If the output can vary, ` +
+          "as a model's response does, produce it in a step",
+        record.name,
+      );
+    }
+  }
+
+  markOutdated(): void {
+    if (!this.isOutdated) this.#putHandlerRecord(true);
+  }
+
+  /** Removes from the records whatever says that output is in the stream. Returns the changed records. */
+  forgetStream(): StepRecord[] {
+    const records = this.#records;
+    records.marks.clear();
+    for (const { key, marks, state: { final, relayed, relayed_text, ...state } = {} } of records.all()) {
+      if (marks || final || relayed || relayed_text) records.put(key, { marks: undefined, state });
+    }
+    return records.takePending();
+  }
+
+  /** Returns the record to store together with the stream's restart. */
+  markCurrent(): StepRecord[] {
+    this.#putHandlerRecord(false);
+    return this.#records.takePending();
+  }
+
+  #writtenBeforeMark({ key }: Scope): string | undefined {
+    return this.#records.writtenBefore.get(this.#records.marks.get(key) ?? ROOT);
+  }
+
+  #putHandlerRecord(isOutdated: boolean): void {
+    const state = isOutdated ? { is_stream_outdated: true } : {};
+    this.#records.put(ROOT, { kind: "handler", name: "", status: "running", state });
+  }
+}
