@@ -408,7 +408,9 @@ class StepsAfterFailures(HandlerTest):
 
         self.failures = {"coupon": Declined(Gateway()), "check": OSError()}
         self.assertEqual(await self.endings(order, 2), ["OSError", "strict_stop"])
-        self.assertEqual((self.effects, self.task.stop[0]), (["charge", "refund", "check"], "step_not_replayed"))
+        self.assertEqual(
+            (self.effects, self.task.stop[0]), (["charge", "refund", "check"], "step_not_replayed")
+        )
 
 
 async def call(task, target, input, **options):

@@ -32,7 +32,9 @@ class Parking(unittest.IsolatedAsyncioTestCase):
             sent[action] = fields
 
         api = SimpleNamespace(request=request)
-        transport = SimpleNamespace(clock_lead_ms=0, api=api, negotiator=None, send=send, needs_slot=lambda: True)
+        transport = SimpleNamespace(
+            clock_lead_ms=0, api=api, negotiator=None, send=send, needs_slot=lambda: True
+        )
         task = {"id": "parent", "input": None, "external_client": None, "client_agent_id": "client"}
         attempt = Attempt(transport, {"task": task, "attempt": 1, "last_seq": 0, "key_seed": ""})
         await supervise(attempt, lambda: asyncio.gather(*map(Task(attempt).call, REFUSALS)))

@@ -127,7 +127,9 @@ class SilentRepeats(HandlerTest):
 
         for takes_key, ending in ((False, "strict_stop"), (True, "TimedOut")):
             with mock.patch.object(unstopped_steps, "_RETURN_SECONDS", 0.01):
-                self.assertEqual(await StoredTask().attempt(functools.partial(order, takes_key=takes_key)), ending)
+                self.assertEqual(
+                    await StoredTask().attempt(functools.partial(order, takes_key=takes_key)), ending
+                )
 
     async def test_a_steps_key_is_the_same_after_its_record_is_lost(self):
         async def order(task):
@@ -215,7 +217,9 @@ class SilentRepeats(HandlerTest):
             return StoredTask().attempt(functools.partial(handler, seconds=seconds))
 
         for handler in [with_wait_for, with_block] if sys.version_info >= (3, 11) else [with_wait_for]:
-            self.assertEqual([await ending_of(handler, 60), await ending_of(handler, 7200)], ["Fatal", "release"])
+            self.assertEqual(
+                [await ending_of(handler, 60), await ending_of(handler, 7200)], ["Fatal", "release"]
+            )
         self.assertEqual(await ending_of(beside_a_connection, 60), "release")
 
     async def test_a_child_that_stays_blocked_by_a_running_step_is_reported(self):
@@ -315,8 +319,9 @@ class SilentLosses(HandlerTest):
         for handler, extends in ((in_handler, False), (in_step, False), (after_progress, True)):
             task = StoredTask(created_at="2020-01-01T00:00:00.000Z")
             extend = mock.AsyncMock()
-            with mock.patch.object(supervisor, "extend_deadline", extend), mock.patch.object(
-                steps, "extend_deadline", extend
+            with (
+                mock.patch.object(supervisor, "extend_deadline", extend),
+                mock.patch.object(steps, "extend_deadline", extend),
             ):
                 self.assertEqual((await task.attempt(handler), extend.called), ("release", extends))
 

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
 import { BEGAN, begin, HANG, ONE_SLOT, step } from "./long-running.mjs";
-import { failureOf, warningsOf } from "./project.mjs";
+import { failureOf } from "./project.mjs";
 
 const WAIT = ["receive", "go"];
 const REPORT_OUTCOME = ["defer", [["outcome"]]];
@@ -94,6 +94,14 @@ export const CLEANUP_CASES = {
     const task = await project.submit([step("use", use, ["retry", 0])]);
     await failureOf(task);
     assert.deepEqual(await outputsOf(project, task), ["released"]);
+  },
+
+  async "each try of a step can defer the cleanup of its own resource"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const create = (name) => ["defer", returning(name)];
+    const task = await project.submit([step("create", ["first", [create("first"), ["retry", 0]], [create("second")]])]);
+    await task.result();
+    assert.deepEqual(await outputsOf(project, task), ["second", "first"]);
   },
 
   async "a spent budget prevents neither deferring a cleanup nor its steps"(projects) {

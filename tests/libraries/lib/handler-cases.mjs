@@ -85,19 +85,34 @@ export const HANDLER_CASES = {
       assert.deepEqual([await task.result(), (await project.record(task)).tries], [[true, 40], 0]);
   },
 
-  async "a replay that asks something else, or takes another way, fails and says where"(projects) {
+  async "a replay that asks something else under the same id fails and says where"(projects) {
     const project = await projects.withWorker({ slots: 1 });
-    for (const [later, message] of [
-      [[["approve", "Refund 4000 EUR?", "refund"], PAY], /question 'refund' differs/],
-      [[["write", "lost"]], /did not reach \/question:refund#1/],
-      [[["ask", "Something new?"], APPROVE], /did not reach \/question:refund#1/],
-    ]) {
-      const task = await project.submit([["first", [APPROVE], later]]);
-      await project.parked(task);
-      await answer(task, true);
-      assert.match((await failureOf(task)).message, message);
-      assert.deepEqual(project.notes(task), []);
-    }
+    const task = await project.submit([["first", [APPROVE], [["approve", "Refund 4000 EUR?", "refund"], PAY]]]);
+    await project.parked(task);
+    await answer(task, true);
+    assert.match((await failureOf(task)).message, /question 'refund' differs/);
+    assert.deepEqual(project.notes(task), []);
+  },
+
+  async "a replay that misses an open question withdraws it, and loses none of its own text"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    const earlier = ["all", [APPROVE], [["receive", "go"]]];
+    const task = await project.submit([
+      [
+        "first",
+        [earlier],
+        [
+          ["write", "New."],
+          ["ask", "Something new?"],
+        ],
+      ],
+    ]);
+    await project.parked(task);
+    await task.notify("go");
+    const prompts = async () => (await task.questions()).map(({ prompt }) => prompt).join();
+    await until("only the new question is open", async () => (await prompts()) === "Something new?");
+    await answer(task, "yes");
+    assert.equal(await textOf(task), "New.");
   },
 
   async "parallel calls are known by their input, and not by their place"(projects) {
@@ -210,16 +225,17 @@ export const HANDLER_CASES = {
   async "operations that clean up after an error cost the next try none of its output"(projects) {
     const project = await projects.withWorker();
     const fails = ["first", [["retry", 0]]];
+    const harmless = (...script) => ["stepWith", { name: "tell", reversesNothing: true }, script];
     for (const [script, cleanUp] of [
-      [[["step", "s", [["write", "b"], fails]]], PAY],
+      [[["step", "s", [["write", "b"], fails]]], harmless()],
       [
         [
           ["step", "s", [fails]],
           ["write", "b"],
         ],
-        ["call", "script", []],
+        harmless(["call", "script", []]),
       ],
-      [[["step", "s", []], fails, ["write", "b"]], PAY],
+      [[["step", "s", []], fails, ["write", "b"]], harmless()],
     ]) {
       assert.equal(
         await textOf(
@@ -232,7 +248,7 @@ export const HANDLER_CASES = {
         "abc",
       );
     }
-    assert.equal(await textOf(await project.submit([["rethrow", [fails, ["write", "a"]], [PAY]]])), "a");
+    assert.equal(await textOf(await project.submit([["rethrow", [fails, ["write", "a"]], [harmless()]]])), "a");
   },
 
   async "a step that fails repeats neither its output nor the running step of another branch"(projects) {

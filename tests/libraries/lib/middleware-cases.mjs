@@ -14,7 +14,8 @@ const caught = (call, message) => [`inner caught ${call}: ${message}`, `outer ca
 export const MIDDLEWARE_CASES = {
   async "middleware wraps handlers and steps in order, skips replayed steps, and sees no error at parking"(projects) {
     const project = await projects.withWorker(SETTINGS);
-    const task = await project.submit([step("a", ["note", "work"], ["value", 1]), step("b", ["receive", "go"])]);
+    const waiting = ["stepWith", { name: "b", repeatable: true }, [["receive", "go"]]];
+    const task = await project.submit([step("a", ["note", "work"], ["value", 1]), waiting]);
     await project.parked(task);
     await task.notify("go", 2);
     assert.deepEqual(await task.result(), [1, 2]);

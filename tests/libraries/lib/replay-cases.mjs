@@ -120,7 +120,10 @@ export const HOLD_CASES = {
       [undone, RENAMED],
       [["refer", "call", "release", []]],
       [added, noting("charge")],
-      [["writeWith", "draft", "release"], ["approve", "Send?", "send", 1]],
+      [
+        ["writeWith", "draft", "release"],
+        ["approve", "Send?", "send", 1],
+      ],
     ]);
     const tasks = [renamed, reworded, extended, rewritten];
 
@@ -128,7 +131,7 @@ export const HOLD_CASES = {
     const holds = await Promise.all(tasks.map(holdOf));
     assert.deepEqual(
       holds.map(({ reason, step }) => [reason, step]),
-      ["charge", "script", "charge", "Send?"].map((step) => ["replay_diverged", step]),
+      ["charge", "script", "charge", "send"].map((step) => ["replay_diverged", step]),
     );
     assert.deepEqual(project.notes(...tasks), ["charge", "charge"]);
 

@@ -165,7 +165,7 @@ export const SCHEDULE_CASES = {
     const script = [
       step("tool", step("inner", child("nested")), ["start", [["note", "short"]]]),
       ["race", ["loser", [child("loser"), ["receive", "never"]]], ["winner", [["receive", "win"]]]],
-      step("varying", ["once", "first", [child("left"), ["fatal", "no"]]], child("other")),
+      step("varying", ["once", "first", [["fatal", "no"]]], child("other")),
       step("again", child("dropped")),
       ["receive", "end"],
     ];
@@ -206,8 +206,6 @@ export const SCHEDULE_CASES = {
     await send(project, last, "end");
     await last.result();
     assert.deepEqual(project.notes(...all).sort(), ["dropped", "dropped", "loser", "nested", "other", "short"]);
-    const left = (await last.steps()).filter(({ left_behind }) => left_behind).map(({ name }) => name);
-    assert.deepEqual(left, ["start script"]);
   },
 
   async "a retry fails if its started child cannot be continued, and names the step that starts it anew"(projects) {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
 import { sized } from "../../harness/size.mjs";
 import { openGate } from "./long-running.mjs";
-import { answer, failureOf, partsOf, questionOf, textOf, warningsOf } from "./project.mjs";
+import { answer, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
 
 /** The node's settings. At full size it has its default, which is 8 MiB. */
 export const STEP_RESULT_LIMIT = sized(["limits.step_result_bytes_max=2097152"], []);

@@ -30,15 +30,20 @@ export const USAGE_CASES = {
       ["once", "c", [["fatal", "no"]]],
       ["call", "script", [paid("child", "0.05")]],
     ]);
+    await questionOf(task);
+    await project.parked(task);
     await answer(task, true);
     await failureOf(task);
-    const own = { after: "2", before: "1", cost: "0.2" };
+    // The code outside steps has run in three attempts.
+    const own = { after: "4", before: "3", cost: "0.2" };
     assert.deepEqual(await task.usage(), { own, tree: own, steps: { flaky: { cost: "0.2" } }, budget: null });
     const retry = await task.retry();
     await retry.result();
     const { own: again, tree } = await retry.usage();
-    assert.deepEqual([again, tree], [{}, { cost: "0.05" }]);
-    const sums = [{ at: null, value: "script", amounts: { ...own, cost: "0.25" } }];
+    const { attempt: attempts } = await retry.get();
+    assert.deepEqual([again, tree.cost], [{ after: `${2 * attempts}`, before: `${attempts}` }, "0.05"]);
+    const amounts = { after: `${4 + 2 * attempts}`, before: `${3 + attempts}`, cost: "0.25" };
+    const sums = [{ at: null, value: "script", amounts }];
     if (project.language !== "hosted")
       assert.deepEqual(await project.caller([["usage", { per: "capability" }], ["task", retry.id], ["treeUsage"]]), [
         sums,
@@ -60,7 +65,9 @@ export const USAGE_CASES = {
     assert.match(err, /may be too low/);
   },
 
-  async "a step that contains others is counted at each try, and is not parked once it has paid"(projects) {
+  async "a step that contains others is counted at each try, and does not pay again after a wait for its budget"(
+    projects,
+  ) {
     const project = await projects.withWorker();
     const inner = ["step", "inner", [["note", "inner"]]];
     const ask = [inner, ["acquire", { requests: 1 }], ["use", { cost: 1 }], ["once", "a", [["throw", "no"]]]];
@@ -73,7 +80,7 @@ export const USAGE_CASES = {
     assert.deepEqual(project.notes(task), ["outer", "inner"]);
   },
 
-  async "a long wait for a rate parks the task, unless its step has paid for something"(projects) {
+  async "a long wait for a rate parks the task, and repeats no request"(projects) {
     const project = await projects.withWorker({ slots: 1 });
     await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
     const request = (name) => [
@@ -83,9 +90,9 @@ export const USAGE_CASES = {
     const task = await project.submit([
       ["step", "a", [...request("a"), ...request("b")]],
       ["step", "c", request("c")],
-      ["fields"],
     ]);
-    assert.equal((await task.result())[1], 2);
+    await task.result();
+    assert.ok((await task.get()).attempt > 1);
     assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
   },
 

@@ -18,6 +18,7 @@ pub mod dispute;
 mod errors;
 mod held_task;
 pub mod hold;
+pub mod hold_view;
 mod inherited_budget;
 pub mod key_seed;
 pub mod last_worker;

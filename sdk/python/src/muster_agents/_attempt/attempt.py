@@ -394,7 +394,7 @@ class Attempt:
             yield scope, replay.records.get(scope.key)
             await self.until(scope, lambda: replay.may_leave(scope))
         except asyncio.CancelledError:
-            parent.was_in_operation = True
+            parent.was_interrupted_safely = True
             raise
         except Exception as error:
             if isinstance(error, ReplayDiverged):

@@ -40,12 +40,16 @@ class Keeping:
         attempt = self._attempt
         self.is_frozen = True
         self.needs_claim = True
+        parked_at = attempt.replay.now()
         with attempt.end_if_claim_lost():
             await attempt.transport.send("release", {**attempt.claim, **release, "keep": True})
         await attempt.transport.keep(attempt)
         if attempt.has_ended:
             return
 
+        for scope in attempt.replay.scopes_awaiting_capacity:
+            if scope.timeout_at is not None:
+                scope.timeout_at += attempt.replay.now() - parked_at
         try:
             await attempt.outcomes.refresh()
         except MusterError:

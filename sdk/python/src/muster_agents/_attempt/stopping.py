@@ -127,7 +127,12 @@ class StopState:
 
         The thread counts as running until the function returns, even if the caller is cancelled earlier.
         """
-        return await in_thread(function, self.enter_thread(step))
+        try:
+            return await in_thread(function, self.enter_thread(step))
+        except asyncio.CancelledError:
+            if step:
+                step.was_interrupted_safely = True
+            raise
 
     async def wait_until(self, has_exited: Callable[[], bool], seconds: float) -> bool:
         """Checks the condition whenever a piece of code exits. Returns False if it does not hold in time."""

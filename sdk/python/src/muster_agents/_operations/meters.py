@@ -213,9 +213,8 @@ async def _pause(attempt: Attempt, parkable_scope: Scope | None, ms: int) -> Non
     if not parkable_scope or parkable_scope.open_children or parkable_scope.wait or ms <= _SHORT_WAIT_MS:
         await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
     elif parkable_scope.parent:
-        await wait_until(
-            attempt, parkable_scope, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS
-        )
+        wait = Wait(until=attempt.replay.now() + ms, is_backoff=True, is_for_capacity=True)
+        await wait_until(attempt, parkable_scope, wait, _POLL_MS)
     else:
         attempt.park_for(ms)
     attempt.raise_if_ended(parkable_scope)

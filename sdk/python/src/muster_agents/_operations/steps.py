@@ -343,7 +343,7 @@ class StepRun:
             return await self.work()
         except asyncio.CancelledError:
             is_application_code = self.is_from_application or scope.operation.kind == "branch"
-            if is_application_code and attempt.stop.reason != "parked" and not scope.was_in_operation:
+            if is_application_code and attempt.stop.reason != "parked" and not scope.was_interrupted_safely:
                 attempt.stop_reports.note_interruption()
             raise
         except Exception:

@@ -84,10 +84,15 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float =
         attempt.wake(scope)
 
     until = wait.until or 0
+    thawed = attempt.keeping.thawed
+
+    def has_ended() -> bool:
+        return is_over.is_set() or attempt.replay.now() >= until or (wait.is_for_capacity and thawed.done())
+
     if (left_ms := until - attempt.replay.now()) > 0:
         timer = attempt.loop.call_later(min(left_ms, ms_max) / 1000, end)
         try:
-            await attempt.wait(scope, wait, lambda: is_over.is_set() or attempt.replay.now() >= until)
+            await attempt.wait(scope, wait, has_ended)
         finally:
             timer.cancel()
 

@@ -154,6 +154,7 @@ class Failures:
         blamed = dict.fromkeys([*causing, *latest])
         if not causing:
             self._note_varying_path(failure for failure in inside if failure not in blamed)
+            self._note_optional_steps(outer)
 
         moved_scope_keys = {outer.key}
         failed_records = []
@@ -202,6 +203,14 @@ class Failures:
             is_copied = record.get("status") == "caught" and record["kind"] in ("step", "race")
             if is_copied and not state_of(record).get("path_varies") and not _is_handled(failure):
                 self._records.put(record["key"], {"state": {**state_of(record), "path_varies": True}})
+
+    def _note_optional_steps(self, outer: Scope) -> None:
+        """Lets the next try skip the last steps if they reverse nothing, because they may be in an `except` block."""
+        for record in reversed(self._records.children_of(outer.key)):
+            if _may_reverse_work(record):
+                return
+            if record["kind"] == "step" and not state_of(record).get("optional"):
+                self._records.put(record["key"], {"state": {**state_of(record), "optional": True}})
 
     def _completed_after(self, blamed: Iterable[_Failure]) -> list[Record]:
         """Returns the steps and calls that completed after one of the failures."""

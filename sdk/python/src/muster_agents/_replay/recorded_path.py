@@ -30,6 +30,8 @@ _CHILD_KEYS = [
     re.compile(r"(step:start .+@)[0-9a-f]{24}(?::[0-9a-f]{24})?:\$start#\d+"),
     re.compile(r"(step:defer .+@)[0-9a-f]{24}#\d+"),
 ]
+# Each try of a step may create a resource of its own, and defer or withdraw that resource's cleanup.
+_CLEANUP_KEY = re.compile(r"step:(?:defer|withdraw) .+@")
 
 
 @dataclass(eq=False)
@@ -73,7 +75,8 @@ def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[R
     for record in records:
         follows_gap = not record.get("attempt") and record["number"] > first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
-        is_current = record.get("began", 0) >= horizon and not follows_gap and not record.get("cleanup")
+        follows_error = record.get("cleanup") or state_of(record).get("optional")
+        is_current = record.get("began", 0) >= horizon and not follows_gap and not follows_error
         if is_current and (is_finished(record) or is_open(record)):
             yield record
 
@@ -96,6 +99,7 @@ class RecordedPath:
             if record["kind"] != "message"
             and not record.get("left_behind")
             and not record["key"].startswith(STARTED_PREFIX)
+            and not (scope_key and _CLEANUP_KEY.match(record["key"], len(scope_key) + 1))
         ]
         # Whether a recorded operation began before the previous one had ended.
         self.has_overlapped = any(

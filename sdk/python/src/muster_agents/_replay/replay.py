@@ -237,6 +237,12 @@ class Replay:
     def waits(self) -> list[Wait]:
         return list(self._waiting.values())
 
+    @property
+    def scopes_awaiting_capacity(self) -> set[Scope]:
+        return {
+            outer for scope, wait in self._waiting.items() if wait.is_for_capacity for outer in scope.path
+        }
+
     def set_order(self, scope: Scope, order: int | None) -> None:
         scope.order = order
         if order is not None:
@@ -323,7 +329,7 @@ class Replay:
         scope.written = None
         scope.has_permanent_text = False
         scope.has_new_operation = False
-        scope.was_in_operation = False
+        scope.was_interrupted_safely = False
         scope.last_order = 0
         return has_unfinished
 

@@ -29,6 +29,9 @@ class Wait:
     children: Iterable[str] = ()
     until: int | None = None
     is_backoff: bool = False
+    # Whether the wait is for a rate limit or a budget. It ends whenever a parked task wakes, and the time during
+    # which the task was parked does not count towards the timeouts of the enclosing steps.
+    is_for_capacity: bool = False
     # Whether the stream has output of a failed try, which only a new attempt can discard.
     needs_new_attempt: bool = False
     # Whether the worker is shutting down, and leaves this step to another worker.
@@ -135,8 +138,8 @@ class Scope:
         self.timeout_at: int | None = None
         # Whether the step's function has asked for its idempotency key in this attempt.
         self.has_taken_key = False
-        # Whether an operation directly inside this scope was interrupted, so that the scope's own code was idle.
-        self.was_in_operation = False
+        # Whether an interruption hit an operation or a thread of this scope, and so has cut off no request.
+        self.was_interrupted_safely = False
         # Whether this try has begun an operation that has no record.
         self.has_new_operation = False
 

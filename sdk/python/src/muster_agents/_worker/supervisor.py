@@ -264,7 +264,8 @@ def _only_listens_while_blocking(attempt: Attempt) -> bool:
 
 def _timers_ms(attempt: Attempt, waits: list[Wait]) -> list[int]:
     now = attempt.replay.now()
-    timeouts = [step.timeout_at for step in attempt.replay.unrepeatable_steps]
+    timed_steps = attempt.replay.unrepeatable_steps - attempt.replay.scopes_awaiting_capacity
+    timeouts = [step.timeout_at for step in timed_steps]
     return [end - now for end in (*(wait.until for wait in waits), *timeouts) if end is not None]
 
 
