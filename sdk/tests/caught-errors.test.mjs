@@ -1,9 +1,12 @@
 // Checks that a replay follows the recorded path after a caught error or a changed input, or stops before a new effect.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { describe, mock, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
 import { Fatal, InvalidRequest } from "../typescript/dist/index.js";
-import { effects, park, TaskModel } from "./task-model.mjs";
+import { effects, park, stopOf, TaskModel } from "./task-model.mjs";
 
 mock.method(console, "warn", () => {});
 
@@ -34,13 +37,13 @@ describe("a replay", { concurrency: true }, () => {
         try {
           await task.step("charge", effect("charge"));
         } catch (error) {
-          if (!error.isDeclined) return otherBranch(task, error, effect);
+          if (!Object.keys(error).includes("isDeclined")) return otherBranch(task, error, effect);
           await task.step("invoice", effect("invoice"));
         }
         await park(task);
       });
 
-      assert.deepEqual([end.error.type, end.retry], ["replay_diverged", false]);
+      assert.deepEqual([...stopOf(end), end.error.details.step], ["replay_diverged", true, "charge"]);
       assert.match(end.error.message, /'charge' failed with Error/);
       assert.deepEqual(effect.log, ["charge failed", "invoice"]);
       assert.equal(model.record("charge").status, "caught");
@@ -57,18 +60,15 @@ describe("a replay", { concurrency: true }, () => {
     assert.deepEqual([end.output.status, end.output.state.next], ["caught", "step:invoice#1"]);
   });
 
-  test("is preceded by a warning if a refund has failed, because the refund may still have had its effect", async () => {
+  test("does not begin if a refund has failed, because the refund may still have had its effect", async () => {
     const [model, effect] = [new TaskModel(), effects({ ship: 1, refund: 1 })];
-    await model.run((task) =>
+    const end = await model.run((task) =>
       task.step("ship", effect("ship")).catch(async (error) => {
         await Promise.allSettled([task.step("refund", effect("refund"))]);
         throw error;
       }),
     );
-    assert.deepEqual(
-      model.warnings.map(({ code }) => code),
-      ["step_after_failure"],
-    );
+    assert.deepEqual(stopOf(end), ["step_after_failure", false]);
   });
 
   test("repeats a failed refund, and not the caught step that caused it", async () => {
@@ -112,7 +112,7 @@ describe("a replay", { concurrency: true }, () => {
     });
 
     test(`in a retry finds the child of ${method} whose input has the task's id`, async () => {
-      const [model, effect] = [new TaskModel({ isStrict: true }), effects({ ship: 2 })];
+      const [model, effect] = [new TaskModel(), effects({ ship: 2 })];
       const handler = async (task) => {
         await createChild(task, { reference: `order ${task.id}`, work: task.workId });
         await task.step({ name: "label", id: task.id }, effect("label"));
@@ -125,14 +125,11 @@ describe("a replay", { concurrency: true }, () => {
       assert.deepEqual(effect.log, ["label", "ship failed", "ship failed", "ship"]);
     });
 
-    for (const isStrict of [false, true]) {
-      test(`${isStrict ? "stops" : "warns"} before ${method} with a changed input`, async () => {
-        const model = new TaskModel({ isStrict });
-        const end = await model.runTwice((task) => createChild(task, { at: task.attempt }).then(() => park(task)));
-        assert.deepEqual(model.warningCodes, ["child_input_changed"]);
-        assert.deepEqual([end.error?.type, model.children.size], isStrict ? ["strict_stop", 1] : [undefined, 2]);
-      });
-    }
+    test(`stops before ${method} with a changed input`, async () => {
+      const model = new TaskModel();
+      const end = await model.runTwice((task) => createChild(task, { at: task.attempt }).then(() => park(task)));
+      assert.deepEqual([stopOf(end), model.children.size], [["child_input_changed", true], 1]);
+    });
 
     test(`is not needed for ${method} to reject a key`, async () => {
       const model = new TaskModel();
@@ -142,8 +139,8 @@ describe("a replay", { concurrency: true }, () => {
     });
   }
 
-  test("on a strict worker passes an operation that was rejected before it had a record", async () => {
-    const model = new TaskModel({ isStrict: true });
+  test("passes an operation that was rejected before it had a record", async () => {
+    const model = new TaskModel();
     const end = await model.runTwice(async (task) => {
       const error = await task.ask("When?", { timeoutMs: "soon" }).catch((error) => error);
       await task.step("fallback", () => {});
@@ -154,7 +151,7 @@ describe("a replay", { concurrency: true }, () => {
   });
 
   test("lets a slower branch match its child before a new child is created", async () => {
-    const model = new TaskModel({ isStrict: true });
+    const model = new TaskModel();
     const end = await model.runTwice(async (task) => {
       const slowBranch = new Promise((resolve) => setTimeout(resolve, 50)).then(() => task.call("pay", "first"));
       await Promise.all([slowBranch, task.attempt > 1 && task.call("pay", "second")]);
@@ -163,13 +160,82 @@ describe("a replay", { concurrency: true }, () => {
     assert.deepEqual([end.action, model.children.size, model.warnings], ["complete", 2, []]);
   });
 
-  test("on a strict worker stops before a renamed step, also in a retry", async () => {
-    const [model, effect] = [new TaskModel({ isStrict: true }), effects()];
+  test("stops before a renamed step, also in a retry", async () => {
+    const [model, effect] = [new TaskModel(), effects()];
     const handler = (task) => task.step(task.attempt > 1 ? "pay" : "charge", effect("charge")).then(() => park(task));
     assert.equal((await model.runTwice(handler)).error.details.warning, "step_not_replayed");
     model.retry();
     assert.equal((await model.run(handler)).error.type, "strict_stop");
     assert.deepEqual(effect.log, ["charge"]);
+  });
+
+  test("stops before a recorded step's work under another id, but lets a loop add an item", async () => {
+    async function replayWith(items) {
+      const [model, effect] = [new TaskModel(), effects()];
+      const end = await model.runTwice(async (task) => {
+        for (const [id, order] of task.attempt === 1 ? [[1, "a"]] : items) {
+          await task.step({ name: "pay", id }, effect(order), order);
+        }
+        await park(task);
+      });
+      return [end.error?.details.warning, effect.log];
+    }
+
+    assert.deepEqual(await replayWith([[2, "a"]]), ["step_not_replayed", ["a"]]);
+    assert.deepEqual(
+      await replayWith([
+        [2, "b"],
+        [1, "a"],
+      ]),
+      [undefined, ["a", "b"]],
+    );
+  });
+
+  test("stops if it skips the first of two children of one target", async () => {
+    const end = await new TaskModel().runTwice(async (task) => {
+      if (task.attempt === 1) await task.call("pay", "a");
+      await task.call("pay", "b");
+      await park(task);
+    });
+    assert.deepEqual(stopOf(end), ["step_not_replayed", true]);
+  });
+
+  test("waits for a slow branch before it repeats a step that was interrupted without a record", async () => {
+    const model = new TaskModel();
+    const end = await model.runTwice((task) => {
+      const isFirst = task.attempt === 1;
+      const slow = task.step("slow", () => isFirst && once(task.signal, "abort"));
+      const late = sleep(isFirst ? 0 : 1_200).then(() => task.step("late", () => {}));
+      return Promise.all([slow, late.then(() => isFirst && model.attempt.interrupt("lost"))]);
+    });
+    assert.equal(end.action, "complete");
+  });
+
+  test("stops at a gap in the copy of an error only if the handler reads the gap", async () => {
+    class Gateway {}
+    async function endAfter(use) {
+      const decline = () => {
+        throw Object.assign(new Error("no"), { apiKey: "secret", gateway: new Gateway() });
+      };
+      return new TaskModel().runTwice(async (task) => {
+        const error = await task.step("charge", decline).catch((error) => error);
+        await park(task);
+        await use(error, task);
+      });
+    }
+
+    for (const use of [({ apiKey }) => apiKey, ({ gateway }) => gateway instanceof Gateway]) {
+      assert.deepEqual(stopOf(await endAfter(use)), ["replay_diverged", true]);
+    }
+    const rethrowInStep = (error, task) => assert.rejects(task.step("log", () => Promise.reject(error)));
+    for (const use of [
+      ({ message }) => message,
+      (error) => inspect(error),
+      ({ gateway }) => inspect(gateway),
+      rethrowInStep,
+    ]) {
+      assert.equal((await endAfter(use)).action, "complete");
+    }
   });
 });
 
@@ -183,21 +249,27 @@ describe("a step after a failure that is thrown again", { concurrency: true }, (
     task.step("ship", effect("ship")).catch((error) => refund(task).then(() => Promise.reject(error)));
 
   for (const [kind, refund] of Object.entries(REFUNDS)) {
-    test(`gets a warning and the next try (${kind})`, async () => {
-      const [model, effect] = [new TaskModel(), effects({ ship: 1 })];
-      assert.equal((await model.runTwice((task) => shipOrRefund(task, effect, refund))).output, "ship");
-      assert.deepEqual(model.warningCodes, ["step_after_failure"]);
-    });
-
-    test(`stops a strict worker (${kind})`, async () => {
-      const model = new TaskModel({ isStrict: true });
+    test(`stops the task (${kind})`, async () => {
+      const model = new TaskModel();
       const { error, retry } = await model.run((task) => shipOrRefund(task, effects({ ship: 1 }), refund));
       assert.deepEqual([error.type, error.details.cause.message, retry], ["strict_stop", "ship is down", false]);
     });
   }
 
-  test("stops a strict worker inside a step that has retries", async () => {
-    const [model, effect] = [new TaskModel({ isStrict: true }), effects({ ship: 1 })];
+  test("allows the next try if it reverses nothing, also after the handler's own error", async () => {
+    const notify = (task) => task.step({ name: "notify", reversesNothing: true }, () => {});
+    const effect = effects({ ship: 1, check: 1 });
+    assert.equal((await new TaskModel().runTwice((task) => shipOrRefund(task, effect, notify))).output, "ship");
+
+    const end = await new TaskModel().runTwice(async (task) => {
+      await Promise.try(effect("check")).catch((error) => notify(task).then(() => Promise.reject(error)));
+      return task.step("ship", effect("ship"));
+    });
+    assert.equal(end.output, "ship");
+  });
+
+  test("stops the task inside a step that has retries", async () => {
+    const [model, effect] = [new TaskModel(), effects({ ship: 1 })];
     const order = { name: "order", retries: 1, backoffMs: 0 };
     const end = await model.run((task) => task.step(order, () => shipOrRefund(task, effect, REFUNDS.step)));
     assert.deepEqual(
@@ -249,12 +321,37 @@ describe("the partial output of a caught failure", { concurrency: true }, () => 
     }
   }
 
-  test("gets a warning if it is already permanent", async () => {
-    const model = new TaskModel();
-    const draft = (task) => task.step("intro", () => task.write("Intro")).then(() => Promise.reject(new Error("no")));
-    await model.run((task) => task.step("draft", draft, task).catch(() => {}));
-    assert.deepEqual(model.warningCodes, ["output_not_taken_back"]);
-  });
+  for (const [fallback, goOn] of Object.entries(FALLBACKS)) {
+    const expected = fallback === "return" ? "Hi. " : "Hi. Whole";
+
+    test(`is taken back before a ${fallback} even if it was final`, async () => {
+      const model = new TaskModel();
+      const draft = (task) => task.step("intro", () => task.write("Intro")).then(() => Promise.reject(new Error("no")));
+      const end = await model.runTwice(async (task) => {
+        await task.step("greet", () => task.write("Hi. "));
+        await task.step("draft", draft, task).catch(() => goOn(task));
+      });
+      assert.deepEqual([end.action, model.text], ["complete", expected]);
+    });
+
+    for (const canKeep of [true, false]) {
+      test(`inside a step is taken back before a ${fallback}, ${canKeep ? "kept" : "in its slot"}`, async () => {
+        const [model, effect] = [Object.assign(new TaskModel(), { canKeep }), effects()];
+        const handler = async (task) => {
+          await task.write("Hi. ");
+          await task.step("tool", async () => {
+            effect("tool")();
+            await task.step("first", () => {});
+            await failingStep(task).catch(() => goOn(task));
+          });
+        };
+
+        if (!canKeep) assert.equal((await model.run(handler)).sleep_ms, 0);
+        assert.equal((await model.run(handler)).action, "complete");
+        assert.deepEqual([model.text, effect.log], [expected, ["tool"]]);
+      });
+    }
+  }
 });
 
 test("a charge above the limit has the same code in a replay", async () => {

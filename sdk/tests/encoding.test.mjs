@@ -48,9 +48,14 @@ for (const [kind, values] of Object.entries(KEPT)) {
   });
 }
 
-test("no result stays none, and a date is its text as in JSON", () => {
+test("no result stays none, and a date comes back as a date unless its record has no tag", () => {
   assert.equal(replayed(undefined), undefined);
-  assert.equal(replayed(new Date(0)), "1970-01-01T00:00:00.000Z");
+  assert.deepEqual(replayed({ at: new Date(0), all: new Set([new Date(1)]) }), {
+    at: new Date(0),
+    all: new Set([new Date(1)]),
+  });
+  assert.ok(Number.isNaN(replayed(new Date(NaN)).getTime()));
+  assert.deepEqual(decodeResult({ result: ["1970-01-01T00:00:00.000Z"] }), ["1970-01-01T00:00:00.000Z"]);
 });
 
 test("each reading of a result is a copy of its own", () => {

@@ -136,7 +136,7 @@ function chargeEach(server, amounts, how, parks) {
   if (parks) {
     replay.setWait(begin(replay, replay.root, operationOf("sleep")), { until: 1, isBackoff: true });
     replay.checkWaits();
-  } else replay.checkOutput(replay.root);
+  } else for (const matcher of replay.root.matcher.values()) matcher.checkEffects();
   return numbers;
 }
 

@@ -28,6 +28,7 @@ function* runBody(attempt, scope, body) {
     yield;
     if (typeof item === "string") {
       replay.write(scope, { type: "text", text: item });
+      replay.written.noteWrite(scope, { type: "text", text: item });
       continue;
     }
     const open = item.map((step) => runStep(attempt, begin(replay, scope, operationOf(step.name)), step));
@@ -37,8 +38,9 @@ function* runBody(attempt, scope, body) {
       if (open[place].next().done) open.splice(place, 1);
     }
   }
-  replay.checkOutput(scope);
-  assert.deepEqual(replay.flagUnreached(scope), []);
+  assert.deepEqual(replay.leaveUnreached(scope), []);
+  replay.checkEnd(scope);
+  assert.ok(!replay.written.isOutdated);
 }
 
 function* runStep(attempt, scope, { result, body }) {

@@ -12,7 +12,7 @@ const restart = (keep_seq) => ({ event: "stream.restart", keep_seq });
 const textOf = (parts) => parts.map(({ text }) => text).join("");
 
 function read(events, storedSeq = 0) {
-  const stream = new ChildStream("c", storedSeq);
+  const stream = new ChildStream("c", 0, storedSeq);
   for (const event of events) stream.add(event);
   return stream;
 }

@@ -10,7 +10,7 @@ import { begin, complete, operationOf, Server } from "./server.mjs";
 const CASES = JSON.parse(readFileSync(new URL("replay.json", import.meta.url), "utf8"));
 const FAILURE = new Error("the step failed");
 
-const labelOf = ({ content, part }) => content ?? `<${part?.type ?? "records"}>`;
+const labelOf = ({ content, part, restart }) => content ?? `<${restart ? "restart" : (part?.type ?? "records")}>`;
 const keysOf = (records) => records.map(({ key }) => key);
 
 function checkStored(server, expected) {
@@ -56,7 +56,10 @@ function run(actions) {
       scopes[key] = begin(replay, scopes[parent], operation, options.anchored);
       assert.equal(scopes[key].key, key);
     },
-    write: (key, text) => replay.write(scopes[key], { type: "text", text }),
+    write(key, text) {
+      replay.write(scopes[key], { type: "text", text });
+      replay.written.noteWrite(scopes[key], { type: "text", text });
+    },
     log: (key, text) => replay.logs.add(scopes[key], "info", text, 1),
     commit: (key, value) => complete(replay, scopes[key], value),
     replay_output(key) {
@@ -71,11 +74,11 @@ function run(actions) {
     leave: (key) => replay.leave(scopes[key]),
     prepare_retry: (keys) => assert.deepEqual(keysOf(replay.failures.prepareRetry(FAILURE, replay.root).failed), keys),
     leave_behind(key, expected) {
-      const names = replay.flagUnreached(scopes[key]).map(({ name }) => name);
+      const names = replay.leaveUnreached(scopes[key]).map(({ name }) => name);
       assert.deepEqual(names, expected);
     },
-    check_output: (key) => replay.checkOutput(scopes[key]),
-    check_waits: () => replay.checkWaits(),
+    settle_mark: (key) => replay.written.settleMark(scopes[key]),
+    outdated: (expected) => assert.equal(replay.written.isOutdated, expected),
     recorded: (key, value) => assert.deepEqual(replay.records.get(key)?.result ?? null, value),
     may_leave: (key, expected) => assert.equal(replay.mayLeave(scopes[key]), expected),
     marks: (expected) => assert.deepEqual(Object.fromEntries(replay.records.marks), expected),

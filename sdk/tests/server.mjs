@@ -57,6 +57,7 @@ export class Server {
     if (outbox.isFlushed) return undefined;
     const [action, request] = overTheWire(outbox.take());
     assert.equal(action === "renew", !request.idempotency_key);
+    if (request.restart) this.text = "";
     this.text += request.content ?? "";
     if (request.part?.type === "step") this.#finalChars = this.text.length;
     for (const record of request.records ?? []) this.records.set(record.number, record);

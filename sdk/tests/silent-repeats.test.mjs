@@ -1,55 +1,98 @@
-// Work that may be repeated, and values that change, are reported on the task.
+// No work is repeated, and no value changes, unless the task stops.
 
 import assert from "node:assert/strict";
-import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import { mock, test } from "node:test";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
+import { z } from "../typescript/node_modules/zod/index.js";
 import { RetryLater } from "../typescript/dist/worker/errors.js";
-import { containsCredential } from "../typescript/dist/worker/operations/result-credentials.js";
 import { callHandler, withType } from "../typescript/dist/worker/runtime/consumer.js";
 import { tolerateInterruptions } from "../typescript/dist/worker/runtime/uncaught.js";
-import { park, TaskModel } from "./task-model.mjs";
+import { effects, park, stopOf, TaskModel } from "./task-model.mjs";
 
 const consoleWarn = mock.method(console, "warn", () => {});
 
-test("a timed-out function is reported unless it obeys its signal", async () => {
-  const model = new TaskModel();
-  await model.run(async (task) => {
-    const timed = (name, work) => assert.rejects(task.step({ name, timeoutMs: 5 }, work), { name: "TimedOut" });
-    await timed("obedient", () => once(task.stepSignal(), "abort"));
-    await timed("deaf", () => new Promise(() => {}));
+const never = () => new Promise(() => {});
+
+test("a step's next try waits for the function of its last try", async () => {
+  const log = [];
+  async function charge() {
+    log.push("begin");
+    if (log.length === 1) await sleep(60);
+    log.push("end");
+  }
+
+  const options = { name: "charge", timeoutMs: 20, retries: 1, backoffMs: 0 };
+  const end = await new TaskModel().run((task) => task.step(options, charge));
+  assert.deepEqual([end.action, log], ["complete", ["begin", "end", "begin", "end"]]);
+});
+
+test("a function that does not return stops the task, unless it has taken its key or will not run again", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout", "Date"] });
+  async function endOf(handler) {
+    let end;
+    void new TaskModel().run(handler).then((request) => (end = request));
+    while (!end) await nextTurn().then(() => t.mock.timers.tick(1_000));
+    return end;
+  }
+  const charge = (task, work) => task.step({ name: "charge", timeoutMs: 5_000 }, work);
+
+  assert.deepEqual(stopOf(await endOf((task) => charge(task, never))), ["step_still_running", false]);
+  const withKey = await endOf((task) => charge(task, () => task.idempotencyKey().then(never)));
+  assert.deepEqual([withKey.error.type, withKey.retry], ["TimedOut", true]);
+  assert.equal((await endOf((task) => charge(task, never).catch(() => {}))).action, "complete");
+});
+
+test("a step's key is the same after its record is lost", async () => {
+  const keyOf = async (id, name) =>
+    (await new TaskModel({ id }).run((task) => task.step(name, task.idempotencyKey))).output;
+  const keys = [await keyOf("a", "pay"), await keyOf("a", "pay"), await keyOf("b", "pay"), await keyOf("a", "ship")];
+  assert.deepEqual(
+    keys.map((key) => keys.indexOf(key)),
+    [0, 0, 2, 3],
+  );
+  assert.ok(z.uuid().safeParse(keys[0]).success, keys[0]);
+});
+
+/** Returns the inputs that a task's first attempt and its replay get. */
+async function inputsOf(firstSchema, sent, secondSchema = firstSchema) {
+  const inputs = [];
+  const model = new TaskModel({ input: sent });
+  const typed = (input) => withType((task, parsed) => inputs.push(parsed) && park(task), { capability: "job", input });
+  await model.run(typed(firstSchema));
+  model.skipSleeps();
+  return { end: await model.run(typed(secondSchema)), inputs, model };
+}
+
+test("a replay gets the defaults of the first attempt, and what is not data is computed again", async () => {
+  const item = z.object({ id: z.number().default(Math.random) }).readonly();
+  const at = z.date().default(() => new Date(Math.random() * 1e12));
+  const schema = z.object({ items: z.array(item), at }).transform((order) => ({ ...order, total: Math.max }));
+  const { inputs } = await inputsOf(schema, { items: [{}, { id: 7 }] });
+  assert.deepEqual(inputs[1], inputs[0]);
+});
+
+test("a replay whose input is no longer valid is held", async () => {
+  const { end } = await inputsOf(z.object({}), {}, z.object({ added: z.string() }));
+  assert.deepEqual(stopOf(end), ["replay_diverged", true]);
+});
+
+test("a recorded result that no longer matches its schema holds the task", async () => {
+  const end = await new TaskModel().runTwice(async (task) => {
+    await task.step({ name: "count", schema: task.attempt === 1 ? z.number() : z.string() }, () => 1);
+    await park(task);
   });
-  assert.deepEqual([model.warningCodes, model.warnings.length], [["step_still_running"], 1]);
-  assert.match(model.warnings[0].message, /'deaf'/);
+  assert.deepEqual(stopOf(end), ["replay_diverged", true]);
 });
 
-test("output that is assigned to a step by a guess is reported", async () => {
+test("usage outside steps counts in every attempt", async () => {
   const model = new TaskModel();
-  const outside = new AsyncResource("connection");
-  await model.run((task) => task.step("listen", () => outside.runInAsyncScope(() => task.write("data"))));
-  assert.deepEqual([model.text, model.warningCodes], ["data", ["listener_unbound"]]);
-});
-
-test("a default from the clock is reported", async () => {
-  const input = { "~standard": { validate: ({ number }) => ({ value: { number, at: Date.now() } }) } };
-  const typed = withType(park, { capability: "job", input, inputSchema: { properties: { number: {}, at: {} } } });
-  const model = new TaskModel({ input: { number: 7 } });
-  await model.runTwice(typed);
-  assert.deepEqual(model.warningCodes, ["input_varies"]);
-});
-
-test("a schema that adds a function, or that accepts an input only once, is not reported", async () => {
-  const seenIn = new Set();
-  const model = new TaskModel({ input: {} });
-  const singleUse = () =>
-    seenIn.has(model.attempt) ? { issues: [{ message: "used" }] } : { value: seenIn.add(model.attempt) };
-  const typed = (validate) => withType(park, { capability: "job", input: { "~standard": { validate } } });
-  await model.runTwice(typed(singleUse));
-
-  const other = new TaskModel({ input: {} });
-  await other.runTwice(typed(() => ({ value: { total: () => 1 } })));
-  assert.deepEqual([model.warningCodes, other.warningCodes], [[], []]);
+  await model.runTwice(async (task) => {
+    await task.step("first", () => {});
+    await task.use({ tokens: 5 });
+    await park(task);
+  });
+  assert.equal(new Set(model.requests.filter(({ route }) => route === "usage").map(({ id }) => id)).size, 2);
 });
 
 test("a step that gets the result of other arguments is reported unless it has an id", async () => {
@@ -60,8 +103,7 @@ test("a step that gets the result of other arguments is reported unless it has a
     assert.equal(await task.step("save", String, task.attempt), "1");
     await park(task);
   });
-  assert.deepEqual([model.warningCodes, model.warnings.length], [["step_input_changed"], 1]);
-  assert.match(model.warnings[0].message, /'save'/);
+  assert.deepEqual(model.warnings, [{ code: "step_input_changed", subject: "save" }]);
 });
 
 test("a message that differs only in the id of a retry is not reported", async () => {
@@ -107,125 +149,87 @@ test("a child that stays blocked by a running step is reported", { timeout: 60_0
   assert.deepEqual([action, model.warningCodes], ["release", ["child_blocked"]]);
 });
 
-test("a cleanup whose input changes is reported", async () => {
+test("a cleanup whose input changes is not registered twice", async () => {
   const model = new TaskModel();
   model.routes.cleanups = () => ({ id: "cleanup" });
-  await model.runTwice(async (task) => {
+  const end = await model.runTwice(async (task) => {
     await task.defer("release", task.attempt);
     await park(task);
   });
-  assert.deepEqual(model.warningCodes, ["step_not_replayed"]);
+  assert.deepEqual([stopOf(end), model.requests.length], [["child_input_changed", true], 1]);
 });
 
-test("a step that has awaited other work stays on the worker while it acquires", async () => {
-  const model = new TaskModel();
-  const waits = [3_000, 0];
-  model.routes.usage = () => ({ wait_ms: waits.shift(), is_spent: false });
-  const { action } = await model.run((task) =>
-    task.step("send", async () => {
-      await nextTurn();
-      await task.acquire({ requests: 1 });
+test("a step's next try can defer another cleanup before it reaches its recorded steps", async () => {
+  const [model, effect] = [new TaskModel(), effects({ use: 1 })];
+  model.routes.cleanups = () => ({ id: crypto.randomUUID() });
+  const end = await model.runTwice((task) =>
+    task.step("sandbox", async () => {
+      const cleanup = await task.defer("release", task.attempt);
+      await task.step("prepare", effect("prepare"));
+      await cleanup.withdraw();
+      return effect("use")();
     }),
   );
-  assert.deepEqual([action, waits], ["complete", []]);
+  assert.deepEqual([end.output, effect.log], ["use", ["prepare", "use failed", "use"]]);
 });
 
-test("so does a step that has awaited other work after an inner step", async () => {
-  async function endingOf(hasOtherWork) {
-    const model = new TaskModel();
-    const waits = [9_000, 0];
-    model.routes.usage = () => ({ wait_ms: waits.shift(), is_spent: false });
-    const { action } = await model.run((task) =>
-      task.step("send", async () => {
-        await task.step("draft", () => {});
-        if (hasOtherWork) await nextTurn();
-        await task.acquire({ requests: 1 });
-      }),
-    );
-    return action;
-  }
-
-  assert.deepEqual([await endingOf(false), await endingOf(true)], ["release", "complete"]);
-});
-
-test("a branch that loses while it awaits a wait from outside the race is reported", async () => {
+test("a branch that loses while it awaits a wait from outside the race stops the task", async () => {
   const model = new TaskModel();
-  await model.runTwice(async (task) => {
+  const end = await model.runTwice(async (task) => {
     const outside = park(task);
     const late = () => outside.then(() => new Promise(() => {}));
     // Such a branch keeps the task on its worker, so only an interruption leads to a replay.
     if (task.attempt === 1) setTimeout(() => model.attempt.parkFor(1), 50);
     await task.race({ late, timeout: () => park(task) });
   });
-  assert.deepEqual(model.warningCodes, ["race_uncertain"]);
+  assert.deepEqual([stopOf(end), model.record("timeout").status], [["race_uncertain", false], "running"]);
 });
 
-const never = () => new Promise(() => {});
 const loggedLines = (pattern) => consoleWarn.mock.calls.filter((call) => pattern.test(call.arguments[0]));
 
-test("a week of RetryLater is reported unless a step has finished", async () => {
+test("a week of RetryLater extends no deadline, unless a step has finished", async () => {
   function refuse() {
     throw new RetryLater(3_600_000);
   }
-  async function warningsOfTenthAttempt(handler) {
-    const model = new TaskModel({ created_at: "2020-01-01T00:00:00.000Z" });
-    for (let attempt = 1; attempt < 10; attempt++) await model.run(refuse);
-    assert.deepEqual(model.warningCodes, []);
-    await model.run(handler);
-    return model.warningCodes;
+  async function extendsDeadline(handler) {
+    const model = new TaskModel({ created_at: "2020-01-01T00:00:00.000Z", deadline_at: new Date().toJSON() });
+    assert.equal((await model.run(handler)).action, "release");
+    return model.extensions.length > 0;
   }
 
-  assert.deepEqual(await warningsOfTenthAttempt(refuse), ["limit_restarted"]);
-  assert.deepEqual(await warningsOfTenthAttempt((task) => task.step("ask", refuse)), ["limit_restarted"]);
-  assert.deepEqual(await warningsOfTenthAttempt((task) => task.step("poll", () => 1).then(refuse)), []);
+  assert.equal(await extendsDeadline(refuse), false);
+  assert.equal(await extendsDeadline((task) => task.step("ask", refuse)), false);
+  assert.equal(await extendsDeadline((task) => task.step("poll", () => 1).then(refuse)), true);
 });
 
-test("a timed-out step with an undo is reported only if it runs again", async () => {
-  const charge = (task) => task.step({ name: "charge", undo: "refund", timeoutMs: 5 }, never);
-  const [caught, uncaught] = [new TaskModel(), new TaskModel()];
-  await caught.run((task) => charge(task).catch(() => {}));
-  await uncaught.run(charge);
-  assert.deepEqual([caught.warningCodes, uncaught.warningCodes], [[], ["step_still_running"]]);
-});
-
-test("a function that ignores a shutdown is reported", async () => {
-  const model = new TaskModel();
-  function shutDown() {
-    model.attempt.interrupt("shutdown");
-    return never();
+test("a task whose step ignores a shutdown sleeps until the process has exited", async () => {
+  async function endOf(work) {
+    const model = new TaskModel();
+    const shutDown = (task) => {
+      setImmediate(() => model.attempt.interrupt("shutdown"));
+      return work(task);
+    };
+    return model.run((task) => task.step("work", shutDown, task));
   }
 
-  await model.run((task) =>
-    Promise.all([task.step("obedient", () => once(task.stepSignal(), "abort")), task.step("deaf", shutDown)]),
-  );
-  assert.deepEqual([model.warningCodes, model.warnings.length], [["step_still_running"], 1]);
-  assert.match(model.warnings[0].message, /'deaf'/);
+  assert.equal((await endOf((task) => once(task.stepSignal(), "abort"))).delay_ms, 0);
+  assert.equal((await endOf(never)).sleep_ms, 10_000);
 });
 
-test("a child that loses Promise.race is reported, but not a background child", async () => {
-  async function warningsOf(handler) {
+test("a call that the handler abandons is withdrawn, but a background child is not", async () => {
+  async function statusAfter(handler) {
     const model = new TaskModel();
     model.routes.children = ({ children }) =>
       children.map(({ task: { key, capability } }) => ({
-        child: { id: key, capability, status: capability === "slow" ? "pending" : "completed", output: "done" },
+        child: { id: capability, capability, status: capability === "slow" ? "pending" : "completed", output: key },
       }));
     assert.equal((await model.run(handler)).action, "complete");
-    return model.warningCodes;
+    return [...model.records.values()].find(({ child }) => child === "slow").status;
   }
 
-  const withPromise = (task) => Promise.race([task.call("slow"), task.call("fast")]);
-  const withStart = (task) => task.start("slow");
-  assert.deepEqual([await warningsOf(withPromise), await warningsOf(withStart)], [["child_left_running"], []]);
-});
-
-test("only an unmistakable credential in a result is reported", async () => {
-  const secret = "a1".repeat(12);
-  const model = new TaskModel();
-  await model.run((task) => task.step("login", () => ({ sessions: [{ accessToken: secret }] })));
-  assert.deepEqual(model.warningCodes, ["credential_stored"]);
-
-  const results = [`Bearer ${secret}`, secret, { nextPageToken: secret }, { password: "too short" }];
-  assert.deepEqual(results.map(containsCredential), [true, false, false, false]);
+  assert.equal(await statusAfter((task) => Promise.race([task.call("slow"), task.call("fast")])), "withdrawn");
+  assert.equal(await statusAfter((task) => void task.call("slow")), "withdrawn");
+  assert.equal(await statusAfter((task) => task.start("slow")), "waiting");
 });
 
 test("a step after a cancellation is logged", async () => {

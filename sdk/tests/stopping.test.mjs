@@ -1,12 +1,15 @@
 // How an attempt ends at a drain or an uncaught exception, and what its middleware sees.
 
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { spawnSync } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
+import { clockOffset } from "../typescript/dist/worker/attempt/clock.js";
 import { RetryLater } from "../typescript/dist/worker/errors.js";
 import { runAttempt } from "./attempt.mjs";
+import { TaskModel } from "./task-model.mjs";
 
 const drain = (attempt) => void (attempt.isDraining = true);
 
@@ -35,6 +38,20 @@ test("a draining worker hands over between the steps of a race's branch", async 
   assert.deepEqual([end.action, end.delay_ms, completed], ["release", 0, ["first"]]);
 });
 
+test("the time between a drain and the next worker does not count against a race's step", async (t) => {
+  t.after(() => (clockOffset.ms = 0));
+  const model = new TaskModel();
+  const work = async (task) => {
+    await task.step("first", () => drain(model.attempt));
+    return task.step("second", () => sleep(20));
+  };
+  const handler = (task) => task.race({ work: () => work(task), timeout: () => task.sleep(60_000) });
+
+  assert.equal((await model.run(handler)).delay_ms, 0);
+  clockOffset.ms = 120_000;
+  assert.equal((await model.run(handler)).output.name, "work");
+});
+
 test("a drain does not decide a race between running branches", async () => {
   const { end } = await runAttempt((task, attempt) =>
     task.race({
@@ -55,20 +72,20 @@ test("a handler that has blocked beyond its timeout starts no further step", asy
   assert.deepEqual([end.error.type, stopReason, hasRun], ["TimedOut", "timed_out", false]);
 });
 
-test("a shared emitter's write goes to the only running step, and fails the task if there are several", async () => {
-  async function withSteps(...names) {
+test("a shared emitter's write during a step fails the task, unless the listener is bound to the step", async () => {
+  async function listening(bind) {
     const shell = new EventEmitter();
-    const running = runAttempt((task) => {
-      shell.on("data", task.write);
-      return Promise.all(names.map((name) => task.step(name, () => once(shell, "data"))));
-    });
-    while (shell.listenerCount("data") <= names.length) await nextTurn();
+    const running = runAttempt((task) => task.step("test", () => once(shell.on("data", bind(task.write)), "data")));
+    while (shell.listenerCount("data") < 2) await nextTurn();
     shell.emit("data", "3 tests failed");
     return running;
   }
-  const { end, text } = await withSteps("a");
-  assert.deepEqual([end.action, text], ["complete", "3 tests failed"]);
-  assert.match((await withSteps("a", "b")).end.error.message, /cannot determine which step/);
+
+  const bound = await listening((write) => AsyncResource.bind(write));
+  assert.deepEqual([bound.end.action, bound.text], ["complete", "3 tests failed"]);
+  const { end, text } = await listening((write) => write);
+  assert.deepEqual([end.retry, text], [false, ""]);
+  assert.match(end.error.message, /cannot determine which step/);
 });
 
 test("middleware that returns nothing keeps the outcome, and catches only failures", async () => {
@@ -76,7 +93,10 @@ test("middleware that returns nothing keeps the outcome, and catches only failur
   const middleware = [async (_, next) => void (await next().catch(({ name }) => caught.push(name)))];
   const endOf = async (handler, timeoutMs) => (await runAttempt(handler, { middleware, timeoutMs })).end;
   assert.equal((await endOf((task) => task.step("one", () => 1))).output, 1);
-  assert.equal((await endOf((task) => task.step("wait", () => task.sleep(3_600_000)))).action, "release");
+  assert.equal(
+    (await endOf((task) => task.step({ name: "wait", repeatable: true }, () => task.sleep(3_600_000)))).action,
+    "release",
+  );
   assert.equal((await endOf(() => Promise.reject(new RetryLater(9)))).sleep_ms, 9);
   assert.equal((await endOf(() => Promise.reject(new RangeError()))).action, "fail");
   await endOf(({ signal }) => once(new EventEmitter(), "never", { signal }), 1);

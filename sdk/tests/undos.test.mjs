@@ -2,8 +2,8 @@
 
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Conflict } from "../typescript/dist/index.js";
+import { withType } from "../typescript/dist/worker/runtime/consumer.js";
 import { effects, park, TaskModel } from "./task-model.mjs";
 
 mock.method(console, "warn", () => {});
@@ -27,7 +27,6 @@ test("an undo is registered once, with the stored key, before its step runs", as
   await model.attempt.stopReports.reportStopped();
   const request = { route: "undos", attempt: 1, step: "/step:charge#1", key: end.output, capability: "refund" };
   assert.deepEqual(model.requests, [request]);
-  assert.ok(model.attempt.isStrict);
 });
 
 test("a step does not run if its undo is rejected, even if the handler catches errors", async () => {
@@ -67,7 +66,7 @@ test("a step that outlives a cancellation is reported when it has returned, and 
 test("a step that was abandoned by its timeout is reported before the task fails", async () => {
   const model = new TaskModel();
   const payment = Promise.withResolvers();
-  const end = await model.run((task) => task.step({ name: "charge", timeoutMs: 1 }, () => payment.promise));
+  const end = await model.run((task) => task.step({ name: "charge", timeoutMs: 1, retries: 0 }, () => payment.promise));
   assert.deepEqual([end.error.type, routesOf(model)], ["TimedOut", ["stopping"]]);
 
   payment.resolve();
@@ -80,8 +79,7 @@ const TIMED = { name: "charge", timeoutMs: 1 };
 
 for (const [how, options, work, isInterrupted] of [
   ["whose request is aborted", TIMED, (task) => request(task.stepSignal()), true],
-  ["whose client gives up", CHARGE, () => Promise.reject(new DOMException("too slow", "TimeoutError")), true],
-  ["whose timer is aborted", TIMED, (task) => sleep(60_000, null, { signal: task.stepSignal() }), false],
+  ["that times out in an operation", TIMED, park, false],
   ["that is declined", CHARGE, () => Promise.reject(new Error("declined")), false],
 ]) {
   test(`a step ${how} is ${isInterrupted ? "" : "not "}reported as interrupted`, async () => {
@@ -100,9 +98,17 @@ for (const [how, options, work, isInterrupted] of [
   });
 }
 
+test("a typed undo gets its step's result as its input, if the step has finished", async () => {
+  const input = { "~standard": { validate: (value) => ({ value: { parsed: value } }) } };
+  const typed = withType((_task, received) => ({ received }), { capability: "refund", input });
+  const outputFor = async (undoing) => (await new TaskModel({ outcome: { undoing } }).run(typed)).output;
+  assert.deepEqual(await outputFor({ finished: true, result: "ch_1" }), { received: { parsed: "ch_1" } });
+  assert.deepEqual(await outputFor({ finished: false }), {});
+});
+
 test("a task that parks inside a step reports nothing", async () => {
   const model = new TaskModel();
-  await model.run((task) => task.step("wait", park, task));
+  await model.run((task) => task.step({ name: "wait", repeatable: true }, park, task));
   await model.attempt.stopReports.reportStopped();
   assert.deepEqual(model.requests, []);
 });

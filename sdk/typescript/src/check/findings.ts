@@ -66,7 +66,7 @@ export function judge(attempt: CheckAttempt, isStrict: boolean): Finding {
   const { unreached, stops, replay } = attempt;
   if (attempt.hasEnded && !attempt.fatalError) return RESUMED;
   const error = attempt.fatalError ?? attempt.error ?? errorAtEnd(attempt);
-  if (error) return judgeError(error, unreached[0], isStrict);
+  if (error) return judgeError(attempt, error, isStrict);
 
   if (unreached[0] && !attempt.hasStopped) {
     const problem = `The handler did not reach ${describeRecord(unreached[0])} in time.`;
@@ -95,7 +95,7 @@ const describeOperation = (kind = "map", name = ""): string => (name && name !==
 
 const describeRecord = ({ kind, name }: StepRecord): string => `the recorded ${describeOperation(kind, name)}`;
 
-function judgeError(error: Error, unreached: StepRecord | undefined, isStrict: boolean): Finding {
+function judgeError(attempt: CheckAttempt, error: Error, isStrict: boolean): Finding {
   if (error instanceof ReplayDiverged || error instanceof StrictStop) {
     const { type, details } = errorToJson(error);
     const outcome = !isStrict && isMismatch(error) ? "be held" : `fail with ${type}`;
@@ -104,6 +104,7 @@ function judgeError(error: Error, unreached: StepRecord | undefined, isStrict: b
   }
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
 
+  const [unreached] = attempt.unreached;
   const step = unreached?.name ?? null;
   const location = unreached ? `before ${describeRecord(unreached)}` : "after its recorded operations";
   const problem = `The handler raises ${error.name} ${location}: ${error.message}`;

@@ -106,7 +106,11 @@ export class Check {
    * Returns the finding for a replay that has stopped. This method mostly waits, so it does not count against
    * `REPLAYS_AT_ONCE`.
    */
-  async #judge(api: ReadOnlyApi, { attempt, deadline }: StoppedReplay, { isStrict = false }: Registration): Promise<Finding> {
+  async #judge(
+    api: ReadOnlyApi,
+    { attempt, deadline }: StoppedReplay,
+    { isStrict = false }: Registration,
+  ): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, isStrict);
     attempt.interrupt("parked", { isLost: true });

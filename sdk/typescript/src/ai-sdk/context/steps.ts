@@ -143,7 +143,8 @@ export class TrackedStep {
     const { lastOrder } = this.attempt.replay.records;
     const active = executingCall()?.call;
     const recorded = this.#failingTask(() => this.#state.tracker.end(this.#call, active, lastOrder, hasFailed));
-    for (const warning of this.#call.warnings) if (warning.stops) this.attempt.failWith(new ReplayDiverged(warning.message));
+    for (const warning of this.#call.warnings)
+      if (warning.stops) this.attempt.failWith(new ReplayDiverged(warning.message));
 
     for (const [name, value] of this.variables.readAssigned()) {
       if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) recorded.changes.push(assignmentTo(name));

@@ -467,7 +467,11 @@ export class Attempt {
   /** Waits until the task has been parked. The promise resolves only if the worker has kept the task. */
   waitForNewClaim(scope: Scope, until = this.replay.now()): Promise<void> {
     const { thawCount } = this.keeping;
-    return this.wait(scope, { until, isBackoff: true, needsNewAttempt: true }, () => this.keeping.thawCount > thawCount);
+    return this.wait(
+      scope,
+      { until, isBackoff: true, needsNewAttempt: true },
+      () => this.keeping.thawCount > thawCount,
+    );
   }
 
   /**

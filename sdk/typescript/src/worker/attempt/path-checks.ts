@@ -79,7 +79,9 @@ export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.ke
     await holdWhile(attempt, scope, hasMismatch);
     if (!hasMismatch()) return;
     if (hasChangedInput()) throw childInputChanged(childTarget ?? "");
-    throw path.divergenceBefore(name) ?? stepNotReplayed(skipsEffects() ? [...path.skippedEffects()] : unmatchedEffects());
+    throw (
+      path.divergenceBefore(name) ?? stepNotReplayed(skipsEffects() ? [...path.skippedEffects()] : unmatchedEffects())
+    );
   }
 
   return hasMismatch() ? check() : undefined;

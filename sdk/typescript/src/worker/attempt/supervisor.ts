@@ -279,8 +279,8 @@ export function abortWith(attempt: Attempt, error: Error, reason: StopReason): v
 }
 
 /** Returns how long each wait and each timeout of a waiting step has left. */
-function timersMs({ waits, unrepeatableSteps, now }: Replay): number[] {
-  const timeouts = [...unrepeatableSteps].map(({ timeoutAt }) => timeoutAt);
+function timersMs({ waits, unrepeatableSteps, scopesAwaitingCapacity, now }: Replay): number[] {
+  const timeouts = [...unrepeatableSteps.difference(scopesAwaitingCapacity)].map(({ timeoutAt }) => timeoutAt);
   return [...waits.map(({ until = Infinity }) => until), ...timeouts].map((end) => end - now());
 }
 

@@ -109,7 +109,11 @@ export async function post(
     }
   }
 
-  await deliveryStep(attempt, { name: "post an instruction" }, send, [turn.instruction, splitTarget(target)[0], conversation]);
+  await deliveryStep(attempt, { name: "post an instruction" }, send, [
+    turn.instruction,
+    splitTarget(target)[0],
+    conversation,
+  ]);
 }
 
 export async function setTitle(attempt: Attempt, rawInput: string): Promise<void> {

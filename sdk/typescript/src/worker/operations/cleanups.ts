@@ -75,7 +75,8 @@ async function post(attempt: Attempt, { route, fields }: CleanupRequest, stepKey
  */
 function requestInStep(attempt: Attempt, step: StepOptions, request: CleanupRequest): Promise<unknown> {
   async function onReplayed({ parent, key }: Scope, id: unknown): Promise<void> {
-    if (parent?.parent && request.needsRepeat(parent, id as string) && !attempt.isCheck) await post(attempt, request, key);
+    if (parent?.parent && request.needsRepeat(parent, id as string) && !attempt.isCheck)
+      await post(attempt, request, key);
   }
 
   const operation = { ...operationOf(step, []), childTarget: request.fields.capability as string | undefined };

@@ -69,7 +69,9 @@ export async function sendToPeer(attempt: Attempt, peerId: string | null, rawVal
 }
 
 export function peers(attempt: Attempt, channel: string): Promise<Peer[]> {
-  return requestStep(attempt, { name: `peers of ${channel}`, reversesNothing: true }, () => listPeers(attempt.api, channel));
+  return requestStep(attempt, { name: `peers of ${channel}`, reversesNothing: true }, () =>
+    listPeers(attempt.api, channel),
+  );
 }
 
 /** Returns who has sent the message, offer or vote that a task handles. */

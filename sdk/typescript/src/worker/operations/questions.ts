@@ -26,7 +26,11 @@ export type SendQuestion = (question: Fields) => Promise<void>;
  * Asks a question and returns the answer's value. A framework integration passes its own `send`, and gets the complete
  * answer part, including its `reason` or `error`.
  */
-export async function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
+export async function ask(
+  attempt: Attempt,
+  { id, timeoutMs, ...question }: Fields,
+  send?: SendQuestion,
+): Promise<unknown> {
   const sendAlone: SendQuestion = (singleQuestion) =>
     attempt.send("renew", { questions: [singleQuestion], expires_ms: timeoutMs });
   // "customer" and "owner" reach the same people, so a parked task may change from one to the other.

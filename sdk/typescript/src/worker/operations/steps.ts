@@ -197,7 +197,12 @@ export async function libraryStep(
 }
 
 /** Runs a library step that only delivers results, such as posting a message. It starts even if a budget is spent. */
-export function deliveryStep(attempt: Attempt, options: StepOptions, work: () => unknown, args: unknown[]): Promise<unknown> {
+export function deliveryStep(
+  attempt: Attempt,
+  options: StepOptions,
+  work: () => unknown,
+  args: unknown[],
+): Promise<unknown> {
   return runOnce(attempt, operationOf(options, args), work, { ...options, isExemptFromBudget: true });
 }
 
@@ -503,7 +508,9 @@ export async function idempotencyKey(attempt: Attempt): Promise<string> {
 /** Returns a UUID that stays the same even if the server loses the task's records. */
 function deriveKey({ keySeed }: Attempt, { key, operation }: Scope): string {
   if (keySeed === undefined) return randomUUID();
-  const hex = createHash("sha256").update(JSON.stringify([keySeed, key, operation.digest])).digest("hex");
+  const hex = createHash("sha256")
+    .update(JSON.stringify([keySeed, key, operation.digest]))
+    .digest("hex");
   return hex.replace(/^(.{8})(.{4})(.{3})(.{3})(.{12}).*/, "$1-$2-4$3-8$4-$5");
 }
 

@@ -156,7 +156,8 @@ async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: num
   if (!parkableScope || parkableScope.open.size > 0 || parkableScope.wait || ms <= SHORT_WAIT_MS) {
     await sleep(Math.min(ms, SHORT_WAIT_MS));
   } else if (parkableScope.parent) {
-    await waitUntil(attempt, parkableScope, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
+    const wait = { until: attempt.replay.now() + ms, isBackoff: true, isForCapacity: true };
+    await waitUntil(attempt, parkableScope, wait, POLL_MS);
   } else {
     attempt.parkFor(ms);
   }

@@ -53,13 +53,22 @@ const originals = new WeakMap<object, string[]>();
 /** The classes that have the same names as the class of a thrown error, but are known to be different classes. */
 const namesakes = new WeakSet<AnyClass>();
 let isInstanceofExtended = false;
+/** Node searches a value's prototypes after it has looked up the value's method for printing, and before calling it. */
+let isAboutToPrint = false;
+
+function print(this: object, depth: number, options: InspectOptions): string {
+  isAboutToPrint = false;
+  return asOwnRead(() => inspect(this, { ...options, depth, customInspect: false }));
+}
 
 /** Printing a copy, as `console.error` does, reads its gaps but decides no branch of the handler. */
 export function allowPrinting<T extends object>(copy: T): T {
-  function print(this: object, depth: number, options: InspectOptions): string {
-    return asOwnRead(() => inspect(this, { ...options, depth, customInspect: false }));
+  function get(): typeof print {
+    isAboutToPrint = true;
+    queueMicrotask(() => (isAboutToPrint = false));
+    return print;
   }
-  return Object.defineProperty(copy, inspect.custom, { value: print, configurable: true });
+  return Object.defineProperty(copy, inspect.custom, { get, configurable: true });
 }
 
 /** Returns a prototype that inherits from `base`, and calls `onTest` when `instanceof` searches it for a class. */
@@ -67,7 +76,7 @@ export function watchedPrototype(base: object, onTest: () => void): object {
   extendInstanceof();
 
   function getPrototypeOf(): object {
-    onTest();
+    if (!isAboutToPrint) onTest();
     return base;
   }
   return new Proxy(allowPrinting(Object.create(base) as object), { getPrototypeOf });

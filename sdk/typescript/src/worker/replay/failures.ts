@@ -114,7 +114,10 @@ export class Failures {
     const isLatest = ({ endedAt = this.#startedKeys.length }: Failure): boolean => endedAt === this.#startedKeys.length;
     const causes = failuresBehind(cause, outer, candidates);
     const unhandled = new Set([...causes, ...candidates.filter(isLatest)]);
-    if (causes.length === 0) this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
+    if (causes.length === 0) {
+      this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
+      this.#flagOptionalSteps(outer);
+    }
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
@@ -165,6 +168,15 @@ export class Failures {
       const { kind, state } = this.#records.get(scope.key) ?? {};
       const isUnflagged = (kind === "step" || kind === "race") && !state?.path_varies;
       if (isUnflagged) this.#records.put(scope.key, { state: { ...state, path_varies: true } });
+    }
+  }
+
+  /** Lets the next try skip the last steps if they reverse nothing, because they may be in a `catch` block. */
+  #flagOptionalSteps(outer: Scope): void {
+    for (const record of this.#records.inside(outer.key).reverse()) {
+      if (mayReverseWork(record)) return;
+      const { key, kind, state } = record;
+      if (kind === "step" && !state?.optional) this.#records.put(key, { state: { ...state, optional: true } });
     }
   }
 

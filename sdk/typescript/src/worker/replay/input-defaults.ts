@@ -13,7 +13,8 @@ import type { InputDefault } from "./records.js";
 const CHARS_MAX = 64 * 1024;
 
 const isContainer = (value: unknown): value is Fields =>
-  Array.isArray(value) || (typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype);
+  Array.isArray(value) ||
+  (typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype);
 
 function storable(value: unknown): EncodedResult | undefined {
   try {

@@ -17,6 +17,9 @@ import { nameOnPath, type Operation } from "./scope.js";
 /** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
 const CHILD_KEY = /^(.*[:@])[0-9a-f]{24}(?::\$start)?#\d+(?:\/call:\d+#1)?$/s;
 
+/** Matches a step inside another step that defers or withdraws a cleanup. Each try may create a resource of its own. */
+const NESTED_CLEANUP_KEY = /#\d+\/step:(defer|withdraw) .+@[0-9a-f-]{24,}#\d+$/s;
+
 /** A caught error whose copy the replay has thrown. */
 interface ThrownCopy {
   record: StepRecord;
@@ -86,21 +89,24 @@ export class RecordedPath {
       ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
     );
     this.hasOverlap = siblings.some(
-      ({ began = 0, state }, index) => state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
+      ({ began = 0, state }, index) =>
+        state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
     );
 
     // An operation that began before the `horizon` belongs to an earlier try of a step that has since run again.
     let horizon = 0;
     for (const record of siblings) {
-      const { status, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
-      const isCurrent = began >= horizon && !cleanup && !(attempt === 0 && number > firstGap);
-      if (isCurrent && (isFinished(record) || isOpen(record))) this.#expect(record);
+      const { key, status, state, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
+      const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
+      const mayFollowError = cleanup || state?.optional;
+      const isCurrent = began >= horizon && !mayFollowError && !(attempt === 0 && number > firstGap);
+      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record))) this.#expect(record);
 
       if (status === "failed" || status === "pending") horizon = Infinity;
       else if (tries > 1) horizon = Math.max(horizon, order);
 
       this.#recordedNames.add(pathNameOf(record));
-      if (namesChild(record)) this.#addChild(record, hasOldFormat);
+      if (namesChild(record) && !belongsToOneTry) this.#addChild(record, hasOldFormat);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
   }

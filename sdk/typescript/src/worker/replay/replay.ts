@@ -220,6 +220,10 @@ export class Replay {
     return [...this.#waiting].flatMap(({ wait }) => wait ?? []);
   }
 
+  get scopesAwaitingCapacity(): Set<Scope> {
+    return new Set([...this.#waiting].flatMap(({ wait, path }) => (wait?.isForCapacity ? path : [])));
+  }
+
   setOrder(scope: Scope, order: number | undefined): void {
     if (scope.order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(scope.order), 1);
     scope.order = order;

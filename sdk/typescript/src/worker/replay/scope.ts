@@ -25,6 +25,8 @@ export interface Wait {
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;
+  /** True for a rate limit or a budget. While it keeps the task parked, the enclosing steps' timeouts stand still. */
+  isForCapacity?: boolean;
   /** True if the worker is shutting down, and leaves the operation to the next worker. */
   isHandover?: boolean;
   /** Whether a call is copying the output of a running child. If so, the task should stay on the worker. */

@@ -405,7 +405,9 @@ export class Consumer implements Transport, ChannelListener {
     // with the latest data that it knows was stored (`seen`). If any of that data is missing from the database, the
     // server ends the attempt's claim.
     if (event === "work.verify") {
-      void Promise.allSettled([...this.#attempts.keys()].map((attempt) => attempt.send("renew", { seen: attempt.seen })));
+      void Promise.allSettled(
+        [...this.#attempts.keys()].map((attempt) => attempt.send("renew", { seen: attempt.seen })),
+      );
     }
 
     if (event === "task.revoked") this.#revoke(payload.task_id, payload.attempt, payload.reason);
