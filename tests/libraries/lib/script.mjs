@@ -57,6 +57,15 @@ async function negotiate(task, op, agent, terms) {
 
 const block = (ms) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
 
+/** Returns the step's signal, or outside steps the task's. */
+function signalOf(task) {
+  try {
+    return task.stepSignal();
+  } catch {
+    return task.signal;
+  }
+}
+
 /** Waits until the test has created the gate's file. */
 async function gate(name, signal) {
   while (!existsSync(`gate-${name}`)) await sleep(20, null, { signal });
@@ -344,7 +353,7 @@ const INSTRUCTIONS = {
   large: (_, bytes) => "x".repeat(bytes),
   note,
   /** Work that the library knows nothing of. */
-  pause: ({ signal }, ms) => sleep(ms, null, { signal }),
+  pause: (task, ms) => sleep(ms, null, { signal: signalOf(task) }),
   block: (_, ms) => block(ms),
   gate: ({ signal }, name) => gate(name, signal),
   blockUntil(_, name) {

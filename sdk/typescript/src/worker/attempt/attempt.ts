@@ -415,6 +415,7 @@ export class Attempt {
   signalOf(scope: Scope): AbortSignal {
     const controller = this.#stepControllers.get(scope) ?? new AbortController();
     this.#stepControllers.set(scope, controller);
+    scope.hasTakenSignal = true;
     return AbortSignal.any([this.signal, controller.signal]);
   }
 

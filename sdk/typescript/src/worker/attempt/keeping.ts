@@ -30,13 +30,10 @@ export class Keeping {
   async park(release: Fields): Promise<void> {
     const attempt = this.#attempt;
     const { replay } = attempt;
-    const parkedAt = replay.now();
     this.isFrozen = true;
     try {
       await attempt.transport.keep?.(attempt, release);
       if (attempt.isLost) return;
-
-      for (const scope of replay.scopesAwaitingCapacity) scope.timeoutAt += replay.now() - parkedAt;
       // If this fails, the task is parked again, and the server wakes it at once.
       await attempt.outcomes.refresh().catch(() => {});
 

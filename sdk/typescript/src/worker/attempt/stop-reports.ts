@@ -12,9 +12,10 @@ import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promi
 import { Unavailable } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import type { Fields } from "../../client/values.js";
-import { Interrupted } from "../errors.js";
+import { causesOf, Interrupted } from "../errors.js";
 import { encodeResult } from "../replay/encoding.js";
 import { OWN_ORIGIN } from "../replay/records.js";
+import type { Scope } from "../replay/scope.js";
 import type { Attempt } from "./attempt.js";
 
 /** The server starts a cleanup after this long, even without a report. */
@@ -45,11 +46,12 @@ export class StopReports {
     return performance.now() - this.#interruptedAt < WAIT_MS;
   }
 
-  /** Notes that an abandoned step has thrown. It may have given up on a request, unless it was in an operation. */
-  noteInterruption(error: unknown): void {
-    // `fetch` rejects with the signal's reason, whereas an operation of the task throws a new `Interrupted`.
-    const wasInOperation = error instanceof Interrupted && !this.abortReasons.has(error);
-    if (!wasInOperation) this.#interruptedAt = performance.now();
+  /** Notes that an abandoned step has thrown. If a signal may have caused that, a request may still arrive. */
+  noteAbandonedError({ hasTakenSignal }: Scope, error: unknown): void {
+    // `fetch` rejects with the signal's reason, other clients with errors of their own, and an operation of the task
+    // with a new `Interrupted`.
+    const hasAbortReason = causesOf(error).some((cause) => this.abortReasons.has(cause as object));
+    if (hasAbortReason || (hasTakenSignal && !(error instanceof Interrupted))) this.#interruptedAt = performance.now();
   }
 
   /** Runs a step's function, and counts it as running until it has returned. */

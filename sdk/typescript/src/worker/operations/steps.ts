@@ -41,6 +41,8 @@ import { extendDeadline, extendDeadlineForRetry, isStalled, waitUntil } from "./
 
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
+/** How often a step whose timeout stands still checks whether the timeout has started again. */
+const TIMEOUT_POLL_MS = 250;
 
 /** The name and options of a step. */
 export interface StepOptions {
@@ -384,7 +386,7 @@ function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: R
       return result;
     } catch (error) {
       const isAbandoned = attempt.hasEnded || scope.isAborted || scope.generation !== generation;
-      if (isAbandoned && attempt.stopReason !== "parked") stopReports.noteInterruption(error);
+      if (isAbandoned && attempt.stopReason !== "parked") stopReports.noteAbandonedError(scope, error);
       throw error;
     } finally {
       noteReturn();
@@ -405,7 +407,7 @@ function withinTimeout(attempt: Attempt, scope: Scope, work: () => unknown, time
   function checkTime(): void {
     clearTimeout(timer);
     if (keeping.isFrozen) return;
-    const leftMs = scope.timeoutAt - replay.now();
+    const leftMs = replay.scopesAwaitingCapacity.has(scope) ? TIMEOUT_POLL_MS : scope.timeoutAt - replay.now();
     if (leftMs > 0) {
       timer = setTimeout(checkTime, Math.min(leftMs, TIMER_MS_MAX));
       return;

@@ -156,8 +156,9 @@ async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: num
   if (!parkableScope || parkableScope.open.size > 0 || parkableScope.wait || ms <= SHORT_WAIT_MS) {
     await sleep(Math.min(ms, SHORT_WAIT_MS));
   } else if (parkableScope.parent) {
-    const wait = { until: attempt.replay.now() + ms, isBackoff: true, isForCapacity: true };
-    await waitUntil(attempt, parkableScope, wait, POLL_MS);
+    const since = attempt.replay.now();
+    await waitUntil(attempt, parkableScope, { until: since + ms, isBackoff: true, isForCapacity: true }, POLL_MS);
+    for (const outer of parkableScope.path) outer.timeoutAt += attempt.replay.now() - since;
   } else {
     attempt.parkFor(ms);
   }

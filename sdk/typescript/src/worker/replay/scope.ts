@@ -25,7 +25,7 @@ export interface Wait {
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;
-  /** True for a rate limit or a budget. While it keeps the task parked, the enclosing steps' timeouts stand still. */
+  /** True for a rate limit or a budget. The enclosing steps' timeouts stand still during such a wait. */
   isForCapacity?: boolean;
   /** True if the worker is shutting down, and leaves the operation to the next worker. */
   isHandover?: boolean;
@@ -170,6 +170,8 @@ export class Scope {
   timeoutAt = Infinity;
   /** Whether the step's function has asked for its idempotency key in this attempt. */
   hasTakenKey = false;
+  /** Whether it has asked for the step's abort signal. */
+  hasTakenSignal = false;
 
   tries = 1;
   startedMs = 0;
