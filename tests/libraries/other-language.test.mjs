@@ -1,8 +1,9 @@
-// A library refuses the records of another language before its handler runs, and leaves them fit for a retry.
+// A library refuses the records of another language before its handler runs, so the task is held.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { failureOf, onNode } from "./lib/project.mjs";
+import { until } from "../harness/server.mjs";
+import { onNode } from "./lib/project.mjs";
 
 const NAMES = { python: "Python", typescript: "TypeScript", rust: "Rust" };
 const SCRIPT = [
@@ -24,17 +25,13 @@ describe("a task that a worker in another language takes over", { timeout: 300_0
 
       const port = await project.worker({ language: other });
       await task.notify("ship", "shipped");
-      const { code, message } = await failureOf(task);
-      assert.equal(code, "replay_diverged");
+      const { message } = await until("the task is held", async () => (await task.get()).hold);
       assert.ok(message.includes(`another language (${NAMES[own]}), so the ${NAMES[other]} library`), message);
-      const refused = await task.retry();
-      assert.equal((await failureOf(refused)).message, message);
       await port.kill("SIGTERM");
       assert.deepEqual(port.lines, []);
 
       await project.worker();
-      const retry = await refused.retry();
-      assert.equal(await retry.result(), "shipped");
-      assert.deepEqual(project.notes(retry), ["handler"]);
+      assert.equal(await task.result(), "shipped");
+      assert.deepEqual(project.notes(task), ["handler", "paid", "handler"]);
     });
 });

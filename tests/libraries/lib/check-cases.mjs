@@ -10,6 +10,7 @@ export const step = (name, ...script) => ["step", name, [["log", STEP_RAN], ...s
 export const approve = (id = "go", prompt = "Go?") => ["approve", prompt, id];
 const stepWith = (options, ...script) => ["stepWith", options, [["log", STEP_RAN], ...script]];
 const repeatable = (name, ...script) => stepWith({ name, repeatable: true }, ...script);
+const NOTIFY = stepWith({ name: "notify", reversesNothing: true });
 const write = (text) => ["write", text];
 const call = (...script) => ["call", "script", script];
 
@@ -118,12 +119,12 @@ export const CHECK_CASES = {
     finds: ["unchecked", "unfinished_step", "a, b"],
   },
   "a cleanup after a failed step": {
-    script: [["rethrow", [step("a", ["retry", NEVER_MS])], [step("undo")]]],
+    script: [["rethrow", [step("a", ["retry", NEVER_MS])], [NOTIFY]]],
     finds: ["ok"],
     ends: "never",
   },
   "a sleep after a failed step": {
-    script: [["rethrow", [step("a", ["retry", NEVER_MS])], [["sleep", 1], step("undo")]]],
+    script: [["rethrow", [step("a", ["retry", NEVER_MS])], [["sleep", 1], NOTIFY]]],
     finds: ["unchecked", "unfinished_step", "a"],
     ends: "never",
   },
