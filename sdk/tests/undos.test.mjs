@@ -79,7 +79,12 @@ const TIMED = { name: "charge", timeoutMs: 1 };
 
 for (const [how, options, work, isInterrupted] of [
   ["whose request is aborted", TIMED, (task) => request(task.stepSignal()), true],
-  ["whose client reports an abort in its own way", TIMED, (task) => request(task.stepSignal()).catch(() => assert.fail("cancelled")), true],
+  [
+    "whose client reports an abort in its own way",
+    TIMED,
+    (task) => request(task.stepSignal()).catch(() => assert.fail("cancelled")),
+    true,
+  ],
   ["that times out in an operation", TIMED, park, false],
   ["that is declined", CHARGE, () => Promise.reject(new Error("declined")), false],
 ]) {

@@ -14,8 +14,13 @@ export const HOST_STOP_CASES = {
   async "a host that closes hands its task over between two steps, and uses no try"(projects) {
     const project = await projects.fresh();
     const old = await project.worker({ closesOnSigterm: true });
-    const loop = ["repeat", 2_000, [step("tool", ["note", "ran"], ["pause", 100])]];
-    const task = await project.submit([["first", [["onStop", [loop]]], [["value", "continued"]]]]);
+    const work = [
+      ["note", "ran"],
+      ["pause", 100],
+    ];
+    // The next host ends the loop with its first step.
+    const loop = ["repeat", 2_000, [step("tool", ["first", work, [["fatal", "done"]]])]];
+    const task = await project.submit([["catch", [["onStop", [loop]]], [["value", "continued"]]]]);
     await project.noted(task, "ran");
     await old.kill("SIGTERM");
     const completed = (await task.steps()).filter(({ status }) => status === "completed");

@@ -18,13 +18,13 @@ export function foreignRecordError(records: StepRecord[]): ReplayDiverged | unde
   if (hasOtherLanguage(state)) {
     return new ReplayDiverged(
       `this task's steps were recorded in another language (${state.language}), so the ${LANGUAGE} library ` +
-        `cannot replay them. Retry the task with a ${state.language} worker. To prevent this error, use a ` +
+        `cannot replay them. A ${state.language} worker can continue the task. To prevent this error, use a ` +
         "different handler `version` in each language",
     );
   }
 
   return new ReplayDiverged(
     `this task's steps were recorded by a newer library (in format ${state.format}), so this library cannot replay ` +
-      "them. Upgrade the worker's library, and then retry the task",
+      "them. Upgrade the worker's library",
   );
 }
