@@ -4,6 +4,7 @@
 // `report()`, whose result is hard to serialize. A case has the `replies` of harness/mock-provider.mjs, and `expected`:
 //
 //   status, text   how the task ended, and what the user reads if it completed
+//   error          the code with which the task fails if it does not accept truncated answers, as all others do
 //   requests       how many the provider got
 //   cancelled      the orders that the tool cancelled; by default none
 //   usage          the task's meters, where `cost` is the sum of the three detailed counts
@@ -103,6 +104,12 @@ const CASES = [
   showing("the answer was cut short", { finish: "length" }, ["chat", "anthropic", "gemini"], ["length"], {
     warnings: ["answer_truncated"],
   }),
+  {
+    name: "a cut answer fails the task",
+    apis: ["chat", "anthropic", "gemini"],
+    replies: [{ ...ANSWER, finish: "length" }],
+    expected: { status: "failed", error: "answer_truncated", requests: 1 },
+  },
   showing("the model makes an image", { image: PNG }, ["responses", "gemini"], [`data:image/png;base64,${PNG}`]),
   showing("the model cites a page", { citation: SOURCE }, ["responses"], [SOURCE]),
   showing(

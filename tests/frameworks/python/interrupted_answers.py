@@ -1,4 +1,4 @@
-"""Checks that the tokens which a model has stated count, although its answer was stopped or broke off."""
+"""Checks that the tokens of an answer count, although it was stopped or broke off."""
 
 import asyncio
 import json
@@ -14,15 +14,17 @@ from muster_agents import TaskFailed
 
 
 class InterruptedWorld(World):
-    """Its model states the usage in its first chunk. It then waits if the message is "stop", and fails otherwise."""
+    """Its model states the usage in its first chunk, unless the message is "unstated". It then waits or fails."""
 
     def serve(self, request):
+        message = str(json.loads(request.content)["messages"][-1])
+
         async def stream():
-            for text, usage in (("So ", USAGE), ("far", None)):
+            for text, usage in (("So ", None if "unstated" in message else USAGE), ("far", None)):
                 choices = [{"index": 0, "delta": {"role": "assistant", "content": text}}]
                 chunk = {"id": "1", "object": "chat.completion.chunk", "created": 1, "model": "main"}
                 yield f"data: {json.dumps({**chunk, 'choices': choices, 'usage': usage})}\n\n".encode()
-            if "stop" in str(json.loads(request.content)["messages"][-1]):
+            if "stop" in message:
                 await asyncio.sleep(300)
             raise httpx2.ReadError("the connection was lost")
 
@@ -31,7 +33,7 @@ class InterruptedWorld(World):
 
 def check_interrupted_answers(comparison, handler):
     counted = {}
-    for message in ("stop", "break"):
+    for message in ("stop", "break", "unstated" + " word" * 80):
         name = uuid.uuid4().hex
         comparison._worlds[name] = InterruptedWorld(Pattern("", None, None, handler))
         task = comparison.server.client.submit("agent", message, conversation=name, tries_max=1)
@@ -42,9 +44,10 @@ def check_interrupted_answers(comparison, handler):
         while "tokens" not in task.usage()["own"] and time.monotonic() < deadline:
             time.sleep(0.05)
         counted[message] = task.usage()["own"].get("tokens")
-    assert counted == {"stop": "15", "break": "15"}
 
+    stopped, broken, estimated = counted.values()
+    assert (stopped, broken) == ("15", "15")
+    # The prompt has about 400 characters.
+    assert 100 < int(estimated) < 120
     with pytest.raises(TaskFailed):
         task.result()
-    [warning] = task.get()["warnings"]
-    assert (warning["code"], "was interrupted" in warning["message"]) == ("usage_missing", True)

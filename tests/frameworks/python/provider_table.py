@@ -98,11 +98,13 @@ class Table:
             expected = {**expected, "status": status, "requests": len(requests_to(url))}
         url = lane(*case["replies"])
         agent = agent_at(case["api"], url)
-        task, outcome = self.run(lambda task: run(task, agent, cost=cost))
+        accepts_truncated = "error" not in expected
+        task, outcome = self.run(lambda task: run(task, agent, cost=cost, accept_truncated=accepts_truncated))
         requests = requests_to(url)
         assert requests
         seen = {
             "status": "completed" if outcome else "failed",
+            "error": "error" in expected and task.get()["error"]["type"],
             "text": outcome and outcome.text,
             "requests": len(requests),
             "cancelled": cancelled,

@@ -7,7 +7,7 @@ import pytest
 from comparison import Pattern, crash_points
 from scripted_model import Reply, call, say, text_of
 
-from muster_agents import TaskFailed
+from muster_agents import Fatal, TaskFailed
 
 MESSAGES = ["Use tabs.", "Be brief."]
 STEERED = ["user: one", "assistant: ", "tool: looked", "user: Use tabs.\n\nBe brief."]
@@ -91,3 +91,20 @@ def check_retry(comparison, answer):
     chat.replies[1] = call("pay")
     retry = chat.server.client.task(failed["id"]).retry()
     chat.assert_delivered_once(chat.server._finish(retry, lambda _: True, {}))
+
+
+def check_refusal(comparison, answer):
+    """`answer` gets the handler's check of a message, instead of the tool `pay`."""
+
+    def check(text):
+        if text != "one":
+            raise Fatal("refused", client_fault=True)
+
+    async def checking(world, task, look, _pay):
+        check(task.text)
+        await answer(world, task, look, check)
+
+    chat = SteeredChat(comparison, checking)
+    with pytest.raises(TaskFailed, match="refused"):
+        chat.send("one")
+    assert chat.prompts == [["user: one"]]

@@ -5,17 +5,17 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
-from context_cases import CHECKS, check_credential_in_data, check_parallel_changes
+from budget_cases import BUDGET_CHECKS
+from context_cases import CHECKS, check_parallel_changes
 from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
 from langchain_core.messages import AIMessage, RemoveMessage
 from langchain_core.tools import tool
-from langgraph.channels import UntrackedValue
 from langgraph.func import entrypoint
 from langgraph.func import task as graph_task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
-from langgraph.types import interrupt
+from langgraph.types import Command, interrupt
 from langgraph_support import answering, model_of, parts, sequence
 from refused_messages import check_refused_messages
 from test_langgraph_runs import bench, beside, said, saying  # noqa: F401
@@ -164,10 +164,8 @@ async def call_nodes(world, task, context, tools):
     )
 
 
-# Nodes may run in threads, and a graph's context never stores a credential.
-@pytest.mark.parametrize(
-    "check", [check for check in CHECKS if check not in (check_parallel_changes, check_credential_in_data)]
-)
+# Nodes may run in threads.
+@pytest.mark.parametrize("check", [check for check in CHECKS if check is not check_parallel_changes])
 def test_changes_to_the_context(comparison, check):
     check(comparison, call_nodes)
 
@@ -176,23 +174,13 @@ def codes(outcome):
     return [warning["code"] for warning in outcome.warnings if warning["code"] != "usage_missing"]
 
 
-class WithSession(MessagesState):
-    session: Annotated[str, UntrackedValue]
+@pytest.mark.parametrize("check", BUDGET_CHECKS)
+def test_budgets_and_names(comparison, check):
+    def run_agent(world, task, tool, name="a", **options):
+        model = model_of(world).model_copy(update={"stream_usage": None})
+        return run(task, create_agent(model, [tool], name=name), **options)
 
-
-@pytest.mark.parametrize("is_retried", [False, True])
-def test_a_graph_that_resumes_without_its_untracked_values_is_reported(bench, is_retried):
-    async def handler(task):
-        def use(_):
-            if not is_retried:
-                interrupt("Who?")
-            elif task.attempt == 1:
-                raise Retry(0)
-
-        await run(task, sequence(WithSession, open=lambda _: {"session": "s"}, use=use).compile())
-
-    bench.use(handler)
-    assert codes(bench.turn(answers=["Me."])) == (["run_state_changed"] if is_retried else [])
+    check(comparison, run_agent)
 
 
 class Counted(MessagesState):
@@ -227,28 +215,25 @@ def test_the_turn_after_a_blocked_one_reports_no_lost_state(bench):
     assert codes(bench.turn("two")) == []
 
 
-def test_a_node_that_asks_after_a_model_call_is_reported(bench):
-    async def draft(state):
-        await saying("Hi.").ainvoke(state["messages"])
-        interrupt("Send?")
-
-    bench.use_graph(sequence(draft=draft).compile())
-    assert codes(bench.turn(answers=["Yes."])) == ["step_restarted"]
-
-
-@pytest.mark.parametrize("is_called_by_code", [False, True])
-def test_a_node_that_a_budget_restarts_is_reported(bench, is_called_by_code):
-    inner = sequence(first=answering(saying("One.")), second=answering(saying("Two."))).compile()
+@pytest.mark.parametrize("inner_work", ["node", "request"])
+def test_a_node_whose_budget_runs_out_waits_without_running_again(bench, inner_work):
+    events = []
+    inner = sequence(note=lambda _: events.append("inner")).compile()
 
     async def research(state):
-        return await inner.ainvoke(state)
+        events.append("research")
+        await saying("One.").ainvoke(state["messages"])
+        await (inner.ainvoke(state) if inner_work == "node" else saying("Two.").ainvoke("go"))
+        events.append("done")
 
-    bench.use_graph(sequence(research=research if is_called_by_code else inner).compile())
-    outcome = bench.turn(budget={"requests": 1}, if_spent="ask", answers=lambda _: True)
-    assert codes(outcome) == ["step_restarted"] * is_called_by_code
+    bench.use_graph(sequence(research=research).compile())
+    asked = []
+    bench.turn(budget={"requests": 1}, if_spent="ask", answers=lambda _: asked.append(events[:]) or True)
+    assert asked[0] == ["research"]
+    assert events == ["research", *["inner"] * (inner_work == "node"), "done"]
 
 
-def test_a_reply_that_cannot_be_taken_back_is_reported(bench):
+def test_a_reply_that_cannot_be_taken_back_fails_the_task(bench):
     async def handler(task):
         @graph_task
         async def save():
@@ -265,7 +250,7 @@ def test_a_reply_that_cannot_be_taken_back_is_reported(bench):
         await run(task, answer)
 
     bench.use(handler)
-    assert codes(bench.turn()) == ["output_not_taken_back"]
+    assert bench.failure().code == "output_not_taken_back"
 
 
 def test_each_run_of_a_node_has_one_idempotency_key_in_all_tries(bench):
@@ -322,15 +307,16 @@ def test_a_subgraph_s_question_for_the_owner_never_reaches_the_client(bench):
 
 
 @pytest.mark.parametrize(
-    ("change", "stream", "is_warned"),
+    ("change", "stream", "text"),
     [
-        ("copy", True, True),
-        ("remove", True, True),
-        ("none", True, False),
-        ("copy", False, False),
+        ("copy", None, "No."),
+        ("remove", None, "No."),
+        ("none", None, "Secret."),
+        ("copy", False, "No."),
+        ("remove", True, "Secret.No."),
     ],
 )
-def test_a_guardrail_that_replaces_a_streamed_answer_causes_a_warning(bench, change, stream, is_warned):
+def test_a_guardrail_that_may_replace_an_answer_holds_it_back(bench, change, stream, text):
     @after_agent
     def guard(state, runtime):
         answer = state["messages"][-1]
@@ -345,17 +331,37 @@ def test_a_guardrail_that_replaces_a_streamed_answer_causes_a_warning(bench, cha
         await run(task, create_agent(saying("Secret."), middleware=[guard]), stream=stream)
 
     bench.use(handler)
-    codes = [warning["code"] for warning in bench.turn("one").task.get().get("warnings", ())]
-    assert ("output_not_taken_back" in codes) == is_warned
+    assert bench.turn("one").text == text
 
 
-def test_a_replaced_reply_before_the_answer_causes_a_warning(bench):
-    def redact(state):
-        return {"messages": [state["messages"][-1].model_copy(update={"content": "No."})]}
+def redact(state):
+    return {"messages": [state["messages"][-1].model_copy(update={"content": "No."})]}
+
+
+def test_a_held_answer_is_written_once_before_a_question_and_keeps_its_place(bench):
+    def confirm(_):
+        interrupt("Send?")
+        return {"messages": [("ai", "Sent.")]}
 
     nodes = {"draft": answering(saying("Secret.")), "redact": redact, "answer": answering(saying("Bye."))}
-    bench.use_graph(sequence(**nodes).compile())
-    assert codes(bench.turn()) == ["output_not_taken_back"]
+    bench.use_graph(sequence(**nodes, confirm=confirm).compile())
+    assert [part["text"] for part in parts(bench.turn(answers=["Yes."]), "text")] == ["No.Bye.", "Sent."]
+
+
+def test_a_reply_that_its_own_node_edits_is_taken_back(bench):
+    async def answer(state):
+        return redact({"messages": [await saying("Secret.").ainvoke(state["messages"])]})
+
+    bench.use_graph(sequence(answer=answer).compile())
+    assert bench.turn().text == "No."
+
+
+def test_a_guardrail_that_no_edge_shows_fails_the_task(bench):
+    async def draft(state):
+        return Command(update=await answering(saying("Secret."))(state), goto="redact")
+
+    bench.use_graph(sequence(draft=draft).add_node(redact).compile())
+    assert bench.failure().code == "output_not_taken_back"
 
 
 def test_a_message_that_the_handler_refused_is_hidden(comparison):
@@ -378,15 +384,3 @@ def test_unnamed_agents_with_other_tools_or_fields_do_not_share_a_state(bench):
     assert [codes(bench.turn(text)) for text in ("look", "look pay", "pay noting")] == [[], [], []]
     for text in ("pay", "refund_noting"):
         assert "memory='langgraph:LangGraph'" in str(bench.failure(text))
-
-
-def test_a_subgraph_that_runs_over_budget_is_reported(bench):
-    inner = sequence(note=lambda _: None).compile()
-
-    async def research(state):
-        await saying("One.").ainvoke(state["messages"])
-        return await inner.ainvoke(state)
-
-    bench.use_graph(sequence(research=research).compile())
-    outcome = bench.turn(budget={"requests": 1}, if_spent="ask", answers=lambda _: True)
-    assert codes(outcome) == ["rule_not_enforced"]

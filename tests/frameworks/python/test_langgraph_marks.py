@@ -1,11 +1,8 @@
 """What a later attempt knows about a node whose writes were never recorded."""
 
 import asyncio
-from collections import Counter
 
 import pytest
-from langgraph.func import entrypoint
-from langgraph.func import task as graph_task
 from langgraph.types import interrupt
 from langgraph_support import sequence
 from test_langgraph_runs import Model, bench  # noqa: F401
@@ -104,32 +101,3 @@ def test_a_crash_during_a_publication_causes_a_warning(bench, published):
 def test_messages_beyond_the_marks_are_repeated_with_a_warning(bench, published):
     use_node(bench, range(101), lambda _: interrupt("Go on?"))
     assert (codes(bench.turn(answers=["Yes."])), published) == (["message_repeated"], [*range(101), 100])
-
-
-@pytest.mark.parametrize("crashes", [False, True])
-def test_a_node_that_finished_during_a_response_is_repeated_with_a_warning(bench, crashes):
-    runs = Counter()
-
-    @graph_task
-    async def mail():
-        runs["mail"] += 1
-
-    async def chunks(messages):
-        yield "Half "
-        await mail()
-        await asyncio.sleep(0.5)
-        if crashes and runs["mail"] == 1:
-            bench.server._controls.crash_at(1)
-        yield "and whole."
-
-    @entrypoint()
-    async def graph(_):
-        await Model(chunks=chunks).ainvoke("go")
-
-    async def handler(task):
-        await run(task, graph, "go")
-
-    bench.use(handler)
-    outcome = bench.turn()
-    assert (outcome.text, runs["mail"]) == ("Half and whole.", 1 + crashes)
-    assert ("step_restarted" in codes(outcome)) == crashes

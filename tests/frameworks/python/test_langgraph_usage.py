@@ -33,7 +33,7 @@ def test_an_agent_stops_before_a_tool_and_within_a_subagent(comparison):
     assert (world.outcomes[0].text, world.usage) == ("Result: Result: pay one", usage_of(4, "0.04"))
 
 
-def test_a_node_that_has_begun_ends_before_the_graph_is_parked(comparison):
+def test_a_node_that_has_begun_waits_before_its_next_request(comparison):
     def build(world):
         model, has_ended = model_of(world), asyncio.Event()
 
@@ -56,7 +56,7 @@ def test_a_node_that_has_begun_ends_before_the_graph_is_parked(comparison):
         return sequence(quick=quick, inner=inner).add_node("slow", slow).add_edge("quick", "slow").compile()
 
     world = comparison.with_budget(pattern_of(build, own={"cost": cost}), requests=2)
-    assert world.asked == [("budget", 4)]
+    assert world.asked == [("budget", 2)]
     assert (len(world.requests), world.effects, world.usage) == (4, [["slow"]], usage_of(4, "0.04"))
 
 

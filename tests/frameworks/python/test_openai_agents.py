@@ -23,7 +23,7 @@ from refused_messages import check_refused_messages
 from scripted_model import Reply, call, say
 from scripted_responses import ResponsesWorld, act
 
-from muster_agents import Fatal, Retry, TaskFailed, Worker
+from muster_agents import Fatal, TaskFailed, Worker
 from muster_agents.openai_agents import run
 from muster_agents.testing import TestServer
 
@@ -340,17 +340,6 @@ def test_an_agent_as_tool_that_is_one_step_cannot_ask(converse, option):
     assert "refund needs approval" in result and option in result
 
 
-def test_what_a_replay_could_not_put_into_the_context_ends_the_run_even_in_an_agent_as_tool(converse):
-    @function_tool
-    def look(context: RunContextWrapper):
-        context.context["connection"] = object()
-
-    billing = Agent("billing", instructions="billing", tools=[look])
-    desk = Agent("desk", instructions="desk", tools=[billing.as_tool("billing", "")])
-    (result,) = converse(chat.NESTED, running(lambda _: desk, context={})).results
-    assert result.startswith("Fatal") and "context's connection" in result
-
-
 def test_a_task_that_the_library_of_d5bd1ff_has_parked_finishes(converse):
     """The checkpoint has three responses, the result of `look`, a step of `on_handoff`, and a question."""
     checkpoint = json.loads(Path(__file__).with_name("openai_agents_checkpoint.json").read_text())
@@ -480,45 +469,6 @@ def test_an_agent_in_a_thread_causes_a_warning_unless_its_usage_is_reported(conv
     world = converse(by_agent(outer=in_turn(call("consult")), inner=in_turn()), handler)
     assert len(world.requests) == 3
     assert codes_of(world.outcomes[0]) == ([] if is_reported else ["usage_missing"])
-
-
-@pytest.mark.parametrize("work", ["request", "step", "none"])
-def test_a_handoff_s_callback_that_repeats_work_is_reported(converse, work):
-    async def handler(world, task):
-        async def choose(_context, _arguments):
-            if work == "request":
-                await asyncio.sleep(0)
-            elif work == "step":
-                await task.step("ticket", asyncio.sleep, 0)
-            return Agent("clerk", instructions="clerk")
-
-        handoff = agents.Handoff("transfer", "Transfers.", {}, choose, "clerk")
-        await run(task, Agent("desk", instructions="desk", handoffs=[handoff]), run_config=config(world))
-        await task.approve("Done?")
-
-    world = converse(by_agent(desk=lambda _: call("transfer"), clerk=lambda _: say("Hi.")), handler)
-    assert codes_of(world.outcomes[0]) == (["step_restarted"] if work == "request" else [])
-
-
-def test_an_agent_as_tool_that_is_one_step_reports_its_restart(comparison):
-    async def handler(world, task):
-        clerk = Agent("clerk", instructions="clerk", tools=[tool(world, "pay")])
-
-        async def extract(result):
-            if task.text == "fail" and task.attempt == 1:
-                raise Retry(0)
-            return result.final_output
-
-        options = {"on_stream": lambda _: None, "custom_output_extractor": extract}
-        delegate = clerk.as_tool("delegate", "Asks.", failure_error_function=None, **options)
-        await run(task, Agent("desk", instructions="desk", tools=[delegate]), run_config=config(world))
-
-    script = by_agent(desk=in_turn(call("delegate", input="go")), clerk=in_turn(call("pay")))
-    for text, count, codes in (("fail", 2, ["step_restarted"]), ("pass", 1, [])):
-        name = uuid.uuid4().hex
-        world = comparison._worlds[name] = ResponsesWorld(Pattern("", script, None, handler))
-        outcome = comparison.server.run("agent", text, conversation=name)
-        assert (len(world.effects), codes_of(outcome)) == (count, codes)
 
 
 def test_a_message_that_the_handler_refused_is_hidden(comparison):

@@ -5,12 +5,14 @@ from dataclasses import dataclass, field
 
 import pytest
 from agents import Agent, RunContextWrapper, RunHooks, function_tool
-from context_cases import CHECKS, outcome_of
+from budget_cases import BUDGET_CHECKS
+from context_cases import CHECKS, check_lost_changes, outcome_of
 from openai_agents_runs import config, tool
 from pydantic import BaseModel
 
 from muster_agents import Fatal
-from muster_agents._frameworks.context.changes import Root
+from muster_agents._frameworks.context.changes import Roots, encode
+from muster_agents._frameworks.context.reach import Reach
 from muster_agents._frameworks.context.tracker import Call, Tracker
 from muster_agents._old_records.openai_agents import apply_changes
 from muster_agents.openai_agents import run
@@ -29,20 +31,20 @@ class Shop:
 
 
 def call_with(context, key="call"):
-    return Call(key, "a tool", {"context": Root(context, "fail")}, is_unobserved=False)
+    return Call(key, "a tool", Roots({"context": context}, {}), is_unobserved=False)
 
 
 def record(context, change):
-    tracker, call = Tracker(), call_with(context)
+    tracker, call = Tracker(Reach(None)), call_with(context)
     tracker.begin(call)
     change(context)
     return tracker.end(call, 0, has_failed=False)
 
 
 def replay(context, *records):
-    tracker = Tracker()
+    tracker = Tracker(Reach(None))
     for recorded in records:
-        assert tracker.restore(call_with(context), json.loads(json.dumps(recorded))) == []
+        tracker.restore(call_with(context), json.loads(json.dumps(recorded)))
     return context
 
 
@@ -119,102 +121,51 @@ def test_members_that_all_refer_to_each_other_are_searched_to_an_end():
 
 
 def test_parallel_changes_keep_their_order_whichever_record_is_replayed_first():
-    items, tracker = [], Tracker()
+    items, tracker = [], Tracker(Reach(None))
     slow, fast = call_with(items, "slow"), call_with(items, "fast")
     tracker.begin(slow)
     tracker.begin(fast)
     for call in (slow, fast):
         items.append(call.key)
-        tracker.look(call)
+        tracker.look_if_parallel(call)
     records = [tracker.end(call, 0, has_failed=False) for call in (fast, slow)]
 
     assert replay([], records[0]) == ["fast"]
     assert replay([], *records) == replay([], *reversed(records)) == ["slow", "fast"]
 
 
-def test_a_thread_that_runs_again_may_append_an_item_that_the_restored_list_lacks():
-    def thread(items, key):
-        return Call(key, "a tool", {"context": Root(items, "fail")})
-
-    items, tracker = [], Tracker()
-    tracker.begin(thread(items, "slow"))
-    tracker.begin(fast := thread(items, "fast"))
-    items.append("fast")
-    recorded = tracker.end(fast, 0, has_failed=False)
-
-    items, tracker = [], Tracker()
-    tracker.restore(thread(items, "fast"), recorded)
-    tracker.begin(slow := thread(items, "slow"))
-    items.append("slow")
-    tracker.end(slow, 1, has_failed=False)
-    assert items == ["fast", "slow"]
-    assert [warning.code for warning in slow.found_warnings] == ["run_state_changed"]
+class Basket:
+    def __init__(self):
+        self._items = []
 
 
-@pytest.mark.parametrize("is_delegating", [False, True])
-def test_an_edit_of_a_variable_is_not_restored_once_the_tracker_has_stopped_looking(is_delegating):
-    def call_using(rows):
-        return Call("call", "a tool", {"variable rows": Root(rows, "warn")}, is_unobserved=is_delegating)
+def test_the_changes_that_0_2_0_has_recorded_are_restored():
+    def encoded(value):
+        return {"result": value, "state": {}}
 
-    rows, tracker = [0] * 9_000, Tracker()
-    tracker.begin(call := call_using(rows))
-    for _ in range(200):
-        tracker.look_if_parallel(call)
-    rows.append("from the handler")
-    recorded = tracker.end(call, 0, has_failed=False)
+    def change(path, **fields):
+        return {"label": "", "is_data": path == ["context"], "path": encoded(path), "before": "", **fields}
 
-    rows = [0] * 9_000
-    assert [warning.code for warning in Tracker().restore(call_using(rows), recorded)] == [
-        "run_state_changed"
+    names, total = [], 0
+    context = {"basket": Basket(), "log": bytearray(b"a")}
+
+    def add():
+        return names, total
+
+    basket = {"$muster": "object", "value": {"_items": []}, "class": [__name__, "Basket"]}
+    changes = [
+        change(["context"], key=encoded("spare"), value={"result": basket, "state": {"tagged": True}}),
+        change(["context", "basket", "_items"], start=0, value=encoded(["tea"])),
+        change(["context", "log"], key=encoded("<opaque state>"), value=encode(b"ab")),
+        change(["context", "basket"], loss="it is a credential", is_optional=True),
+        change(["variable names"], start=0, value=encoded(["jam"])),
+        change(["variable total"], key=encoded("cell_contents"), value=encoded(3)),
     ]
-    assert len(rows) == 9_000
-
-
-def replayed_state(rows, change):
-    """Returns the variable `state` and the warnings after a replay of a call that has paused often."""
-
-    def call_using(state):
-        return Call("call", "a tool", {"variable state": Root(state, "warn")}, is_unobserved=False)
-
-    state, tracker = {"rows": rows(), "order": {"cart": ["jam"]}}, Tracker()
-    tracker.begin(call := call_using(state))
-    for _ in range(200):
-        tracker.look_if_parallel(call)
-    change(state)
-    tracker.look_if_parallel(call)
-    recorded = tracker.end(call, 0, has_failed=False)
-
-    state = {"rows": rows(), "order": {"cart": ["jam"]}}
-    return state, [warning.message for warning in Tracker().restore(call_using(state), recorded)]
-
-
-@pytest.mark.parametrize(
-    ("count", "columns", "is_tracked"), [(500, 40, True), (5_000, 4, True), (30_000, 4, False)]
-)
-def test_a_small_part_of_a_large_variable_is_restored(count, columns, is_tracked):
-    state, messages = replayed_state(
-        lambda: [dict.fromkeys(range(columns)) for _ in range(count)],
-        lambda state: state["order"]["cart"].append("tea"),
-    )
-    assert state["order"]["cart"] == ["jam", "tea"]
-    assert ["`variable state.rows`" in message for message in messages] == ([] if is_tracked else [True])
-
-
-def test_many_lost_changes_to_a_large_variable_give_one_warning_and_spare_its_small_part():
-    def change(state):
-        state["order"]["cart"].append("tea")
-        for row in state["rows"]:
-            row["is_seen"] = True
-
-    state, messages = replayed_state(lambda: [{"id": number} for number in range(6_000)], change)
-    assert (state["order"]["cart"], len(messages)) == (["jam", "tea"], 1)
-
-
-def test_a_new_copy_of_the_large_part_of_a_variable_is_not_stored():
-    _, (message,) = replayed_state(
-        lambda: list(range(90_000)), lambda state: state.update(rows=state["rows"][::-1])
-    )
-    assert "too large to store" in message
+    reach = Reach(None)
+    call = Call("call", "a tool", Roots({"context": context}, reach.captured_by(add)))
+    Tracker(reach).restore(call, {"rank": [0, 0], "changes": changes})
+    assert (context["basket"]._items, context["log"], add()) == (["tea"], b"ab", (["jam"], 3))
+    assert isinstance(context["spare"], Basket)
 
 
 async def call_tools(world, task, context, tools):
@@ -233,6 +184,11 @@ def test_changes_to_the_context(comparison, check):
     check(comparison, call_tools)
 
 
+def test_every_kind_of_lost_change_stops_a_replay(comparison):
+    in_context = ["cart.items", "cart.total", "service.calls", "log", "report"]
+    check_lost_changes(comparison, call_tools, ["secrets", "total", "rows", *in_context])
+
+
 class Counting(RunHooks):
     def __init__(self):
         self.calls = 0
@@ -241,46 +197,19 @@ class Counting(RunHooks):
         self.calls += 1
 
 
-def test_a_replay_restores_what_a_hook_has_stored_on_itself(comparison):
+def test_a_replay_stops_at_what_a_hook_has_stored_on_itself(comparison):
     async def handler(world, task):
         hooks = Counting()
         await run(task, Agent("a", tools=[tool(world, "look")]), hooks=hooks, run_config=config(world))
         await task.approve("Done?")
-        return [task.attempt, hooks.calls]
 
-    assert outcome_of(comparison, handler).result == [2, 1]
-
-
-def test_a_replay_that_overwrites_another_count_is_reported(comparison):
-    async def count(context):
-        for name in ("shared", "saved"):
-            context[name] += 1
-        context["updated_at"] = 1.8e9
-
-    async def handler(world, task):
-        # The tools have saved one count to a database, and someone else has raised the other.
-        counts = {"shared": 0, "saved": 0} if task.attempt == 1 else {"shared": 5, "saved": 2}
-        context = {**counts, "updated_at": 1.7e9 + task.attempt}
-
-        async def again(context):
-            await count(context)
-
-        await call_tools(world, task, context, [count, again])
-        await task.approve("Pay?")
-        return context["shared"]
-
-    outcome = outcome_of(comparison, handler)
-    (warning,) = outcome.warnings
-    assert (outcome.result, warning["code"]) == (2, "run_state_changed")
-    assert "`context.shared`" in warning["message"]
+    failure = outcome_of(comparison, handler)
+    assert (failure.code, "calls`" in str(failure)) == ("replay_diverged", True)
 
 
-def test_a_tool_that_waits_is_reported(comparison):
-    @function_tool
-    async def mail(wrapper: RunContextWrapper):
-        return await wrapper.context.approve("Again?")
+@pytest.mark.parametrize("check", BUDGET_CHECKS)
+def test_budgets_and_names(comparison, check):
+    def run_agent(world, task, tool, name="a", **options):
+        return run(task, Agent(name, tools=[function_tool(tool)]), run_config=config(world), **options)
 
-    async def handler(world, task):
-        await run(task, Agent("a", tools=[mail]), run_config=config(world))
-
-    assert [warning["code"] for warning in outcome_of(comparison, handler).warnings] == ["step_restarted"]
+    check(comparison, run_agent)

@@ -35,3 +35,12 @@ def test_a_withheld_answer_keeps_its_citations(table):
     url = lane({"text": "Yes.", "citation": "https://source.example/"})
     _, outcome = table.run(lambda task: run(task, agent_at("responses", url, output_guardrails=[guardrail])))
     assert [in_short(it) or it["text"] for it in outcome.parts] == ["Yes.", "https://source.example/"]
+
+
+def test_a_cut_answer_of_an_agent_as_tool_fails_the_task(table):
+    url = lane(
+        {"calls": [["clerk", '{"input": "go"}']]}, {"text": "Ye", "finish": "length"}, {"text": "Yes."}
+    )
+    desk = agent_at("chat", url).clone(tools=[agent_at("chat", url).as_tool("clerk", "Asks.")])
+    task, _ = table.run(lambda task: run(task, desk))
+    assert task.get()["error"]["type"] == "answer_truncated"

@@ -8,7 +8,7 @@ from agents.extensions.handoff_filters import remove_all_tools
 from openai_agents_runs import config
 from scripted_model import call, say
 from scripted_responses import ResponsesWorld
-from steered_chats import PAID, STEERED, SteeredChat, check_crashes, check_retry
+from steered_chats import PAID, STEERED, SteeredChat, check_crashes, check_refusal, check_retry
 
 from muster_agents import TaskFailed
 from muster_agents.openai_agents import run
@@ -61,8 +61,7 @@ def test_an_input_guardrail_keeps_a_message_from_this_turn_and_the_next(comparis
 
 
 @pytest.mark.parametrize("place", ["input_filter", "handoff_input_filter", "handoff_history_mapper", "sdk"])
-@pytest.mark.parametrize("is_steered", [True, False])
-def test_a_message_bypasses_a_handoffs_filter_with_a_warning(comparison, place, is_steered):
+def test_a_handoffs_filter_gets_the_messages(comparison, place):
     def only_first(data):
         return data.clone(input_history=data.input_history[:1])
 
@@ -79,13 +78,18 @@ def test_a_message_bypasses_a_handoffs_filter_with_a_warning(comparison, place, 
         agent = Agent("first", tools=[function_tool(look)], handoffs=[second])
         return run(task, agent, steering=True, run_config=run_config)
 
-    replies = [call("transfer_to_second")]
-    chat = SteeredChat(comparison, hand_over, [call("look"), *replies] if is_steered else replies)
-    outcome = chat.send("one")
-    assert "user: one" in chat.prompts[-1]
-    assert (STEERED[-1] in chat.prompts[-1]) == is_steered
+    chat = SteeredChat(comparison, hand_over, [call("look"), call("transfer_to_second")])
+    for text in ("one", "two"):
+        assert chat.send(text).warnings == []
+        assert "user: one" in chat.prompts[-1]
+        # The SDK's own filter keeps the messages. The others also keep them from the next turn.
+        assert chat.prompts[-1].count(STEERED[-1]) == (place == "sdk")
 
-    messages = [warning["message"] for warning in outcome.warnings if warning["code"] == "option_ignored"]
-    assert [f"`{place}`" in message for message in messages] == (
-        [True] if is_steered and place != "sdk" else []
-    )
+
+def test_a_check_refuses_a_message(comparison):
+    def answer_checked(world, task, look, check):
+        return run(
+            task, Agent("first", tools=[function_tool(look)]), steering=check, run_config=config(world)
+        )
+
+    check_refusal(comparison, answer_checked)

@@ -1,7 +1,7 @@
 """What a replay of a pydantic-ai agent has to repeat or to notice, and what is refused since it could do neither."""
 
 import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import date
 
 import pytest
@@ -27,6 +27,7 @@ from pydantic_ai_patterns import Chat, approved, model, pattern, replies, togeth
 from pydantic_graph import End
 from scripted_model import call, say
 
+from muster_agents._frameworks.context import steps
 from muster_agents.pydantic_ai import run
 
 
@@ -129,12 +130,6 @@ def test_tools_that_are_not_steps_run_in_parallel_and_change_deps_once(compariso
 
     outcome = outcome_of(comparison, handler)
     assert outcome.result == {"started": [1, 1], "items": ["tea"]}
-    assert "run_state_changed" not in [warning["code"] for warning in outcome.warnings]
-
-
-@dataclass
-class Notes(AbstractCapability):
-    outputs: list = field(default_factory=list)
 
 
 def test_a_replay_restores_the_changes_of_a_failed_tool_and_of_a_validator(comparison):
@@ -145,36 +140,40 @@ def test_a_replay_restores_the_changes_of_a_failed_tool_and_of_a_validator(compa
             raise ValueError("sold out")
 
         def note(ctx: RunContext, output):
-            notes.outputs.append([output, ctx.metadata.get("orders")])
+            ctx.deps.append([output, ctx.metadata.get("orders")])
             return output
 
-        order, notes = [], Notes()
+        order = []
         forgiving = Hooks(tool_execute_error=lambda ctx, **_: "Never mind.")
-        agent = Agent(model(world), tools=[add], capabilities=[forgiving, notes])
+        agent = Agent(model(world), tools=[add], capabilities=[forgiving])
         agent.output_validator(note)
         await run(task, agent, deps=order, metadata={"shop": 1})
         await task.approve("Done?")
-        return [task.attempt, order, notes.outputs]
+        return [task.attempt, order]
 
-    assert outcome_of(comparison, handler).result == [2, ["tea"], [["Done.", 1]]]
+    assert outcome_of(comparison, handler).result == [2, ["tea", ["Done.", 1]]]
 
 
-def test_a_validator_whose_output_cannot_be_stored_is_reported_and_changes_deps_once(
-    comparison,
-):
+def test_a_tool_that_has_captured_the_task_does_not_keep_the_attempt_in_memory(comparison):
     async def handler(world, task):
-        outputs = []
-        agent = Agent(model(world))
-        agent.output_validator(lambda ctx, output: ctx.deps.append(output) or object())
-        await run(task, agent, deps=outputs)
-        await task.approve("Done?")
-        return len(outputs)
+        await run(task, Agent(model(world), tools=[Tool(lambda: task.id, name="look")]))
+        return task.id
 
-    outcome = Chat(comparison, replies(), handler).send("one")
-    assert (outcome.result, [warning["code"] for warning in outcome.warnings]) == (
-        1,
-        ["step_restarted"],
-    )
+    task_id = outcome_of(comparison, handler).result
+    comparison.server._settle()
+    assert task_id not in [attempt.task["id"] for attempt in list(steps._states)]
+
+
+def test_a_validator_whose_output_cannot_be_stored_does_not_run_again(comparison):
+    async def handler(world, task):
+        world.pattern.script = replies()
+        agent = Agent(model(world))
+        agent.output_validator(lambda output: object())
+        await run(task, agent)
+        await task.approve("Done?")
+
+    failure = outcome_of(comparison, handler)
+    assert (failure.code, "output could not be stored" in str(failure)) == ("replay_diverged", True)
 
 
 def test_a_replay_stops_at_a_tool_that_has_changed_a_toolset(comparison):

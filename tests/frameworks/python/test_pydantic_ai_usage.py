@@ -5,10 +5,19 @@ import pickle
 from contextlib import suppress
 
 import pytest
+from budget_cases import BUDGET_CHECKS
 from comparison import Pattern, cost, usage_of
-from context_cases import codes_of
 from interrupted_answers import check_interrupted_answers
-from pydantic_ai import Agent, CompactionPart, ModelRequest, ModelResponse, RequestUsage, RunContext, TextPart
+from pydantic_ai import (
+    Agent,
+    CompactionPart,
+    ModelRequest,
+    ModelResponse,
+    RequestUsage,
+    RunContext,
+    TextPart,
+    Tool,
+)
 from pydantic_ai.capabilities import NativeCompaction
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -68,24 +77,23 @@ def test_a_tool_that_reports_its_delegate_s_usage_causes_no_warning(comparison):
     assert world.outcomes[0].warnings == []
 
 
-def test_work_beyond_a_timeout_that_a_replay_restarted_causes_a_warning(comparison):
-    worker = Worker()
-
-    @worker.task("slow")
-    async def slow(task):
-        # The first attempt has ample time, so that a busy machine does not matter.
-        timeout = 600 if task.attempt == 1 else float(task.text)
-
+def test_a_replay_continues_the_timeout(comparison):
+    async def handler(world, task):
         async def work():
-            await asyncio.sleep(2.1)
+            await asyncio.sleep(0.6)
 
-        await run(task, Agent(FixedModel(), tools=[work]), timeout=timeout)
-        await task.sleep(3)
+        async def pay():
+            world.effect("pay")
 
-    comparison.server.serve(worker)
-    for timeout, codes in (("2", ["limit_restarted"]), ("600", [])):
-        task = comparison.server.run("slow", timeout).task.get()
-        assert [warning["code"] for warning in task.get("warnings", ())] == codes
+        # The first attempt has ample time, so that a busy machine does not matter.
+        timeout = 600 if task.attempt == 1 else {"one": 0.5, "two": 60}[task.text]
+        tools = [work, Tool(pay, requires_approval=True)]
+        return await run(task, Agent(model(world), tools=tools), timeout=timeout, memory=None)
+
+    script = replies(call("work"), call("pay"))
+    short = comparison.on_muster(Pattern("", script, None, handler, turns=("one",)))
+    assert (short.results, short.effects) == ([{"failed": "RunTimedOut"}], [])
+    assert comparison.on_muster(Pattern("", script, None, handler, turns=("two",))).effects == [["pay"]]
 
 
 def test_a_shortened_history_causes_a_warning(comparison):
@@ -136,16 +144,12 @@ def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
     check_interrupted_answers(comparison, lambda world, task: run(task, Agent(model(world))))
 
 
-def test_an_unknown_cost_causes_a_warning_only_under_a_budget(comparison):
-    def handler(world, task):
-        return run(task, Agent(model(world)), cost=lambda *_: None)
+@pytest.mark.parametrize("check", BUDGET_CHECKS)
+def test_budgets_and_names(comparison, check):
+    def run_agent(world, task, tool, name="a", **options):
+        return run(task, Agent(model(world), name=name, tools=[tool]), **options)
 
-    pattern = Pattern("", replies(), None, handler, turns=("one",))
-    # The server adds a warning of its own, because the task reports no cost at all.
-    assert "`cost` function returned None" in str(
-        comparison.with_budget(pattern, cost=1).outcomes[0].warnings
-    )
-    assert codes_of(comparison.on_muster(pattern).outcomes[0]) == []
+    check(comparison, run_agent)
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])

@@ -168,6 +168,8 @@ class Attempt:
         # Whether the server has ended the claim.
         self.is_lost = False
         self.has_moved: bool = claim.get("moved", False)
+        # The registered handler. The adapters need it to tell which objects outlive an attempt.
+        self.handler: object = None
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
         # The steps whose functions are running. The set omits steps that were started from a thread without a
         # `current_context`.

@@ -37,39 +37,3 @@ def agent_in_thread_not_metered() -> WorkerWarning:
         "budget.",
         "Await `Runner.run` in an async function, or report the usage with `use`.",
     )
-
-
-def handoff_repeated(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "step_restarted",
-        f"The callback of the handoff '{name}' is not a step, so this replay has repeated the work that it awaits.",
-        "Wrap that work in `task.step`, or create the handoff with the SDK's `handoff()` helper.",
-    )
-
-
-def subagent_repeated(name: str) -> WorkerWarning:
-    return WorkerWarning(
-        "step_restarted",
-        f"The sub-agent '{name}' runs as one step, which has started again, so its finished tool calls may be "
-        "repeated.",
-        "Check the tools' effects for duplicates. To record each call, remove `on_stream`, `session`, "
-        "`conversation_id` and `previous_response_id` from as_tool().",
-    )
-
-
-def graph_over_budget() -> WorkerWarning:
-    return WorkerWarning(
-        "rule_not_enforced",
-        "The graph continues although a budget is spent, because pausing would repeat the work of a running node.",
-        "Pass a subgraph to `add_node` instead of calling it in a node. Put each model or tool call of a node "
-        "into its own `@task`.",
-    )
-
-
-def context_overwritten(subject: str, label: str) -> WorkerWarning:
-    return WorkerWarning(
-        "run_state_changed",
-        f"The replay began with another value of `{label}` than {subject} had, and replaced it with the value "
-        "that was recorded.",
-        "Create the context with the same values in every attempt, for example by loading them in a step.",
-    )

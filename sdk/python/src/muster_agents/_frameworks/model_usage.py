@@ -7,22 +7,31 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._attempt.new_mistakes import fail_if_new
 from .._attempt.step_restarts import running_agent
 from .._operations import meters
+from .._replay.records import FORMAT
 from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
 from .adapter_warnings import cost_unknown, describe_model, response_truncated
+from .failures import fail_task, fatal_error
 from .response_parts import TRUNCATION_REASONS
+from .uncounted_usage import fail_if_budget_is_blind, note_uncounted
 
 # The names that OpenAI-compatible servers use for these counts.
 CACHED_FIELDS = ("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
 CACHE_WRITE_FIELDS = ("cache_write_tokens", "cache_creation_tokens", "cache_creation_input_tokens")
+
+# The usual size of a token, for an estimate.
+_BYTES_PER_TOKEN = 4
+# A longer word is taken for the content of a file, which providers do not bill as text.
+_WORD_CHARS_MAX = 1000
 
 
 @dataclass(frozen=True)
@@ -42,7 +51,7 @@ class ModelUsage:
 Cost = Callable[[str | None, ModelUsage], Amount | None]
 """A function that receives the model name and the token usage, and returns the cost of the request.
 
-If it returns None in a task that has a budget, the task gets the warning `usage_missing`.
+If it returns None although a budget limits the cost, the task fails with `usage_missing` before its next request.
 """
 
 
@@ -50,13 +59,16 @@ If it returns None in a task that has a budget, the task gets the warning `usage
 class ModelMeter:
     attempt: Attempt
     cost: Cost | None
+    accepts_truncated: bool
 
     async def acquire(self) -> None:
         """Waits for capacity for one request. Call this first in the request's step."""
+        await fail_if_budget_is_blind(self.attempt)
         await meters.acquire(self.attempt, {"requests": 1})
 
     async def acquire_mid_step(self) -> None:
         """Like `acquire`, for a request in the middle of a step or a LangGraph node."""
+        await fail_if_budget_is_blind(self.attempt)
         await meters.acquire_mid_step(self.attempt, {"requests": 1})
 
     async def report(self, model: str | None, usage: ModelUsage | None, requests: int = 0) -> None:
@@ -77,13 +89,35 @@ class ModelMeter:
                 return
         await meters.count_usage(self.attempt, amounts)
 
+    def note_missing_usage(self, model: str | None) -> None:
+        note_uncounted(self.attempt, warnings.usage_missing(model), "tokens", "cost")
+
+    def check_finish_reason(self, reason: str | None) -> None:
+        """Call this for a response that the application receives as if it were complete. Any thread may call it."""
+        attempt = self.attempt
+        if not reason or reason not in TRUNCATION_REASONS:
+            return
+
+        # A person in a conversation sees that the answer is cut off, and can ask for the rest.
+        if not self.accepts_truncated and not attempt.task.get("conversation_id"):
+            message = (
+                f"a model's answer was cut off (finish reason: {reason}). Raise the token limit or shorten the "
+                "prompt, and retry the task from the start. To use such an answer, pass `accept_truncated=True` "
+                "to run()"
+            )
+            error = fatal_error(message, "answer_truncated")
+            if attempt.replay.records.oldest_format == FORMAT:
+                fail_task(attempt, error)
+            fail_if_new(attempt, error)
+        attempt.warn(response_truncated(reason))
+
     def _cost_of(self, model: str | None, usage: ModelUsage) -> Amount | None:
         if not self.cost:
             return None
 
         amount = self.cost(model, usage)
         if amount is None and self.attempt.has_budget:
-            self.attempt.warn(cost_unknown(model))
+            note_uncounted(self.attempt, cost_unknown(model), "cost")
         if amount is not None and not 0 <= float(str(amount)) < math.inf:
             raise ValueError(f"{amount!r} is not a valid amount: return a finite number that is 0 or more")
         return amount
@@ -95,13 +129,16 @@ current_meter: ContextVar[ModelMeter] = ContextVar("muster_model_meter")
 
 
 @contextmanager
-def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
-    """Sets the meter for a run. If `cost` is None, the enclosing run's `cost` function is used."""
-    outer = current_meter.get(None)
-    token = current_meter.set(ModelMeter(attempt, cost or (outer.cost if outer else None)))
+def metering(attempt: Attempt, cost: Cost | None, accepts_truncated: bool | None) -> Iterator[ModelMeter]:
+    """Sets the meter for a run. An option that is None has the value of the enclosing run."""
+    outer = current_meter.get(ModelMeter(attempt, None, False))
+    if accepts_truncated is None:
+        accepts_truncated = outer.accepts_truncated
+    meter = ModelMeter(attempt, cost or outer.cost, accepts_truncated)
+    token = current_meter.set(meter)
     try:
         with running_agent():
-            yield
+            yield meter
     finally:
         current_meter.reset(token)
 
@@ -165,20 +202,28 @@ def openai_usage(reported: Any) -> ModelUsage | None:
     )
 
 
-def warn_of_missing_usage(meter: ModelMeter, model: str | None) -> None:
-    meter.attempt.warn(warnings.usage_missing(model))
+def estimated_usage(reported: ModelUsage | None, prompt: Any, answer: Any) -> ModelUsage:
+    """Completes the usage of a response that has broken off. Providers send the final counts only at the end."""
+    usage = reported or ModelUsage(0, 0)
+    return replace(
+        usage,
+        input_tokens=usage.input_tokens or math.ceil(_text_bytes(prompt) / _BYTES_PER_TOKEN),
+        output_tokens=max(usage.output_tokens, math.ceil(_text_bytes(answer) / _BYTES_PER_TOKEN)),
+    )
 
 
-def warn_of_interruption(meter: ModelMeter, model: str | None) -> None:
-    """Call this if a response broke off after it had begun. Providers send the final usage at the end."""
-    if not meter.attempt.has_ended:
-        meter.attempt.warn(warnings.usage_interrupted(model))
+def _text_bytes(value: Any) -> int:
+    """Returns the size of the texts in a framework's messages."""
+    if isinstance(value, str):
+        is_file = len(value) > _WORD_CHARS_MAX and value.isascii() and " " not in value
+        return 0 if is_file else len(value.encode(errors="replace"))
+    if isinstance(value, list | tuple):
+        return sum(map(_text_bytes, value))
+    if isinstance(value, dict):
+        return _text_bytes(list(value.values()))
 
-
-def warn_if_truncated(attempt: Attempt, finish_reason: str | None) -> None:
-    """Call this for a response that the application receives as if it were complete."""
-    if finish_reason and finish_reason in TRUNCATION_REASONS:
-        attempt.warn(response_truncated(finish_reason))
+    names = ("parts", "content", "args", "tool_calls", "instructions")
+    return sum(_text_bytes(getattr(value, name)) for name in names if hasattr(value, name))
 
 
 pin_class_paths(__name__, "muster_agents._model_usage")

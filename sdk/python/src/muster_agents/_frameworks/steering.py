@@ -7,11 +7,17 @@ to the same request.
 If the task ends with unread messages, the server starts a new conversation turn for them.
 """
 
+import inspect
+from collections.abc import Callable
+
 from .._attempt.attempt import Attempt
 from .._operations.waits import unread_messages
 from .._shared.parts import MessagePart
 
 STEERING_STEP = "steering"
+
+SteeringOption = bool | Callable[[str], object]
+"""Whether an agent reads steering messages, or a function that checks each of them first."""
 
 
 async def reserve_messages(attempt: Attempt) -> list[MessagePart]:
@@ -26,7 +32,7 @@ def joined_text(parts: list[MessagePart]) -> str:
     return "\n\n".join(part["text"] for part in parts if part["text"].strip())
 
 
-async def take_steering(attempt: Attempt) -> str:
+async def take_steering(attempt: Attempt, option: SteeringOption) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
     # A replay normally skips this step, because the step has a record. It has none if steering was enabled
     # after the task began, so the step can run during a replay. Take no messages in that case. The next model
@@ -34,6 +40,11 @@ async def take_steering(attempt: Attempt) -> str:
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)
+    # A message that the check refuses stays unread.
+    for part in parts:
+        if callable(option) and inspect.isawaitable(checking := option(part["text"])):
+            await checking
+
     for part in parts:
         await attempt.write(part)
     return joined_text(parts)

@@ -16,14 +16,15 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from weakref import WeakSet
 
-from .._attempt.attempt import Attempt, current_context
+from .._attempt.attempt import Attempt
 from .._replay.scope import Scope, UsageReports, Wait
 from .._shared import warnings
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
-from .._shared.values import digest, now_ms
+from .._shared.values import digest
 from .waits import wait_until
 
 # If a wait for capacity is no longer than this, the task stays on the worker. A task that cannot be parked
@@ -31,12 +32,6 @@ from .waits import wait_until
 _SHORT_WAIT_MS = 2_000
 # How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
-# The longest wait that the server returns for a rate limit. So if the server returns a longer wait, the cause
-# is a budget that has asked a person whether to continue.
-_RULE_WAIT_MS_MAX = 60_000
-# The longest time for which a request in the middle of a step waits for a rate limit. The task occupies the
-# worker during that wait.
-_MID_STEP_WAIT_MS_MAX = 300_000
 
 # True for the library's steps that only record or deliver other work. A budget does not stop these steps,
 # because that would lose work that is already paid for.
@@ -58,6 +53,9 @@ def exempt_from_budget() -> Iterator[None]:
         with suppress(ValueError):
             is_budget_exempt.reset(token)
 
+
+# The attempts that cannot be parked while they wait for capacity. The test kit answers their budgets' questions.
+waiting_on_worker: WeakSet[Attempt] = WeakSet()
 
 # Keeps the running reports from being garbage collected. The event loop has only weak references to its
 # tasks.
@@ -118,29 +116,9 @@ async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) ->
 
 
 async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Waits for capacity under the rate limits, in the middle of a step.
-
-    Parking the task here would make a replay repeat the step's earlier work. So the task stays on the worker,
-    and is parked only once it has waited for `_MID_STEP_WAIT_MS_MAX`. If a budget asks a person whether to
-    continue, the step goes on without waiting for the answer, and the task gets a warning.
-    """
+    """Waits for capacity on the worker, because parking would make a replay repeat the step's earlier work."""
     attempt.raise_if_ended()
-    report = _new_report(attempt, amounts)
-    end_ms = now_ms() + _MID_STEP_WAIT_MS_MAX
-
-    while ms := await _try_acquire(attempt, report):
-        if ms > _RULE_WAIT_MS_MAX:
-            attempt.warn(warnings.budget_passed_mid_step())
-            await attempt.report_usage(report)
-            return
-        if now_ms() < end_ms:
-            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
-        else:
-            context = current_context.get()
-            if context and context.scope.parent:
-                attempt.warn(warnings.step_restarted(context.scope.operation.label, stops=False))
-            attempt.park_for(ms)
-        attempt.raise_if_ended()
+    await _wait_for_capacity(attempt, None, _new_report(attempt, amounts))
 
 
 async def check_budget(attempt: Attempt, scope: Scope) -> None:
@@ -274,6 +252,8 @@ async def pause_for_budget(attempt: Attempt, ms: int) -> None:
 
 
 async def _pause(attempt: Attempt, parkable_scope: Scope | None, ms: int) -> None:
+    if not parkable_scope:
+        waiting_on_worker.add(attempt)
     if not parkable_scope or parkable_scope.open_children or parkable_scope.wait or ms <= _SHORT_WAIT_MS:
         await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
     elif parkable_scope.parent:

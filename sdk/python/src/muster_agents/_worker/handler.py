@@ -93,6 +93,7 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 async def call_handler(registration: Registration, attempt: Attempt) -> Any:
     # Each attempt runs in its own asyncio task, so the value needs no reset.
     handler_task_id.set(attempt.task["id"])
+    attempt.handler = registration.handler
     attempt.middleware = registration.middleware
     if registration.sticky_ms:
         log_if_cleanup_has_moved(attempt)

@@ -19,16 +19,16 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.errors import GraphInterrupt
 from langgraph.pregel import Pregel
 from langgraph.pregel.main import _coerce_context
-from langgraph.types import Command
+from langgraph.types import Command, StateSnapshot
 
 from .._attempt.attempt import node_output
 from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
+from .._frameworks.failures import fatal_error
 from .._frameworks.memories import reject_nested_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._old_records.langgraph import asked_client
 from .._operations.meters import exempt_from_budget
-from .._shared import warnings
 from .._shared.errors import Fatal
 from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
@@ -61,9 +61,10 @@ async def run(
     approver: Respondent | None = None,
     to: Respondent | None = None,
     memory: str | EllipsisType | None = ...,
-    stream: bool = True,
+    stream: bool | None = None,
     approvals: bool = True,
     cost: Cost | None = None,
+    accept_truncated: bool | None = None,
     **options: Any,
 ) -> Any:
     """Runs a graph durably, and returns the same value as `graph.ainvoke`.
@@ -75,7 +76,10 @@ async def run(
     `approver` specifies who can answer the graph's interrupts. The default is `"client"`. If a tool of another agent
     calls `run`, the default is that agent's approver. `to` is another name for `approver`.
 
-    With `stream=False`, `run` writes the model's text to the task's stream only after the graph has finished.
+    By default, an answer that a later node could replace is held back until the graph ends or asks a question. With
+    `stream=True`, all text is streamed at once. With `stream=False`, all text waits until the graph has finished.
+
+    Outside a conversation, an answer that is cut off fails the task unless you pass `accept_truncated=True`.
 
     By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval if it allows both
     decisions. With `approvals=False`, `run` calls `task.ask` instead, and passes the JSON answer to the middleware
@@ -97,11 +101,13 @@ async def run(
         if not ensure_config().get("configurable", {}).get("__pregel_resuming"):
             check_options(task._attempt, "run()", options, known_options)
             reject_nested_memory(task._attempt, memory)
-            if not stream or not approvals:
+            if stream is False or not approvals:
                 reason = "run() was called inside a node, where the outer run's option applies"
-                fail_if_new(task._attempt, inapplicable_option("approvals" if stream else "stream", reason))
+                fail_if_new(
+                    task._attempt, inapplicable_option("stream" if approvals else "approvals", reason)
+                )
 
-        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
+        with metering(task._attempt, cost, accept_truncated), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)
 
     check_options(task._attempt, "run()", options, known_options)
@@ -134,7 +140,7 @@ async def run(
 
     token = _graph_approver.set(chosen_approver)
     try:
-        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not to):
+        with metering(task._attempt, cost, accept_truncated), approving(chosen_approver, was_ignored=not to):
             result, state = await _run_to_end(graph_run, ... if input is None else input, questions)
     except Exception as error:
         await graph_run.memory.release_after_error(error)
@@ -142,8 +148,13 @@ async def run(
     finally:
         _graph_approver.reset(token)
 
-    if graph_run.view.has_replaced_answer(result):
-        task._attempt.warn(warnings.answer_replaced())
+    # A person who was asked may have edited the answer on purpose.
+    if not questions.has_asked and graph_run.view.has_replaced_answer(result):
+        message = (
+            "the graph replaced a model's answer after clients had received the original. If a guardrail checks "
+            "the answer, pass `stream=False` to run(). If clients may see both texts, pass `stream=True`"
+        )
+        fail_if_new(task._attempt, fatal_error(message, "output_not_taken_back"))
     await _write_withheld_answer(task, graph_run.view, result)
     await graph_run.memory.save(saver, state)
     return result
@@ -177,6 +188,23 @@ async def _write_withheld_answer(task: Task, view: View, result: Any) -> None:
     if parts:
         with exempt_from_budget():
             await task.step("answer parts", write_parts)
+
+
+async def _write_held_answers(run: GraphRun) -> None:
+    if not run.view.holds_back(is_checked=False):
+        return
+
+    snapshots = [await run.graph.aget_state(run.config, subgraphs=True)]
+    for snapshot in snapshots:
+        snapshots += [node.state for node in snapshot.tasks if isinstance(node.state, StateSnapshot)]
+    held = run.view.release([snapshot.values for snapshot in snapshots])
+
+    async def write(*_identity: object) -> None:
+        for part in held.parts:
+            await run.task.part(part)
+
+    with exempt_from_budget():
+        await run.task.step("held answers", write, run.id, held.keys)
 
 
 def _configurable(graph: Graph, config: RunnableConfig) -> Object:
@@ -217,6 +245,7 @@ async def _run_to_end(run: GraphRun, input: Any, questions: Questions) -> tuple[
     """Runs the graph and answers its interrupts until it ends. Returns the graph's result and its full state."""
     while True:
         stop = await Invocation(run, input).until_stop()
+        await _write_held_answers(run)
         state = await run.graph.aget_state(run.config)
         if stop is None:
             if not state.tasks:
@@ -237,6 +266,7 @@ async def _run_to_end(run: GraphRun, input: Any, questions: Questions) -> tuple[
             if not state.tasks or (prompt and not await run.task.approve(prompt, run.id, questions.to)):
                 return run.saver.values.read(stop["result"]), state.values
             answers = {id: await questions.ask(interrupt) for id, interrupt in interrupts.items()}
+        questions.has_asked = True
         input = Command(resume=answers) if answers else None
 
 

@@ -26,16 +26,16 @@ from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from langgraph.pregel import Pregel
 
-from .._frameworks.model_usage import current_meter, warn_if_truncated
-from .._shared import warnings
+from .._frameworks.model_usage import ModelMeter, current_meter
+from .._frameworks.response_parts import TRUNCATION_REASONS
 from .._shared.threads import result_of
 from ._context import NodeContexts
+from ._guardrails import may_replace_answer_of
 from ._journal import Journal, Node
 from ._limits import counters_in
-from ._marks import NodeMarks
 from ._memory import Graph
 from ._replies import ModelFailures, finish_reason_of
-from ._usage import GraphUsage, ModelRequest
+from ._usage import GraphUsage, ModelRequest, ask_for_streamed_usage
 from ._view import View
 
 # Matches the names of the nodes that run an agent's middleware.
@@ -101,9 +101,7 @@ class Callbacks(BaseCallbackHandler):
         view: View,
         usage: GraphUsage,
         contexts: NodeContexts,
-        marks: NodeMarks,
     ) -> None:
-        self._marks = marks
         self._graph = graph
         self._contexts = contexts
         self._journal = journal
@@ -112,6 +110,8 @@ class Callbacks(BaseCallbackHandler):
         self._meter = current_meter.get()
         self._requests: dict[UUID, ModelRequest] = {}
         self._runs: dict[UUID | None, _TrackedRun] = {}
+        # For each node's id, the meter and the finish reason of a reply that was cut off.
+        self._truncations: dict[str, tuple[ModelMeter, str]] = {}
         self._loop_thread = threading.get_ident()
         self.gate = _AsyncGate()
         self.is_closed = False
@@ -141,6 +141,10 @@ class Callbacks(BaseCallbackHandler):
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
         run = self._runs.pop(run_id, _TrackedRun())
         if run.node and run.is_node:
+            # The check comes before the node's writes are recorded, so that a retry runs the node again.
+            if truncation := self._truncations.pop(run.node.id, None):
+                meter, reason = truncation
+                meter.check_finish_reason(reason)
             run.node.counters = counters_in(outputs)
             self._contexts.end(run.node.id, has_failed=False)
             self._journal.end_node(run.node, has_failed=False)
@@ -151,9 +155,8 @@ class Callbacks(BaseCallbackHandler):
         if run.node and run.is_node:
             if isinstance(error, GraphInterrupt) and not any(error.args):
                 self._journal.stop_subgraph(run.node)
-            if isinstance(error, GraphInterrupt) and run.node.has_finished_work:
-                self._meter.attempt.warn(warnings.step_restarted(run.node.name, stops=False))
             has_failed = not isinstance(error, GraphBubbleUp)
+            self._truncations.pop(run.node.id, None)
             self._contexts.end(run.node.id, has_failed)
             self._journal.end_node(run.node, has_failed)
 
@@ -170,7 +173,6 @@ class Callbacks(BaseCallbackHandler):
     def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         if node := self._runs.pop(run_id, _TrackedRun()).node:
             node.has_effects = True
-            node.has_finished_work = True
 
     def on_tool_error(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         run = self._runs.pop(run_id, _TrackedRun())
@@ -183,7 +185,9 @@ class Callbacks(BaseCallbackHandler):
 
     def on_chat_model_start(
         self,
-        *args: Any,
+        serialized: Any,
+        messages: Any,
+        *,
         run_id: UUID,
         parent_run_id: UUID | None = None,
         tags: list[str] | None = None,
@@ -191,13 +195,13 @@ class Callbacks(BaseCallbackHandler):
     ) -> None:
         is_structured = "ls_structured_output_format" in kwargs.get("options", {})
         self._start(run_id, parent_run_id, tags, is_structured)
-        self._start_request(run_id, kwargs.get("metadata"))
+        self._start_request(run_id, messages, kwargs.get("metadata"))
 
     def on_llm_start(
-        self, *args: Any, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+        self, serialized: Any, prompts: Any, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
         self._start(run_id, parent_run_id, None, is_private=True)
-        self._start_request(run_id, kwargs.get("metadata"))
+        self._start_request(run_id, prompts, kwargs.get("metadata"))
 
     def on_llm_new_token(self, *args: Any, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
         run = self._runs.get(run_id, _TrackedRun())
@@ -217,8 +221,8 @@ class Callbacks(BaseCallbackHandler):
             except Exception as error:
                 self.on_llm_error(error, run_id=run_id)
                 raise
-            if not reply.tool_calls:
-                warn_if_truncated(request.meter.attempt, finish_reason_of(reply))
+            if node := self._runs[run_id].node:
+                self._note_finish_reason(node, request.meter, reply)
         self._end_request(run_id, response)
         self._end_call(run_id, reply)
 
@@ -227,6 +231,14 @@ class Callbacks(BaseCallbackHandler):
             self.failures.errors.append(error)
         self._end_request(run_id, None)
         self._end_call(run_id, None)
+
+    def _note_finish_reason(self, node: Node, meter: ModelMeter, reply: AIMessage) -> None:
+        reason = finish_reason_of(reply)
+        if reason and reason in TRUNCATION_REASONS and not reply.tool_calls:
+            self._truncations[node.id] = (meter, reason)
+        elif node.is_agent_node:
+            # A middleware may have asked the model again.
+            self._truncations.pop(node.id, None)
 
     def _start(self, id: UUID, parent_id: UUID | None, tags: list[str] | None, is_private: bool) -> None:
         parent = self._runs.get(parent_id, _TrackedRun())
@@ -248,7 +260,6 @@ class Callbacks(BaseCallbackHandler):
             # as new output.
             self._view.mark_known(state)
 
-        self._marks.warn_if_repeated(id, name)
         stored = self._journal.start_node(node)
         if name != START:
             self._contexts.begin(id, name, parent.node.id if parent.node else None)
@@ -256,17 +267,20 @@ class Callbacks(BaseCallbackHandler):
         self._raise_if_closed()
 
     def _place(self, node: Node, parent: Node | None, metadata: Mapping[str, Any]) -> None:
-        """Finds out whether the application's own code has started the subgraph that contains the node."""
+        """Finds out what the node's position in its graph implies."""
         graph = parent.subgraph if parent else self._graph
         definition = graph.nodes.get(node.name) if graph else None
         if definition and isinstance(definition.bound, Pregel):
             node.subgraph = definition.bound
+        node.is_checked = bool(parent and parent.is_checked) or bool(
+            graph and may_replace_answer_of(graph, node.name)
+        )
 
         if parent:
             # Code that calls a `@task` is meant to run again. Only a task's path contains its caller's path.
             is_task = any(isinstance(part, tuple | list) for part in metadata.get("langgraph_path", ()))
             is_started_by_code = not parent.subgraph and not is_task
-            node.calling_node = parent.calling_node or (parent.name if is_started_by_code else None)
+            node.is_called_by_code = parent.is_called_by_code or is_started_by_code
 
     async def _admit(self, node: Node, stored: concurrent.futures.Future[None] | None) -> None:
         try:
@@ -280,11 +294,13 @@ class Callbacks(BaseCallbackHandler):
             self._journal.end_node(node, has_failed=True)
             raise
 
-    def _start_request(self, run_id: UUID, metadata: Mapping[str, Any] | None) -> None:
+    def _start_request(self, run_id: UUID, prompt: Any, metadata: Mapping[str, Any] | None) -> None:
         if node := self._runs[run_id].node:
             node.has_effects = True
-            node.has_finished_work = True
-        request = ModelRequest(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"))
+            node.has_called_model = True
+        # A node may have imported its model's class just now.
+        ask_for_streamed_usage()
+        request = ModelRequest(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"), prompt)
         self._requests[run_id] = request
         self._wait(run_id, request.acquire)
 

@@ -1,5 +1,4 @@
-"""Records what a graph's nodes change in the run's `context` and `configurable`, and in the handler's variables.
-A replay restores these changes.
+"""Records what a graph's nodes change in the run's `context` and `configurable`. A replay restores these changes.
 
 A node's changes are stored in the row of its writes. Any thread may call this module.
 """
@@ -10,10 +9,10 @@ import threading
 from langchain_core.runnables import RunnableConfig
 
 from .._attempt.attempt import Attempt
-from .._frameworks.context.changes import Root
-from .._frameworks.context.steps import restore
+from .._frameworks.context.changes import Roots
+from .._frameworks.context.steps import reach_of, restore
 from .._frameworks.context.tracker import Call, RecordedChanges, Tracker
-from .._frameworks.context.variables import HandlerVariables
+from .._frameworks.failures import fail_task
 from .._shared.errors import ReplayDiverged
 from .._shared.values import Object
 from ._memory import Graph
@@ -23,13 +22,11 @@ from ._records import Row
 class NodeContexts:
     def __init__(self, attempt: Attempt, graph: Graph, config: RunnableConfig, options: Object) -> None:
         self._attempt = attempt
-        self._tracker = Tracker()
+        reach = reach_of(attempt)
+        self._tracker = Tracker(reach)
         self._lock = threading.Lock()
-        # Graphs commonly share these objects between tasks, so a replay does not insist on their first values.
-        values = {**config.get("configurable", {}), "context": options.get("context")}
-        self._roots = {name: Root(value, "warn") for name, value in values.items()}
-        self._variables = HandlerVariables(attempt.stop.handler, self._tracker.inspector)
-        self._roots |= self._variables.used_by(graph.nodes)
+        contexts = {**config.get("configurable", {}), "context": options.get("context")}
+        self._roots = Roots(contexts, reach.captured_by(graph.nodes))
         self._is_tracking = self._tracker.tracks(self._roots)
         self._running: dict[str, Call] = {}
         # The changes that wait for their node's writes. A node that LangGraph has retried has several.
@@ -40,7 +37,6 @@ class NodeContexts:
             return
         with self._lock:
             call = Call(id, f"the node {name!r}", self._roots, self._running.get(parent_id or ""))
-            call.find_contested_objects = self._variables.watch_handler()
             self._running[id] = call
             self._tracker.begin(call)
 
@@ -51,10 +47,7 @@ class NodeContexts:
             try:
                 recorded = self._tracker.end(call, self._attempt.replay.records.last_order, has_failed)
             except ReplayDiverged as error:
-                self._attempt.loop.call_soon_threadsafe(self._attempt.fail_with, error)
-                raise
-            for warning in call.found_warnings:
-                self._attempt.warn(warning)
+                fail_task(self._attempt, error)
             if recorded:
                 self._unwritten.setdefault(id, []).append(recorded)
 

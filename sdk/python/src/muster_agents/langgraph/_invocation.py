@@ -24,12 +24,12 @@ from langgraph.config import get_config
 from langgraph.types import Command
 
 from .._attempt.attempt import node_key, node_output, node_started
+from .._frameworks.failures import fail_task, fatal_error
 from .._old_records.langgraph import load_tables
 from .._operations.background import node_count_request
 from .._operations.messaging import node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
-from .._shared import warnings
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
 from .._shared.notifier import Notifier
 from .._shared.values import Object
@@ -37,7 +37,7 @@ from .._worker.task import Task
 from ._callbacks import Callbacks, node_id_in
 from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
-from ._limits import COUNTERS, UsedLimits
+from ._limits import UsedLimits
 from ._marks import NodeMarks
 from ._memory import Graph, Memory
 from ._next_nodes import check_loading_subgraph, check_next_nodes
@@ -187,9 +187,7 @@ class Invocation:
             check_loading_subgraph(saved)
         except ReplayDiverged as error:
             # The node or the tool that runs the subgraph might catch the error.
-            attempt = self._run.task._attempt
-            attempt.loop.call_soon_threadsafe(attempt.fail_with, error)
-            raise
+            fail_task(self._run.task._attempt, error)
 
     async def _step(self, *_: Any) -> Any:
         """The function that each step runs. It streams the graph's output, and returns the new checkpoint
@@ -241,7 +239,11 @@ class Invocation:
                 was_sent_by_this_step = recorded.output.remove(withdrawn)
                 needs_correction |= was_sent_by_this_step
                 if not was_unsent and not was_sent_by_this_step:
-                    self._run.task._attempt.warn(warnings.output_not_taken_back(node_name))
+                    message = (
+                        f"the node {node_name!r} has failed or discarded a model's reply, but clients have received "
+                        "that reply for good. Pass `stream=False` to run(), or give the call the tag `nostream`"
+                    )
+                    fail_task(self._run.task._attempt, fatal_error(message, "output_not_taken_back"))
             if entry.error:
                 raise entry.error
             if not needs_correction:
@@ -270,8 +272,6 @@ class Invocation:
         await self._run.memory.load(self._run.saver)
         if self._has_replayed:
             self._check_next_nodes_exist()
-            if names := _untracked_fields(self._run.graph):
-                self._run.task._attempt.warn(warnings.untracked_values_emptied(names))
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
@@ -281,10 +281,9 @@ class Invocation:
             self._run.view,
             self._run.inbox,
             on_change=lambda: loop.call_soon_threadsafe(self._changed.notify),
-            on_deferred_node=lambda id: loop.call_soon_threadsafe(self._marks.note_finished, id),
         )
         self._callbacks = Callbacks(
-            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts, self._marks
+            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts
         )
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
@@ -339,17 +338,6 @@ class Invocation:
             self._marks.close()
             await asyncio.wait([self._running])
             await self._usage.await_reports()
-
-
-def _untracked_fields(graph: Graph) -> list[str]:
-    """Returns the state's fields that no checkpoint has, except for the counters that `UsedLimits` restores."""
-    names: set[str] = set()
-    for inner in [graph, *(subgraph for _, subgraph in graph.get_subgraphs(recurse=True))]:
-        # A remote graph has no channels.
-        for name, channel in getattr(inner, "channels", {}).items():
-            if isinstance(channel, UntrackedValue) and name not in COUNTERS:
-                names.add(name)
-    return sorted(names)
 
 
 def _comparable(input: Any) -> Any:

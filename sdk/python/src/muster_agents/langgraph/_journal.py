@@ -4,7 +4,7 @@ them.
 The checkpoint data is kept as *rows*. A row is the JSON form of a checkpoint or of a node's writes.
 
 Recording too early is unsafe. Once a step is recorded, its output cannot be removed from the stream, and a
-replay resumes the graph from its rows. The journal therefore delays four things.
+replay resumes the graph from its rows. The journal therefore delays five things.
 
 A checkpoint is delayed until a node starts from it. LangGraph skips an `interrupt_before` or
 `interrupt_after` at the checkpoint from which it resumes, so a replay could otherwise skip that interrupt.
@@ -13,6 +13,8 @@ A node's `interrupt()` is delayed until the graph has stopped. Until then, the r
 the answers to the earlier interrupts.
 
 The output of a node that runs in parallel with others is delayed until the node's writes arrive.
+
+So is a model's reply that a later node may replace.
 
 While a model's reply is being streamed, everything else is delayed, so that no step records half of a reply.
 The reply may still have to be removed (*withdrawn*), for example if the model call fails.
@@ -26,7 +28,7 @@ from collections.abc import Callable, Hashable, Set
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from langchain_core.messages import BaseMessage
+from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.constants import START
 
 from .._frameworks.response_parts import Phases
@@ -53,7 +55,8 @@ class ModelReply:
 
     output: Output = field(default_factory=Output)
     phases: Phases = field(default_factory=Phases)
-    # The message's text, once the call has succeeded.
+    # The message's id and text, once the call has succeeded.
+    id: str | None = None
     text: str | None = None
 
 
@@ -70,15 +73,16 @@ class Node:
     is_private: bool
     # The graph that this node consists of, if it was added as a subgraph.
     subgraph: Graph | None = None
-    # The name of the outermost node whose own code has called a subgraph that contains this node.
-    calling_node: str | None = None
+    # Whether a node's own code has called a subgraph that contains this node.
+    is_called_by_code: bool = False
+    # Whether a later node may replace this node's answer.
+    is_checked: bool = False
     counters: Object = field(default_factory=dict)
     # Whether running the node again would repeat work. This becomes true when the node calls a model,
     # finishes a tool call, or begins a second tool call.
     has_effects: bool = False
     has_called_tool: bool = False
-    # Like `has_effects`, but false for a tool call that has only been interrupted.
-    has_finished_work: bool = False
+    has_called_model: bool = False
     # Identifies the requests that this run has made, such as posts and messages, oldest first.
     requests: list[str] = field(default_factory=list)
     # Whether the node belongs to `create_agent`. Such a node may discard a model's reply, so a reply is part
@@ -118,10 +122,7 @@ class Journal:
         view: View,
         inbox: SteeringInbox,
         on_change: Callable[[], object],
-        on_deferred_node: Callable[[str], object],
     ) -> None:
-        """`on_deferred_node` gets the id of each finished node whose writes must wait for a model's reply."""
-        self._on_deferred_node = on_deferred_node
         self._inbox = inbox
         self._view = view
         self._on_change = on_change
@@ -199,12 +200,9 @@ class Journal:
         with self._lock:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
             has_effects = any(node.has_effects for node in self._running.values())
-            return is_recorded and not has_effects and self.is_idle_except(ids)
-
-    def calling_nodes_of(self, ids: Set[str]) -> list[str]:
-        """Returns the names of the nodes whose code would run again if the task were parked before these nodes."""
-        with self._lock:
-            return sorted({name for id in ids if (name := self._nodes[id].calling_node)})
+            # The code that has called a subgraph would run again from its first line.
+            is_called_by_code = any(self._nodes[id].is_called_by_code for id in ids)
+            return is_recorded and not has_effects and not is_called_by_code and self.is_idle_except(ids)
 
     def stop_subgraph(self, node: Node) -> None:
         """Handles a node that was stopped by an `interrupt_before` or `interrupt_after` in a subgraph.
@@ -288,7 +286,7 @@ class Journal:
     def add_chunk(self, node: Node, call: Hashable, chunk: BaseMessage) -> None:
         with self._lock:
             if self._view.streams and (parts := content_parts(chunk, node.replies[call].phases)):
-                if self._may_stream(node):
+                if self._may_stream(node, call):
                     self._streaming = call
                 self._add_output(node, call, Output(parts))
 
@@ -299,6 +297,7 @@ class Journal:
             if message is None:
                 self._withdraw(node, [call])
             else:
+                reply.id = message.id
                 reply.text = str(message.text)
                 self._add_output(node, call, self._view.reply_output(message, bool(reply.output.parts)))
             if self._streaming == call:
@@ -388,12 +387,24 @@ class Journal:
                 self._end_streaming()
 
     def _finish_node(self, node: Node, row: Row, writes: Writes) -> None:
-        if node.is_agent_node and node.replies:
+        written = messages_in([value for channel, value in writes if channel == "messages"])
+        answers = [message for _, message in written if isinstance(message, AIMessage)]
+        is_held = self._view.holds_back(node.is_checked and node.has_called_model)
+        if is_held and self._view.has_new_text(answers):
+            # The graph's state has the answer, which is written once no node can replace it.
+            self._withdraw(node, list(node.replies))
+        elif node.is_agent_node:
             # A middleware may have asked the model again, or replaced its reply.
             newest = {reply.text: call for call, reply in node.replies.items()}
-            written = messages_in([value for channel, value in writes if channel == "messages"])
-            returned_calls = {newest.get(str(message.text)) for _, message in written}
+            returned_calls = {newest.get(str(answer.text)) for answer in answers}
             self._withdraw(node, [call for call in node.replies if call not in returned_calls])
+        else:
+            # The node may have edited a reply.
+            texts = {answer.id: str(answer.text) for answer in answers if answer.id}
+            replies = list(node.replies.items())
+            self._withdraw(
+                node, [call for call, reply in replies if texts.get(reply.id or "", reply.text) != reply.text]
+            )
 
         node.replies.clear()
         entry = JournalEntry(self._release(lambda inner: node.id in inner.lineage))
@@ -402,20 +413,20 @@ class Journal:
 
         entry.output.parts += self._inbox.pop_written(writes)
         if not node.is_private:
-            entry.output.extend(self._view.writes_output(writes))
+            entry.output.extend(self._view.writes_output(writes, is_held))
         entry.output.texts[node.id] = None
         entry.rows.append(row)
-        if self._streaming is not None:
-            self._on_deferred_node(node.id)
         self._add(entry)
 
-    def _may_stream(self, node: Node) -> bool:
+    def _may_stream(self, node: Node, source: Hashable) -> bool:
+        if source in node.replies and self._view.holds_back(node.is_checked):
+            return False
         is_alone = self._streaming is None and self._running.keys() <= node.lineage
         has_buffered = any(writer is node for writer, _ in self._buffered.values())
         return is_alone and not has_buffered and node.id not in self._earlier_texts
 
     def _add_output(self, node: Node, source: Hashable, output: Output) -> None:
-        if self._streaming == source or self._may_stream(node):
+        if self._streaming == source or self._may_stream(node, source):
             output.texts[node.id] = text_of(output.parts)
             self._ready.append(JournalEntry(output))
             self._on_change()

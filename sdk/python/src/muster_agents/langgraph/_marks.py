@@ -1,6 +1,6 @@
 """Stores *marks*, which tell a later attempt what a node has done although its writes were never recorded.
 
-A mark says that a node is sending a realtime message, has sent it, or has finished. Marks are stored in the
+A mark says that a node is sending a realtime message, or has sent it. Marks are stored in the
 record of whichever step is following the graph at that moment. Unlike the end of a step, that makes no output
 permanent, so it is safe while a model's reply is being streamed.
 """
@@ -12,15 +12,12 @@ from contextlib import contextmanager
 from .._attempt.attempt import Attempt
 from .._replay.records import state_of
 from .._replay.scope import Scope
-from .._shared import warnings
 from .._shared.errors import MusterError
 
 _UNSENT = "unsent"
 _SENDING = "sending"
 _SENT = "sent"
-_FINISHED = "finished"
-# Each new mark rewrites the step's record. A step therefore has at most this many marks for single messages,
-# and as many for finished nodes.
+# Each new mark rewrites the step's record. A step therefore has at most this many marks for single messages.
 _MARKS_PER_STEP_MAX = 100
 
 
@@ -61,16 +58,6 @@ class NodeMarks:
         self._is_closed = True
         self._attempt.changed.notify()
 
-    def note_finished(self, node_id: str) -> None:
-        """Call this if a node's writes cannot be recorded yet."""
-        if list((self._step_marks | self._unsaved).values()).count(_FINISHED) < _MARKS_PER_STEP_MAX:
-            self._put(node_id, _FINISHED)
-
-    def warn_if_repeated(self, node_id: str, name: str) -> None:
-        """Call this when a node begins. Any thread may call it."""
-        if self._earlier.get(node_id) == _FINISHED:
-            self._attempt.warn(warnings.finished_node_repeated(name))
-
     async def send_once(self, node_id: str, key: str, send: Callable[[bool], Awaitable[None]]) -> None:
         """Sends a node's message, unless an earlier run of the node has sent it.
 
@@ -83,8 +70,7 @@ class NodeMarks:
         # One mark covers all of a node's messages that get no mark of their own.
         shared_key = f"more of {node_id}"
         may_have_been_sent = status == _SENDING or (key not in self._newest and shared_key in self._earlier)
-        message_mark_count = sum(mark != _FINISHED for mark in self._step_marks.values())
-        if key not in self._newest and message_mark_count >= _MARKS_PER_STEP_MAX:
+        if key not in self._newest and len(self._step_marks) >= _MARKS_PER_STEP_MAX:
             await self._store(shared_key, _SENDING)
             return await send(may_have_been_sent)
 

@@ -23,6 +23,7 @@ class Questions:
     to: Respondent
     # Whether the requests of `HumanInTheLoopMiddleware` become approvals.
     approvals: bool
+    has_asked: bool = False
 
     async def ask(self, interrupt: Interrupt) -> Any:
         # Older versions of LangGraph have no schemas.

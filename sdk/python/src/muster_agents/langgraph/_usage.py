@@ -2,10 +2,13 @@
 shutting down.
 
 A node is blocked before it begins. Once nothing else is running and all progress is recorded, the task is
-*parked*: it leaves the worker. A later replay then begins with the blocked node.
+*parked*: it leaves the worker. A later replay then begins with the blocked node. If that replay would
+repeat the work of a running node, the task waits on its worker instead.
 """
 
 import asyncio
+import functools
+import sys
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -15,18 +18,16 @@ from langchain_core.messages.ai import UsageMetadata, add_usage
 from langchain_core.outputs import ChatGeneration, LLMResult
 
 from .._attempt.attempt import Attempt
-from .._frameworks.adapter_warnings import graph_over_budget
 from .._frameworks.model_usage import (
     ModelMeter,
     ModelUsage,
+    current_meter,
+    estimated_usage,
     normalized_usage,
     openai_usage,
-    warn_of_interruption,
-    warn_of_missing_usage,
 )
 from .._operations.handover import block_if_draining
-from .._operations.meters import has_budget_capacity, wait_for_budget
-from .._shared import warnings
+from .._operations.meters import has_budget_capacity, wait_for_budget, waiting_on_worker
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
 from ._replies import ReplyCheck, is_from_cache
@@ -41,8 +42,9 @@ class ModelRequest:
 
     meter: ModelMeter
     model: str | None
+    prompt: Any
     is_acquired: bool = False
-    has_chunks: bool = False
+    chunks: list[Any] = field(default_factory=list)
     # The usage that the streamed chunks have reported. It is kept here because LangChain reports no usage for
     # a stream that breaks off.
     streamed: UsageMetadata | None = None
@@ -53,7 +55,7 @@ class ModelRequest:
         self.is_acquired = True
 
     def add_chunk(self, chunk: Any) -> None:
-        self.has_chunks = True
+        self.chunks.append(getattr(chunk, "tool_call_chunks", None) or chunk.content)
         if reported := getattr(chunk, "usage_metadata", None):
             # Some servers repeat the running totals in each chunk, which LangChain would add up.
             is_total = self.streamed and reported["input_tokens"] == self.streamed["input_tokens"] > 0
@@ -61,9 +63,9 @@ class ModelRequest:
 
     async def report(self, result: LLMResult | None) -> None:
         """Reports the call's usage. `result` is None if the call failed."""
-        if not result and self.has_chunks:
-            warn_of_interruption(self.meter, self.model)
         usage = self._usage_in(result) if result else _usage_of(self.streamed)
+        if not result and self.chunks:
+            usage = estimated_usage(usage, self.prompt, self.chunks)
         await self.meter.report(self.model, usage, requests=int(not self.is_acquired))
 
     def _usage_in(self, result: LLMResult) -> ModelUsage | None:
@@ -74,8 +76,29 @@ class ModelRequest:
         usage = _usage_of(self.streamed or getattr(reply, "usage_metadata", None))
         usage = usage or openai_usage((result.llm_output or {}).get("token_usage"))
         if not usage:
-            warn_of_missing_usage(self.meter, self.model)
+            self.meter.note_missing_usage(self.model)
         return usage
+
+
+def ask_for_streamed_usage() -> None:
+    """LangChain asks only OpenAI's own servers for the usage of a stream. Inside `run`, this makes it ask them all.
+
+    The method is replaced for the whole process, because a callback cannot change a request.
+    """
+    model_class = getattr(sys.modules.get("langchain_openai.chat_models.base"), "BaseChatOpenAI", None)
+    original = getattr(model_class, "_should_stream_usage", None)
+    if not model_class or not original or hasattr(original, "__wrapped__"):
+        return
+
+    @functools.wraps(original)
+    def should_stream_usage(model: Any, stream_usage: bool | None = None, **options: Any) -> Any:
+        has_options = "stream_options" in options or "stream_options" in model.model_kwargs
+        is_chosen = has_options or stream_usage is not None or model.stream_usage is not None
+        if not is_chosen and current_meter.get(None) is not None:
+            return True
+        return original(model, stream_usage, **options)
+
+    model_class._should_stream_usage = should_stream_usage
 
 
 def _usage_of(reported: Any) -> ModelUsage | None:
@@ -155,8 +178,6 @@ class GraphUsage:
             if not self._blocked_nodes:
                 await self._changed.wait()
             elif journal.can_resume_at(self._blocked_nodes):
-                for name in journal.calling_nodes_of(self._blocked_nodes):
-                    attempt.warn(warnings.step_restarted(name, stops=False))
                 await block_if_draining(attempt, attempt.scope())
                 await wait_for_budget(attempt, attempt.scope())
                 self._release()
@@ -172,23 +193,19 @@ class GraphUsage:
             self._report_error = error
 
     async def _check_blocked_nodes(self, journal: Journal) -> None:
-        """Lets the blocked nodes begin if the budget allows, or if the graph is stuck.
+        """Lets the blocked nodes begin if the budget allows.
 
-        The graph is stuck if nothing else is running, but parking the task would lose work. A stuck graph
-        continues even without budget, until the task can be parked safely.
+        A worker that is shutting down does so only if the graph is stuck: nothing else is running, but parking the
+        task would lose work. The graph then continues until the task can be parked safely.
         """
-        is_draining = self._attempt.stop.is_draining
-        may_continue = not is_draining and await has_budget_capacity(self._attempt)
-        is_idle = journal.is_idle_except(self._blocked_nodes) and not journal.can_resume_at(
-            self._blocked_nodes
-        )
-        if may_continue:
-            self._release()
-        elif is_idle and self._was_idle:
-            if not is_draining:
-                self._attempt.warn(graph_over_budget())
+        blocked = self._blocked_nodes
+        has_budget = await has_budget_capacity(self._attempt)
+        is_idle = journal.is_idle_except(blocked) and not journal.can_resume_at(blocked)
+        if has_budget and (not self._attempt.stop.is_draining or (is_idle and self._was_idle)):
             self._release()
         else:
+            if is_idle:
+                waiting_on_worker.add(self._attempt)
             self._next_check_at = time.monotonic() + _CHECK_SECONDS
             self._was_idle = is_idle
 

@@ -4,7 +4,8 @@ only once.
 The same message can appear several times, for example as a model's streamed reply and again in a node's
 writes. `View` therefore remembers the messages that are already in the stream, which it calls *shown*.
 
-If streaming is off, a model's answer is held back (*withheld*) until the graph ends. This module does no I/O.
+If streaming is off, a model's answer is *withheld* until the graph ends. By default, only an answer that a later node
+may replace is *held*, and so is all text after it, until the graph ends or asks a question. This module does no I/O.
 """
 
 from collections.abc import Mapping
@@ -36,6 +37,8 @@ _SHOWN_CHANNELS = ("messages", "__root__", END)
 # The result of a `@task`, and what an entrypoint has saved.
 _RETURN = "__return__"
 _PREVIOUS = "__previous__"
+# Begins the key of a message that is held.
+_HELD = "held "
 
 
 @dataclass
@@ -60,6 +63,7 @@ class Output:
 
     def remove(self, withdrawn: "Output") -> bool:
         """Removes the withdrawn parts, compared by identity. Returns whether this output had any of them."""
+        self.keys = [key for key in self.keys if not (key.startswith("reply ") and key in withdrawn.keys)]
         ids = set(map(id, withdrawn.parts))
         count = len(self.parts)
         self.parts = [part for part in self.parts if id(part) not in ids]
@@ -76,8 +80,11 @@ class Output:
 
 
 class View:
-    def __init__(self, streams: bool) -> None:
-        self.streams = streams
+    def __init__(self, stream: bool | None) -> None:
+        """`stream` is the option of `run`."""
+        self.streams = stream is not False
+        self._may_hold = stream is None
+        self._held_keys: set[str] = set()
         # The text already written by nodes that will run again, by node id.
         self.unfinished_texts: dict[str, str] = {}
         # The ids of the tool calls whose denial was shown instead of a result.
@@ -94,6 +101,7 @@ class View:
     def load(self, record: StepResult) -> None:
         """Applies the result of a recorded step."""
         self._shown_keys.update(record.get("shown", ()))
+        self._held_keys.update(key for key in record.get("shown", ()) if key.startswith(_HELD))
         for id, hash in record.get("calls", {}).items():
             if hash:
                 self._open_calls[id] = hash
@@ -117,6 +125,30 @@ class View:
             else:
                 self._known_objects[id(item)] = item
 
+    def holds_back(self, is_checked: bool) -> bool:
+        """Returns whether a node's text is held. `is_checked` says whether a later node may replace it."""
+        return self._may_hold and (is_checked or bool(self._held_keys))
+
+    def has_new_text(self, answers: list[AIMessage]) -> bool:
+        return any(answer.text and answer.id not in self._known_ids for answer in answers)
+
+    def release(self, states: list[Any]) -> Output:
+        """Returns the held messages as the states have them now, and stops holding."""
+        held = []
+        for _, message in reversed([found for state in states for found in messages_in(state)]):
+            # A message without an id may have got one since.
+            keys = {_HELD + _key_of(message), f"{_HELD}message {digest(str(message.text))}"}
+            if isinstance(message, AIMessage) and keys & self._held_keys:
+                self._held_keys -= keys
+                held.append(message)
+        self._held_keys.clear()
+
+        output = Output()
+        for message in reversed(held):
+            output.keys += self._mark_shown(f"text {digest(str(message.text))}")
+            output.parts += content_parts(message, Phases()) + _parts_after_text(message)
+        return output
+
     def reply_output(self, message: BaseMessage, was_streamed: bool) -> Output:
         """Returns the output that still has to be written after a public model call has ended."""
         parts: list[WorkerPart] = []
@@ -126,7 +158,7 @@ class View:
             parts += _parts_after_text(message)
         return Output(parts, self._mark_shown(f"reply {message.id}", f"text {digest(str(message.text))}"))
 
-    def writes_output(self, writes: Writes) -> Output:
+    def writes_output(self, writes: Writes, is_held: bool = False) -> Output:
         """Returns the output for the new messages of a node that has finished."""
         output = Output()
         # Invalid calls were never shown, so the results that LangChain adds for them are not shown either.
@@ -147,7 +179,7 @@ class View:
                 if is_new and isinstance(message, ToolMessage) and message.tool_call_id not in invalid:
                     output.extend(self._tool_result_output(message))
                 elif is_new and isinstance(message, AIMessage) and (is_reply or channel != _RETURN):
-                    output.extend(self._answer_output(message, is_reply))
+                    output.extend(self._answer_output(message, is_reply, is_held))
                 if not message.id and (channel != _RETURN or isinstance(message, ToolMessage)):
                     self._known_objects[id(item)] = item
         return output
@@ -169,7 +201,7 @@ class View:
     def has_replaced_answer(self, result: Any) -> bool:
         """Returns whether the graph's result has another text in place of a reply that was streamed."""
         answers = [message for _, message in messages_in(result) if isinstance(message, AIMessage)]
-        if not self.streams or not answers:
+        if not self._may_hold or not answers:
             return False
 
         # A guardrail either changes the reply, or removes the reply and adds a message of its own.
@@ -197,11 +229,15 @@ class View:
         expected_hash = digest([name, displayable(arguments)])
         return [id for id, hash in self._open_calls.items() if hash == expected_hash]
 
-    def _answer_output(self, message: AIMessage, is_reply: bool) -> Output:
+    def _answer_output(self, message: AIMessage, is_reply: bool, is_held: bool) -> Output:
         output = Output(keys=self._mark_shown(_key_of(message)))
         # A node may have copied a model's reply into a new message, so skip text that was already streamed.
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._shown_keys:
-            output.parts += content_parts(message, Phases()) + _parts_after_text(message)
+            if is_held and message.text:
+                output.keys.append(_HELD + _key_of(message))
+                self._held_keys.add(_HELD + _key_of(message))
+            else:
+                output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:
             id = call["id"] or ""
             name = call["name"]

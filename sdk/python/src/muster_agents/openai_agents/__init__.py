@@ -8,6 +8,7 @@ continues without repeating them.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
+from collections.abc import Callable
 from types import EllipsisType
 from typing import Any
 
@@ -28,7 +29,6 @@ from openai import OpenAIError
 
 from .._attempt.new_mistakes import check_options
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.context.steps import warn_of_overwrites
 from .._frameworks.memories import reject_nested_memory, using_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
@@ -67,7 +67,8 @@ async def run(
     memory: str | EllipsisType | None = ...,
     use_last_agent: bool = True,
     cost: Cost | None = None,
-    steering: bool = False,
+    steering: bool | Callable[[str], object] = False,
+    accept_truncated: bool | None = None,
     **options: Any,
 ) -> Any:
     """Runs an agent durably, and returns its final output.
@@ -86,8 +87,11 @@ async def run(
     the default is that agent's approver.
 
     `cost` is a function that returns the cost of a model request.
+    Outside a conversation, an answer that is cut off fails the task unless you pass `accept_truncated=True`.
+
     With `steering=True`, messages that the user sends while the task is running are added to the next model request. A
     message that arrives too late becomes the next turn or, outside a conversation, causes the warning `message_unread`.
+    To check each message first, pass a function as `steering`. It gets the text, and raises an error to refuse it.
     """
     check_options(task._attempt, "run()", options, keywords_of(run) | keywords_of(Runner.run))
     options = {"context": task, **options}
@@ -112,7 +116,7 @@ async def run(
     try:
         with (
             using_memory(task._attempt, memory, has_own_input=input is not None),
-            metering(task._attempt, cost),
+            metering(task._attempt, cost, accept_truncated),
             approving(chosen_approver, was_ignored=not approver),
         ):
             return await _run_with_memory(
@@ -125,8 +129,6 @@ async def run(
         decide_retry(error, lambda cause: isinstance(cause, OpenAIError))
         raise
     finally:
-        if not steps.is_inside_step and not task._attempt.has_ended:
-            warn_of_overwrites(task._attempt)
         # Close the model provider unless it came from the caller. The SDK does not close a provider that it
         # receives in a config.
         if not isinstance(run_config, RunConfig) and "model_provider" not in (run_config or {}):

@@ -46,7 +46,9 @@ def _recorded_guardrail(steps: Steps, original: Any, index: int) -> Any:
 
     guardrail = copy.copy(original)
     guardrail.name = original.get_name()
-    guardrail.guardrail_function = steps.callback(_GUARDRAIL_PREFIX + guardrail.name, check, id_of)
+    guardrail.guardrail_function = steps.callback(
+        _GUARDRAIL_PREFIX + guardrail.name, check, id_of, code=original.guardrail_function
+    )
     if hasattr(guardrail, "run_in_parallel"):
         # If an input guardrail ran in parallel, the model could stream its answer before the guardrail trips.
         guardrail.run_in_parallel = False
@@ -70,13 +72,14 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
         if getattr(method, "__func__", None) is not default:
             label = f"{'run' if is_run_hooks else 'agent'} hook {name}"
             call = functools.partial(_call_hook, label, method)
-            vars(hooks)[name] = steps.callback(label, call, _call_id, hooks=original)
+            vars(hooks)[name] = steps.callback(label, call, _call_id, code=method)
     return hooks
 
 
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    before = Snapshot(lambda value, _bytes_max: _members_outside_hooks(value))
-    before.add(argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list))
+    before = Snapshot(_members_outside_hooks)
+    arguments = [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list)]
+    before.add(arguments, is_context=True)
     await call_maybe_async(hook, *args, **kwargs)
     if before.take_edits():
         raise Fatal(

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
+from agents.models.chatcmpl_helpers import ChatCmplHelpers
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 
 from .._frameworks.model_usage import ModelUsage, openai_usage
@@ -25,12 +26,17 @@ class ObservedResponse:
     # Whether the response has begun, but its last event has not arrived.
     is_unfinished = False
 
+    def __init__(self) -> None:
+        # The pieces of the response's text and arguments.
+        self.deltas: list[str | None] = []
+
     def update(self, usage: ModelUsage | None) -> None:
         self.usage = usage or self.usage
 
 
 _current: ContextVar[ObservedResponse | None] = ContextVar("muster_observed_request", default=None)
 _handle_stream = vars(ChatCmplStreamHandler)["handle_stream"].__func__
+_content_filter_refusal = ChatCmplHelpers.content_filter_refusal
 
 
 @contextmanager
@@ -63,4 +69,12 @@ def _handle_observed_stream(cls: Any, response: Any, stream: Any, *args: Any, **
     return _handle_stream(cls, response, stream, *args, **options)
 
 
+def _observe_finish_reason(finish_reason: str | None, **options: Any) -> str | None:
+    """This is the only function to which the SDK passes the finish reason of a response that is not streamed."""
+    if observed := _current.get():
+        observed.finish_reason = finish_reason or observed.finish_reason
+    return _content_filter_refusal(finish_reason, **options)
+
+
+ChatCmplHelpers.content_filter_refusal = staticmethod(_observe_finish_reason)  # type: ignore[method-assign]
 ChatCmplStreamHandler.handle_stream = classmethod(_handle_observed_stream)  # type: ignore[method-assign,assignment]

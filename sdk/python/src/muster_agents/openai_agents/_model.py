@@ -7,6 +7,7 @@ If a guardrail may still reject the response's text, the text is held back (*wit
 """
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -25,7 +26,7 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
-from .._frameworks.model_usage import current_meter, openai_usage, warn_if_truncated, warn_of_interruption
+from .._frameworks.model_usage import current_meter, estimated_usage, openai_usage
 from .._frameworks.provider_errors import NO_FINISH_REASON
 from .._frameworks.response_parts import TRUNCATED_ARGUMENTS, Phases, finish_parts
 from .._shared.parts import WorkerPart
@@ -111,13 +112,16 @@ class RecordedModel(Model):
             final_usage = openai_usage(getattr(error, "_terminal_usage", None))
             observed.update(final_usage)
             if observed.is_unfinished and not final_usage:
-                warn_of_interruption(meter, self._name)
+                prompt = [request["system_instructions"], request["input"]]
+                observed.usage = estimated_usage(observed.usage, prompt, observed.deltas)
             await meter.report(self._name, observed.usage)
             raise
 
     async def _request_hidden(self, request: Object, observed: ObservedResponse) -> Object:
         response = await self._model.get_response(**request)
         await report_response(current_meter.get(), self._name, openai_usage(response.usage))
+        if not any(item.type == "function_call" for item in response.output):
+            current_meter.get().check_finish_reason(observed.finish_reason)
         return without_none(
             id=response.response_id,
             output=_dumped(response.output),
@@ -144,7 +148,7 @@ class RecordedModel(Model):
         if finish_markers and calls and calls[-1].get("arguments", "") in ("", "{}"):
             calls[-1]["arguments"] = TRUNCATED_ARGUMENTS
         if not calls:
-            warn_if_truncated(self._steps.task._attempt, observed.finish_reason)
+            current_meter.get().check_finish_reason(observed.finish_reason)
 
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""
         parts = citations_in(output) + ([] if calls else finish_markers)
@@ -181,6 +185,7 @@ class RecordedModel(Model):
             # the raw chunks, which have more details.
             if not (observed.finish_reason and observed.usage):
                 observed.update(openai_usage(getattr(getattr(event, "response", None), "usage", None)))
+            observed.deltas.append(getattr(event, "delta", None))
             if event.type == "response.output_item.added":
                 phases.begin(event.output_index, getattr(event.item, "phase", None))
             elif event.type == "response.output_text.delta" and not self._view.may_reject:
@@ -204,6 +209,11 @@ class RecordedModel(Model):
         The standard arguments are passed by position, as the SDK does, because a model may name them
         differently.
         """
+        settings: ModelSettings = request["model_settings"]
+        # The SDK asks only OpenAI's own servers for the usage of a stream.
+        if settings.include_usage is None:
+            request = {**request, "model_settings": dataclasses.replace(settings, include_usage=True)}
+
         names = (
             "system_instructions",
             "input",

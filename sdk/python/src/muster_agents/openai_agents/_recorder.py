@@ -31,6 +31,7 @@ from agents.tool_context import ToolContext
 from .._frameworks.adapter_warnings import agent_in_thread_not_metered
 from .._frameworks.approvals import ask_approval, denial_message
 from .._frameworks.model_usage import current_meter
+from .._frameworks.steering import SteeringOption
 from .._frameworks.uncounted_runs import note_uncounted_run
 from .._old_records.openai_agents import began_as_one_step
 from .._shared.errors import Fatal
@@ -38,7 +39,6 @@ from .._shared.values import Object
 from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
 from ._model import RecordedModel, RecordedProvider
-from ._repeats import warn_if_subagent_restarts, watching_handoff
 from ._steering import Steering
 from ._steps import Steps, as_json, call_maybe_async
 from ._tools import Tools
@@ -67,11 +67,11 @@ class Recorder:
         approver: Respondent,
         config: RunConfig,
         is_hidden: bool = False,
-        steering: bool = False,
+        steering: SteeringOption = False,
     ) -> None:
         self.steps = steps
         self.view = View(steps, is_hidden=is_hidden)
-        self._steering = Steering(steps, self.view) if steering else None
+        self._steering = Steering(steps, self.view, steering) if steering else None
         self._tools = Tools(steps, self.view, self._invoke)
         self._approver = approver
         self._config = config
@@ -237,15 +237,16 @@ class Recorder:
             if not target:
                 # This handoff chooses its agent at run time. An agent cannot be stored in a record, so the
                 # function is not a step, and a replay calls it again.
-                with watching_handoff(self.steps.task._attempt, original.tool_name):
-                    chosen = await original.on_invoke_handoff(context, arguments)
-                return self._recorded_agent(chosen)
-            await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
+                return self._recorded_agent(await original.on_invoke_handoff(context, arguments))
+            name = f"handoff {original.tool_name}"
+            await self.steps.callback(name, invoke_as_step, code=original.on_invoke_handoff)(
+                context, arguments
+            )
             return self._recorded_agent(target)
 
         handoff = dataclasses.replace(original, on_invoke_handoff=invoke)
         if self._steering:
-            handoff.input_filter = self._steering.watched("input_filter", original.input_filter)
+            handoff.input_filter = self._steering.filtering(original.input_filter)
         if target:
             handoff._agent_ref = weakref.ref(self._recorded_agent(target))
         return handoff
@@ -286,8 +287,6 @@ class _RecordingRunner(AgentRunner):
             # history twice. A run with such an option is therefore not recorded. It runs entirely inside the
             # tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
-                if caller:
-                    warn_if_subagent_restarts(caller.steps.task._attempt, starting_agent)
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
             return await recorder.run(self._inner.run, starting_agent, input, options)
@@ -296,9 +295,6 @@ class _RecordingRunner(AgentRunner):
         return self._inner.run_sync(*args, **_metered(options))
 
     def run_streamed(self, starting_agent: Agent[Any], *args: Any, **options: Any) -> Any:
-        if caller := _calling_recorder.get():
-            warn_if_subagent_restarts(caller.steps.task._attempt, starting_agent)
-
         # Clear the calling recorder, because the streamed run would inherit it. Any run started inside the
         # streamed run would then be mistaken for the caller's agent tool.
         with _called_by(None):

@@ -8,6 +8,7 @@ FRAMEWORK.check(
         "agents": """
             FunctionTool._agent_instance FunctionTool._is_agent_tool Handoff._agent_ref
             Model._cleanup_on_run_end Model._get_request_settings ModelBehaviorError._terminal_usage""",
+        "agents.models.chatcmpl_helpers": "ChatCmplHelpers.content_filter_refusal",
         "agents.models.chatcmpl_stream_handler": "ChatCmplStreamHandler.handle_stream",
         "agents.run": "AgentRunner get_default_agent_runner set_default_agent_runner",
         "agents.tool": "_DEFAULT_FAILURE_HANDLED_ATTR",

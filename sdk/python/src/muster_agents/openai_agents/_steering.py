@@ -13,11 +13,17 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from agents import Agent, InputGuardrail, InputGuardrailTripwireTriggered, RunConfig, RunContextWrapper
+from agents import (
+    Agent,
+    HandoffInputData,
+    InputGuardrail,
+    InputGuardrailTripwireTriggered,
+    RunConfig,
+    RunContextWrapper,
+)
 from agents.run import CallModelData, ModelInputData
 
-from .._frameworks.steering import STEERING_STEP, take_steering
-from .._shared import warnings
+from .._frameworks.steering import STEERING_STEP, SteeringOption, take_steering
 from .._shared.values import Object
 from ._steps import Steps, call_maybe_async
 from ._view import View
@@ -66,12 +72,12 @@ def _user_item(text: str) -> Any:
 
 
 class Steering:
-    def __init__(self, steps: Steps, view: View) -> None:
+    def __init__(self, steps: Steps, view: View, option: SteeringOption) -> None:
         steps.task._attempt.has_steered_agent = True
         self._steps = steps
         self._view = view
+        self._option = option
         self._messages: list[_Message] = []
-        self._has_own_input_filter = False
         # Guardrails need the run's context wrapper, which the SDK does not give to an input filter.
         self.context: RunContextWrapper[Any] = RunContextWrapper(None)
 
@@ -81,7 +87,6 @@ class Steering:
         If the application has its own input filter, that filter runs afterwards and sees the messages.
         """
         config: RunConfig = options["run_config"]
-        self._has_own_input_filter = config.call_model_input_filter is not None
         sends_only_new_items = any(options.get(name) for name in _SERVER_HISTORY_OPTIONS)
 
         async def add_messages(data: CallModelData[Any]) -> ModelInputData:
@@ -108,22 +113,32 @@ class Steering:
         return dataclasses.replace(
             config,
             call_model_input_filter=add_messages,
-            handoff_history_mapper=self.watched("handoff_history_mapper", config.handoff_history_mapper),
-            handoff_input_filter=self.watched("handoff_input_filter", config.handoff_input_filter),
+            handoff_history_mapper=self.filtering(config.handoff_history_mapper),
+            handoff_input_filter=self.filtering(config.handoff_input_filter),
         )
 
-    def watched(self, option: str, handoff_filter: Callable[[Any], Any] | None) -> Any:
-        """Wraps a handoff's filter, so that the task gets a warning if steering messages bypass the filter."""
+    def filtering(self, handoff_filter: Callable[[Any], Any] | None) -> Any:
+        """Wraps a handoff's filter or history mapper, so that it gets the steering messages too.
+
+        They become a part of the run's input, as the first message is. So whatever the filter leaves of them is what
+        the next agent and the memory get.
+        """
         # The SDK's own filters keep every user message anyway.
         if handoff_filter is None or str(getattr(handoff_filter, "__module__", "")).startswith("agents."):
             return handoff_filter
 
-        def warn_and_filter(data: Any) -> Any:
-            if self._messages and not self._has_own_input_filter:
-                self._steps.task._attempt.warn(warnings.handoff_filter_bypassed(option))
+        def filter_with_messages(data: Any) -> Any:
+            items = [_user_item(message.text) for message in self._messages]
+            if not isinstance(data, HandoffInputData):
+                data = self.insert_messages(data, len(data))
+            elif items:
+                history = data.input_history
+                earlier = [_user_item(history)] if isinstance(history, str) else history
+                data = data.clone(input_history=(*earlier, *items))
+            self._messages.clear()
             return handoff_filter(data)
 
-        return warn_and_filter
+        return filter_with_messages
 
     def insert_messages(self, items: list[Any], fallback: int) -> list[Any]:
         """Returns the items with all steering messages inserted.
@@ -146,7 +161,9 @@ class Steering:
         return result
 
     async def _take(self, agent: Agent[Any], guardrails: list[InputGuardrail[Any]]) -> str:
-        text: str = await self._steps.run(STEERING_STEP, lambda: take_steering(self._steps.task._attempt))
+        text: str = await self._steps.run(
+            STEERING_STEP, lambda: take_steering(self._steps.task._attempt, self._option)
+        )
         if not text:
             return text
         for guardrail in guardrails:

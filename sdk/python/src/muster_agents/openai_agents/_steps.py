@@ -13,8 +13,8 @@ from typing import Any
 from agents import RunContextWrapper
 from pydantic_core import to_jsonable_python
 
-from .._frameworks.context.changes import Root
-from .._frameworks.context.steps import TrackedStep, begin_tracking, variables_used_by
+from .._frameworks.context.changes import Roots
+from .._frameworks.context.steps import TrackedStep, reach_of
 from .._frameworks.uncounted_runs import watching_uncounted_runs
 from .._old_records.openai_agents import apply_changes, began_in_checkpoint
 from .._replay.records import FORMAT
@@ -76,7 +76,8 @@ class Steps:
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
         self._run_key = replay.next_key(self._scope, f"run:{digest(as_json(subject))}")
         self._counts: Counter[tuple[str, object]] = Counter()
-        begin_tracking(task._attempt)
+        # The SDK's documentation uses a class of any kind as the context.
+        reach_of(task._attempt).inspector.treat_as_data(self._context)
 
     def fatal(self, message: str) -> Fatal:
         error = Fatal(message)
@@ -93,31 +94,24 @@ class Steps:
         work: Callable[[], Awaitable[Any]],
         id: object = None,
         extras: Object | None = None,
-        hooks: object = None,
         code: object = None,
     ) -> Any:
         """Runs `work` as a step. `id` distinguishes parallel steps with the same name.
 
-        Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay. So are the
-        changes to `hooks`, the object whose method `work` calls, and to the handler's variables that the
-        application's `code` uses.
+        Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay. `code` is the
+        application's function that `work` calls.
         """
         extras = {} if extras is None else extras
-        roots = {
-            "context": Root(self._context, "overwrite"),
-            "self": Root(hooks, "warn"),
-            **variables_used_by(code),
-        }
+        attempt = self.task._attempt
         # A model does not receive the context.
-        tracked = TrackedStep(self.task._attempt, f"the step {name!r}", {} if name == "model" else roots)
+        contexts = {} if name == "model" else {"context": self._context}
+        roots = Roots(contexts, reach_of(attempt).captured_by(code))
+        tracked = TrackedStep(attempt, f"the step {name!r}", roots)
 
         async def perform(*_identity: object) -> Object:
             with watching_uncounted_runs(self.task._attempt):
                 result = await tracked.track(work)
-            lost = tracked.take_lost_data()
             self.raise_if_fatal()
-            if lost:
-                raise _unstorable_value(name, lost[0]["label"].partition(".")[2])
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
             return recorded
 
@@ -144,26 +138,21 @@ class Steps:
         return extras.pop(_RESULT_KEY)
 
     def callback(
-        self, name: str, function: Any, id_of: Callable[..., object] | None = None, hooks: object = None
+        self, name: str, function: Any, id_of: Callable[..., object] | None = None, code: object = None
     ) -> Any:
-        """Wraps a function so that each call is a step. A value that is not a function is returned unchanged."""
+        """Wraps a function so that each call is a step. A value that is not a function is returned unchanged.
+
+        If `function` only wraps the application's function, pass that one as `code`.
+        """
         if not callable(function) or self.began_in_checkpoint:
             return function
 
         @functools.wraps(function, updated=())
         async def recorded(*args: Any, **kwargs: Any) -> Any:
             work = functools.partial(call_maybe_async, function, *args, **kwargs)
-            return await self.run(name, work, id_of and id_of(*args, **kwargs), hooks=hooks, code=function)
+            return await self.run(name, work, id_of and id_of(*args, **kwargs), code=code or function)
 
         return recorded
-
-
-def _unstorable_value(name: str, label: str) -> Fatal:
-    return Fatal(
-        f"step {name!r} stored a value in the context's {label}, but the value cannot be serialized for a replay. "
-        "Store serializable data instead. If the value is a connection, start the attribute's name with an "
-        "underscore"
-    )
 
 
 def _has_extras(recorded: Any) -> bool:

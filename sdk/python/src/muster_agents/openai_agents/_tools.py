@@ -89,18 +89,20 @@ class Tools:
             for name in names
         }
 
-    def _recorded_policy(self, needs_approval: Any) -> Any:
+    def _recorded_policy(self, needs_approval: Any, code: object = None) -> Any:
         """Records the decision to ask for approval, so that a replay makes the same decision.
 
         Otherwise a replay could decide that no approval is needed, and run a call that a person has denied.
         """
-        return self._steps.callback("needs_approval", needs_approval, lambda _context, _arguments, id: id)
+        return self._steps.callback(
+            "needs_approval", needs_approval, lambda _context, _arguments, id: id, code
+        )
 
     def _record_custom(self, tool: CustomTool, function: Callable[..., Any]) -> None:
         async def invoke(context: ToolContext[Any], input: str) -> str:
             return str(await call_maybe_async(function, context, input))
 
-        tool.on_invoke_tool = self._steps.callback(f"tool {tool.name}", invoke)
+        tool.on_invoke_tool = self._steps.callback(f"tool {tool.name}", invoke, code=function)
 
     def _record_function(self, tool: FunctionTool, original: FunctionTool) -> None:
         async def invoke(context: ToolContext[Any], arguments: str) -> Any:
@@ -114,7 +116,7 @@ class Tools:
 
         tool.on_invoke_tool = invoke
         if callable(original.needs_approval) and not self._steps.began_in_checkpoint:
-            tool.needs_approval = self._recorded_policy(needs_approval)
+            tool.needs_approval = self._recorded_policy(needs_approval, original.needs_approval)
         tool.tool_input_guardrails = recorded_guardrails(self._steps, original.tool_input_guardrails)
         tool.tool_output_guardrails = recorded_guardrails(self._steps, original.tool_output_guardrails)
 

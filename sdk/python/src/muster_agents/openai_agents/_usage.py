@@ -8,7 +8,7 @@ from typing import Any
 from agents import Agent, Model, ModelResponse, RunConfig, RunHooks
 from agents.lifecycle import RunHooksBase
 
-from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage, warn_of_missing_usage
+from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage
 
 
 def model_name_of(model: str | Model | None) -> str | None:
@@ -18,7 +18,7 @@ def model_name_of(model: str | Model | None) -> str | None:
 
 async def report_response(meter: ModelMeter, model: str | None, usage: ModelUsage | None) -> None:
     if not usage:
-        warn_of_missing_usage(meter, model)
+        meter.note_missing_usage(model)
     await meter.report(model, usage)
 
 

@@ -9,7 +9,7 @@ therefore continues without repeating them. The recording is done by plugins, wh
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any, TypeVar
@@ -31,11 +31,11 @@ from pydantic_ai.exceptions import (
 
 from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.context.steps import begin_tracking
 from .._frameworks.memories import SavedMemory, reject_nested_memory, using_memory
-from .._frameworks.model_usage import Cost, ModelUsage, metering, warn_if_truncated
+from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
+from .._frameworks.steering import SteeringOption
 from .._frameworks.uncounted_runs import watching_uncounted_runs
 from .._shared.errors import Fatal, make_fatal
 from .._shared.option_names import inapplicable_option, keywords_of
@@ -48,6 +48,7 @@ from ._output import RecordOutput
 from ._run import RecordRun
 from ._steering import Steering
 from ._steps import Steps
+from ._timeout import Timeout
 from ._tools import RecordTools
 from ._usage import counted_by_steps
 from ._view import View
@@ -80,7 +81,8 @@ async def run(
     memory: str | EllipsisType | None = ...,
     prompt: str | Sequence[UserContent] | None = None,
     cost: Cost | None = None,
-    steering: bool = False,
+    steering: bool | Callable[[str], object] = False,
+    accept_truncated: bool | None = None,
     **options: Any,
 ) -> Output:
     """Runs an agent durably, and returns its output.
@@ -97,8 +99,11 @@ async def run(
     the default is that agent's approver.
 
     `cost` is a function that returns the cost of a model request.
+    Outside a conversation, an answer that is cut off fails the task unless you pass `accept_truncated=True`.
+
     With `steering=True`, messages that the user sends while the task is running are added to the next model request. A
     message that arrives too late becomes the next turn or, outside a conversation, causes the warning `message_unread`.
+    To check each message first, pass a function as `steering`. It gets the text, and raises an error to refuse it.
     """
     if "conversation" in options:
         raise Fatal(
@@ -136,6 +141,7 @@ async def run(
             prompt=prompt,
             cost=cost,
             steering=steering,
+            accept_truncated=accept_truncated,
             is_nested=is_nested,
         )
 
@@ -149,7 +155,8 @@ async def _run_recorded(
     memory: str | None,
     prompt: str | Sequence[UserContent] | None,
     cost: Cost | None,
-    steering: bool,
+    steering: SteeringOption,
+    accept_truncated: bool | None,
     is_nested: bool,
 ) -> Output:
     has_own_input = "message_history" in options
@@ -157,7 +164,6 @@ async def _run_recorded(
     # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
-    begin_tracking(task._attempt)
     files = new_state_files(task)
     saved_memory = None if memory is None else SavedMemory(task, memory)
     if not has_own_input:
@@ -178,7 +184,7 @@ async def _run_recorded(
         RecordCompaction(steps),
         RecordTools(steps, view, chosen_approver),
         RecordOutput(steps, view),
-        *([Steering(steps)] if steering else []),
+        *([Steering(steps, steering)] if steering else []),
     ]
 
     token = _is_in_run.set(True)
@@ -186,7 +192,7 @@ async def _run_recorded(
         with (
             # Count the run's model usage, and set who approves its tool calls. If a tool has started this
             # run, `counted_by_steps` keeps that tool from counting the same usage again.
-            metering(task._attempt, cost),
+            metering(task._attempt, cost, accept_truncated) as meter,
             approving(chosen_approver, was_ignored=not approver),
             watching_uncounted_runs(task._attempt),
             counted_by_steps(options) as run_options,
@@ -203,9 +209,11 @@ async def _run_recorded(
         raise
     finally:
         _is_in_run.reset(token)
+        # The run has ended, and the step that writes its answer must not wait for it to expire.
+        steps.timeout = Timeout(task._attempt, None)
 
     responses = [message for message in result.new_messages() if isinstance(message, ModelResponse)]
-    warn_if_truncated(task._attempt, responses[-1].finish_reason if responses else None)
+    meter.check_finish_reason(responses[-1].finish_reason if responses else None)
 
     output: Output = result.output
     await view.show_answer(output)

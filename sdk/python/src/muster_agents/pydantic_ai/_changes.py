@@ -1,36 +1,36 @@
 """Tracks what a step changes in a pydantic-ai run, because a replay skips the step.
 
-Changes to `deps`, to the metadata and to the application's capabilities (plugins) are recorded and restored. A
-new tool cannot be recorded, so that change is only detected.
+Changes to the data in `deps` and in the metadata are recorded and restored. A change to a toolset or to one of the
+application's capabilities (plugins) is only detected.
 """
 
 import dataclasses
 import hashlib
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.capabilities.abstract import leaf_capabilities
 
-from .._frameworks.context.changes import Root, Roots
-from .._frameworks.context.steps import TrackedStep, variables_used_by
+from .._frameworks.context.changes import Roots
+from .._frameworks.context.steps import TrackedStep, reach_of
 from .._old_records.pydantic_ai import unrepeated_change
-from .._shared import warnings
 from ._steps import StepResult, Steps
 
 _TOOLSET = "a toolset"
+_TOOL_HOOKS = [
+    name for name in vars(AbstractCapability) if "_tool_execute" in name or "_tool_validate" in name
+]
 
 
-def roots_of(ctx: RunContext[Any]) -> Roots:
-    roots = {"deps": Root(ctx.deps, "fail"), "metadata": Root(ctx.metadata, "fail")}
-    counts: Counter[str] = Counter()
-    for capability in leaf_capabilities(ctx.root_capability) if ctx.root_capability else ():
-        cls = type(capability)
-        if cls.__module__.partition(".")[0] not in ("pydantic_ai", "muster_agents"):
-            counts[cls.__name__] += 1
-            roots[f"{cls.__name__} {counts[cls.__name__]}"] = Root(capability, "warn")
-    return roots
+def _capabilities_of(ctx: RunContext[Any]) -> list[AbstractCapability[Any]]:
+    """Leaves out those with a hook for tool calls, which may change its capability while another tool is running."""
+    return [
+        capability
+        for capability in (leaf_capabilities(ctx.root_capability) if ctx.root_capability else ())
+        if all(getattr(type(capability), name) is getattr(AbstractCapability, name) for name in _TOOL_HOOKS)
+    ]
 
 
 @dataclasses.dataclass
@@ -47,8 +47,10 @@ class ChangeDetector:
     has_unrecorded_peer: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
-        roots = {**roots_of(self.ctx), **variables_used_by(self.code)}
-        self.tracked = TrackedStep(self.steps.task._attempt, self.subject, roots)
+        attempt = self.steps.task._attempt
+        captured = reach_of(attempt).captured_by(self.code, *_capabilities_of(self.ctx))
+        roots = Roots({"deps": self.ctx.deps, "metadata": self.ctx.metadata}, captured)
+        self.tracked = TrackedStep(attempt, self.subject, roots)
 
     def toolset_digest(self) -> str:
         names: list[str] = []
@@ -63,11 +65,10 @@ class ChangeDetector:
         return hashlib.sha256(description.encode()).hexdigest()[:24]
 
     def since(self, toolset_digest: str) -> StepResult:
-        """Warns if the tools have changed, and returns the fields for the step's result."""
+        """Returns the fields for the step's result, which say whether the tools have changed."""
         digest = self.toolset_digest()
         if digest == toolset_digest or self.has_unrecorded_peer():
             return {}
-        self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, _TOOLSET, self.advice))
         return {"changed": {_TOOLSET: digest}}
 
     def check_replay(self, recorded: StepResult) -> None:

@@ -54,7 +54,7 @@ class _CompactingModel(WrapperModel):
         async def compact(acquire: Callable[[], Awaitable[None]]) -> ModelResponse:
             await acquire()
             response = await self.wrapped.compact_messages(request_context, instructions=instructions)
-            await uninterrupted(report_request(self.wrapped, response, None, None))
+            await uninterrupted(report_request(self.wrapped, request_context.messages, response, None, None))
             return response
 
         async def send_request() -> StepResult:

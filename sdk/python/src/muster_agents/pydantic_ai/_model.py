@@ -112,7 +112,7 @@ class _RecordedModel(WrapperModel):
 
             async def report(response: ModelResponse | None, error: BaseException | None) -> None:
                 total = stream.total_tokens if stream else None
-                await uninterrupted(report_request(self.wrapped, response, total, error))
+                await uninterrupted(report_request(self.wrapped, messages, response, total, error))
 
             try:
                 if is_streamed:

@@ -4,7 +4,6 @@ A replay must not run these functions again. They may have side effects, or retu
 second time.
 """
 
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from typing import Any
@@ -16,7 +15,6 @@ from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
 from .._replay.results import DeclaredType, decode_result, encode_result
-from .._shared import warnings
 from .._shared.errors import Fatal
 from ._changes import ChangeDetector
 from ._steps import CALL_RESULT, USAGE, Codec, StepResult, Steps
@@ -72,12 +70,11 @@ class RecordOutput(AbstractCapability[Any]):
                 recorded["feedback"] = _REQUEST.dump(ModelRequest([error.tool_retry]))
             else:
                 if values:
-                    # pydantic-ai allows any object as an output. If the output cannot be stored, record no
-                    # value. A replay then computes the output again.
-                    with suppress(Fatal):
+                    try:
                         recorded["value"] = encode_result("an output", values[0], declared)
-                    if "value" not in recorded:
-                        changes.tracked.discard_changes()
+                    except Fatal:
+                        # pydantic-ai allows any object as an output. Only a replay would need the stored value.
+                        recorded["is_unstorable"] = True
                 else:
                     recorded["error"] = CALL_RESULT.dump(result)
             recorded["usage"] = USAGE.dump(ctx.usage - usage)
@@ -87,8 +84,13 @@ class RecordOutput(AbstractCapability[Any]):
             recorded: StepResult = await self.steps.run("output", process)
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.mark_unrepeatable()
-            if not has_run:
-                self.steps.task._attempt.warn(warnings.output_function_repeated())
+            if not has_run and "is_unstorable" in recorded:
+                self.steps.diverge(
+                    "the agent's output could not be stored, so a replay would run its output function and "
+                    "validators again. Return a value that a step can store, such as a dataclass or a model, and "
+                    "retry the task from the start"
+                )
+            # An old record has neither the output nor the function's changes.
             return values[0] if values else await handler(output)
 
         if not has_run:

@@ -5,7 +5,8 @@ from .._frameworks.requirements import Framework
 FRAMEWORK = Framework("pydantic-ai-slim", "pydantic-ai", oldest=(2, 84), oldest_python=(3, 11))
 FRAMEWORK.check(
     {
-        "pydantic_ai": "Agent._output_validators RunContext._durable_operations",
+        "pydantic_ai": "Agent._output_validators RunContext._cancellation RunContext._durable_operations",
+        "pydantic_ai._cancel": "RunCancellation.expire",
         "pydantic_ai._model_request_attempts": "carried_attempts",
         "pydantic_ai.capabilities": """
             AbstractCapability._compact_history_for AbstractCapability._prepare_run_context

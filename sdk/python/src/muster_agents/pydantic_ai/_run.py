@@ -83,6 +83,8 @@ class RecordRun(AbstractCapability[Any]):
                     ctx._durable_operations[capability.id, name] = partial(self._call, capability, operation)
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
+        if ctx._cancellation:
+            self.steps.timeout.expire = ctx._cancellation.expire
         if ctx.workspace.attached and ctx.workspace.ref is None:
             advice = "create the workspace in a step, and pass its `WorkspaceRef` as `workspace`"
             self._refuse(

@@ -9,13 +9,14 @@ from typing import Any
 from pydantic_ai import ModelRequestNode, RunContext
 from pydantic_ai.capabilities import AbstractCapability
 
-from .._frameworks.steering import STEERING_STEP, take_steering
+from .._frameworks.steering import STEERING_STEP, SteeringOption, take_steering
 from ._steps import Steps
 
 
 @dataclass
 class Steering(AbstractCapability[Any]):
     steps: Steps
+    option: SteeringOption
 
     def __post_init__(self) -> None:
         self.steps.task._attempt.has_steered_agent = True
@@ -24,7 +25,7 @@ class Steering(AbstractCapability[Any]):
         """This hook runs before history processors and request hooks, so that they see the message too."""
         if isinstance(node, ModelRequestNode):
             attempt = self.steps.task._attempt
-            if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
+            if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt, self.option)):
                 # A retry must not send the earlier model requests again. If it did, the model might answer
                 # differently, and end the run without ever seeing this message.
                 self.steps.mark_unrepeatable()

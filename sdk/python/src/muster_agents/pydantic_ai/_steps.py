@@ -14,13 +14,14 @@ from pydantic_ai import ModelResponse, RunUsage
 from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
+from .._frameworks.failures import fail_task
 from .._old_records.pydantic_ai import converted_response, has_request_without
 from .._replay.digests import digest_of_arguments
-from .._replay.records import FORMAT, Record, RecordChanges
+from .._replay.records import FORMAT, RecordChanges
 from .._replay.scope import Scope
-from .._shared import warnings
 from .._shared.errors import Fatal, ReplayDiverged, make_fatal
 from .._worker.task import Task
+from ._timeout import Timeout
 
 
 class StepResult(TypedDict, total=False):
@@ -35,10 +36,11 @@ class StepResult(TypedDict, total=False):
     tools: list[str]
     # For a tool or another function.
     result: Any
-    # The outcome of an output function. At most one of these three fields is set.
+    # The outcome of an output function. At most one of these four fields is set.
     value: RecordChanges
     feedback: Any
     error: Any
+    is_unstorable: bool
 
 
 class Codec:
@@ -82,10 +84,7 @@ class Steps:
         # cleared whenever a tool finishes or a person is asked.
         self._repeatable: list[Scope] = []
         self._errors: list[Exception] = []
-        self._timeout = timeout
-        # How long the run's steps have worked, in all attempts, and when the newest of them ended.
-        self._worked_ms = 0
-        self._worked_until_ms = 0
+        self.timeout = Timeout(task._attempt, timeout)
 
     async def request(self, work: Callable[[], Awaitable[Any]]) -> Any:
         self._request_count += 1
@@ -102,7 +101,7 @@ class Steps:
 
     async def run(self, name: str, work: Callable[[], Awaitable[Any]], *identity: object) -> Any:
         async def identified(*_arguments: object) -> Any:
-            return await work()
+            return await self.timeout.limit(work)
 
         try:
             result = await self.task.step(name, identified, self.identity, self._request_count, *identity)
@@ -114,38 +113,18 @@ class Steps:
         # `scope` is the step that has just returned. If that step ran other recorded operations, it may have
         # had side effects, so it is not safe to repeat.
         scope = replay.failures.last_ended
+        if scope:
+            self.timeout.count(scope.key)
         if not scope or replay.records.children_of(scope.key):
             self.mark_unrepeatable()
             return result
 
         if self._repeatable or name == "model":
             self._repeatable.append(scope)
-        self._check_timeout(replay.records.get(scope.key))
         return result
 
-    def _check_timeout(self, record: Record) -> None:
-        """Adds a step's duration, and warns if the run has outlasted its timeout, which each replay restarts.
-
-        The run is not stopped, because a retry of a task that timed out must be able to continue. Do not pass a
-        step with nested operations, which may have waited for a person.
-        """
-        # A step that was tried again includes its pauses.
-        if self._timeout is None or record.get("tries", 1) > 1:
-            return
-        ended_ms = record.get("ended_ms") or 0
-        started_ms = record.get("started_ms") or ended_ms
-
-        # Parallel steps overlap, and their common time counts once.
-        self._worked_ms += max(0, ended_ms - max(started_ms, self._worked_until_ms))
-        self._worked_until_ms = max(self._worked_until_ms, ended_ms)
-        if self._worked_ms > self._timeout * 1000:
-            self.task._attempt.warn(warnings.agent_timeout_restarted())
-
     def diverge(self, message: str) -> NoReturn:
-        """Fails the task, even if one of the agent's hooks handles errors."""
-        error = ReplayDiverged(message)
-        self.task._attempt.fail_with(error)
-        raise error
+        fail_task(self.task._attempt, ReplayDiverged(message))
 
     def mark_unrepeatable(self) -> None:
         """Keeps the next try from running the earlier steps again.

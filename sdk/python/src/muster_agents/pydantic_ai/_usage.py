@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import Any
 
-from pydantic_ai import Agent, ModelResponse, RequestUsage, RunUsage
+from pydantic_ai import Agent, ModelMessage, ModelResponse, RequestUsage, RunUsage
 from pydantic_ai._model_request_attempts import carried_attempts
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.models import Model
@@ -23,9 +23,8 @@ from .._frameworks.model_usage import (
     CACHED_FIELDS,
     ModelUsage,
     current_meter,
+    estimated_usage,
     normalized_usage,
-    warn_of_interruption,
-    warn_of_missing_usage,
 )
 from .._frameworks.uncounted_runs import note_uncounted_run, watching_uncounted_runs
 from .._shared import warnings
@@ -59,7 +58,11 @@ def _usage_of(reported: RequestUsage | RunUsage | None, total: int | None = None
 
 
 async def report_request(
-    model: Model, response: ModelResponse | None, total_tokens: int | None, error: BaseException | None
+    model: Model,
+    messages: list[ModelMessage],
+    response: ModelResponse | None,
+    total_tokens: int | None,
+    error: BaseException | None,
 ) -> None:
     """Reports the usage of a request. After an error, `response` is the partial response.
 
@@ -84,9 +87,9 @@ async def report_request(
     if response:
         usage = _usage_of(response.usage, total_tokens)
         if error:
-            warn_of_interruption(meter, name)
+            usage = estimated_usage(usage, messages, response)
         elif not usage:
-            warn_of_missing_usage(meter, name)
+            meter.note_missing_usage(name)
         await meter.report(response.model_name if name.startswith("fallback:") else name, usage)
 
 

@@ -23,6 +23,7 @@ from .._check.attempt import ReadOnlyApi
 from .._check.check import Check
 from .._client.sync_client import Client, TaskHandle
 from .._operations.events import DEAL_PREFIX
+from .._operations.meters import waiting_on_worker
 from .._rest.api import Api
 from .._rest.settings import read_env_file
 from .._shared import values
@@ -255,7 +256,15 @@ class TestServer:
 
     def _finish(self, task: TaskHandle, answers: Answers, events: dict[str, list[Any]]) -> Outcome:
         answer_to = answers if callable(answers) else _in_order(answers)
-        while task.id in (parked := self._settle()).waits:
+
+        def answer_unparked() -> None:
+            for attempt in [attempt for worker, _ in self._serving for attempt in worker._attempts()]:
+                if attempt in waiting_on_worker:
+                    waiting_on_worker.discard(attempt)
+                    if questions := task.questions():
+                        task.answer(questions[0]["id"], answer_to(questions[0]))
+
+        while task.id in (parked := self._settle(answer_unparked)).waits:
             if questions := task.questions():
                 task.answer(questions[0]["id"], answer_to(questions[0]))
             elif self._send_event(task, parked, events):
@@ -460,7 +469,7 @@ class TestServer:
                 raise TimeoutError(f"timed out while waiting for {what()}")
             time.sleep(_POLL_SECONDS)
 
-    def _settle(self) -> _ParkedTasks:
+    def _settle(self, while_running: Callable[[], None] = lambda: None) -> _ParkedTasks:
         """Waits until all open tasks are parked."""
         tasks: list[TaskRow] = []
         wakes_ms: dict[str, int] = {}
@@ -477,6 +486,7 @@ class TestServer:
                 attempt.task for worker, _ in self._serving for attempt in worker._attempts()
             ]
             if running:
+                while_running()
                 tasks = [
                     {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
                 ]

@@ -3,12 +3,12 @@
 The *context* is what a framework passes to every tool, such as pydantic-ai's `deps`. A replay creates a new
 context and skips the finished tools, so their changes would be missing.
 
-    members     which objects are tracked, and how they are read and written
-    opaque      reads buffers and the containers of libraries
-    summaries   notices changes to queues, events and database sessions
-    paused_code finds out whether the handler has run during a call
-    variables   finds the handler's variables that a tool uses, which are tracked like a context
-    credentials recognizes the values that must not be recorded
+Only the context's *data* is stored: dicts, lists, sets, tuples, and the public fields of dataclasses and models.
+The application's other objects, and the variables that a tool has captured, are only compared. A change to one of
+those is a *loss*. The record names it without its value, and a replay that skips the tool stops.
+
+    members     reads the objects that are compared
+    reach       finds the objects that a tool has captured, and those that outlive an attempt
     snapshot    finds the edits since it last looked
     slots       separates the edits that parallel calls make to one value
     changes     the recorded form of a change, and the paths that lead to it

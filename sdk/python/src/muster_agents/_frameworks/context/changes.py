@@ -4,36 +4,45 @@ import enum
 import hashlib
 import itertools
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 from ..._replay.records import RecordChanges
 from ..._replay.results import DeclaredType, decode_result, encode_result
 from ..._shared.encoding import SCALARS
 from ..._shared.errors import Fatal
-from .members import CELL_VALUE, CONTENT, MISSING, Inspector, Members, attributes_of, children_in, is_private
-from .opaque import STATE, Checksum, can_write_state
+from .members import (
+    CELL_VALUE,
+    CHECKSUM,
+    COLLECTIONS,
+    CONTENT,
+    MISSING,
+    Inspector,
+    Members,
+    children_in,
+    data_members,
+    fields_of,
+    is_computed,
+    is_private,
+)
 from .slots import Slot
 
 # One object may be reachable by several paths. A change to it is recorded once for each path, because in a
 # replay each path may lead to a separate copy. The limit keeps a cycle from causing an endless loop.
 _PATHS_MAX = 8
-
-VARIABLE = "variable "
-"""Begins the name of a root that is one of the handler's variables."""
+_EXACT = DeclaredType(is_exact=True)
 
 
-class Root(NamedTuple):
-    value: Any
-    # What a replay does if the data in this root differs from what the recorded call started with. For any
-    # other object, it always warns, because the object may be a client that has merely counted its requests.
-    on_mismatch: Literal["overwrite", "fail", "warn"]
-    # The `id()` of each object that must not be recorded, even if this root leads to it.
-    excluded: Container[int] = ()
+class Roots(NamedTuple):
+    """The objects that a call can change, by name."""
 
+    contexts: Mapping[str, Any]
+    # Nothing in these objects is stored.
+    captured: Mapping[str, Any]
 
-Roots = Mapping[str, Root]
+    def by_name(self) -> dict[str, Any]:
+        return {**self.contexts, **self.captured}
 
 
 class Change(TypedDict, total=False):
@@ -47,94 +56,92 @@ class Change(TypedDict, total=False):
     value: RecordChanges
     # The `outline` of the value that the change replaces.
     before: str
-    # Whether the path leads only through data.
-    is_data: bool
-    # Whether a correct program may do without the change, so that a replay which lacks it only warns.
-    is_optional: bool
     # Why the new value was not stored, if it was not.
     loss: str
-    # Whether the loss may be no real change, so that its warning does not stop a strict worker.
-    is_doubtful: bool
-    # Whether the stored value may include an edit by the handler, which a replay then makes a second time.
-    is_contested: bool
     # The calls that may run again, although the value may include their edits.
     includes: list[str]
 
 
 @dataclass(frozen=True)
 class Route:
-    """One way from a root to an object."""
+    """One way from a root to an object. `values` has the objects along the way, and ends with that object."""
 
     path: tuple[Any, ...]
-    value: Any
+    values: tuple[Any, ...]
+    # Whether the way leads only through a context's data.
     is_data: bool
-    is_private: bool = False
+    # How much of the path may be stored. The keys in a collection that is not stored may be secret too.
+    public_length: int = 1
 
     def to(self, key: Any, value: Any, inspector: Inspector) -> "Route":
-        has_private_key = is_private(key) and not isinstance(self.value, dict)
-        stays_data = self.is_data and not has_private_key and inspector.is_data(self.value)
-        return Route((*self.path, key), value, stays_data, self.is_private or has_private_key)
-
-    @property
-    def is_variable(self) -> bool:
-        return bool(self.path[0].startswith(VARIABLE))
+        owner = self.values[-1]
+        is_collection = isinstance(owner, COLLECTIONS)
+        is_data = self.is_data and inspector.is_data(owner) and (is_collection or not is_private(key))
+        is_public = self.public_length == len(self.path) and (is_data or not is_collection)
+        return Route((*self.path, key), (*self.values, value), is_data, self.public_length + is_public)
 
     @property
     def label(self) -> str:
-        return ".".join(str(key) for key in self.path if key not in (CONTENT, CELL_VALUE, STATE))
+        keys = [key for key in self.path[: self.public_length] if key not in (CONTENT, CHECKSUM)]
+        if CELL_VALUE in keys:
+            # The name of a captured variable says more than the names of the functions before it.
+            keys = [key for key in keys[keys.index(CELL_VALUE) - 1 :] if key != CELL_VALUE]
+        return ".".join(map(str, keys))
 
 
 def routes_from(
-    name: str, root: Root, inspector: Inspector, members_of: Callable[[Any], Members | None]
+    root: Route, inspector: Inspector, members_of: Callable[[Any], Members | None]
 ) -> Iterator[Route]:
-    """Yields the routes to all tracked objects. An object comes before the objects inside it."""
+    """Yields the routes to all compared objects. An object comes before the objects inside it."""
     visits: Counter[int] = Counter()
-    pending = [Route((name,), root.value, root.on_mismatch != "warn")]
+    pending = [root]
     for route in pending:
-        if visits[id(route.value)] >= _PATHS_MAX:
+        value = route.values[-1]
+        if visits[id(value)] >= _PATHS_MAX:
             continue
-        visits[id(route.value)] += 1
+        visits[id(value)] += 1
         yield route
 
-        for key, child in children_in(members_of(route.value) or {}).items():
-            if members_of(child) is not None and id(child) not in root.excluded:
+        for key, child in children_in(members_of(value) or {}).items():
+            if members_of(child) is not None:
                 pending.append(route.to(key, child, inspector))
 
 
-class Codec:
-    """Encodes values like the results of steps, and also the application's own objects."""
+def encode(value: Any) -> RecordChanges:
+    return encode_result("a value", value, _EXACT)
 
-    def __init__(self, inspector: Inspector) -> None:
-        def stored_attributes(value: Any) -> Members | None:
-            is_stored = inspector.is_application_class(type(value)) and not inspector.is_shared(value)
-            return attributes_of(value) if is_stored else None
 
-        self._declared = DeclaredType(is_exact=True, stored_attributes=stored_attributes)
+def decode(encoded: RecordChanges) -> Any:
+    return decode_result(encoded, _EXACT)
 
-    def encode(self, value: Any) -> RecordChanges:
-        return encode_result("a value", value, self._declared)
 
-    def decode(self, encoded: RecordChanges) -> Any:
-        return decode_result(encoded, self._declared)
+def describe(slot: Slot, route: Route, inspector: Inspector) -> Change:
+    """Returns the fields that say where and how a slot has changed. Raises `Fatal` if it cannot be stored."""
+    change: Change = {"path": encode(list(route.path)), "before": outline(slot.first)}
+    value = slot.settled
+    if slot.key is not CONTENT:
+        change["key"] = encode(slot.key)
+    elif isinstance(value, list):
+        pairs = zip(slot.first, value, strict=False)
+        change["start"] = len(list(itertools.takewhile(lambda pair: pair[0] is pair[1], pairs)))
+        value = value[change["start"] :]
 
-    def describe(self, slot: Slot, route: Route) -> Change:
-        """Returns the fields that say where and how a slot has changed. Raises `Fatal` if it cannot be stored."""
-        if slot.key == STATE and not can_write_state(slot.owner, slot.first, slot.settled):
-            raise Fatal("a replay cannot write this container")
+    if value is not MISSING:
+        change["value"] = encode(value)
+        _reject_hidden_fields(value, inspector)
+    return change
 
-        change: Change = {"path": self.encode(list(route.path)), "before": outline(slot.first)}
-        if slot.key is not CONTENT:
-            change["key"] = self.encode(slot.key)
-            if slot.settled is not MISSING:
-                change["value"] = self.encode(slot.settled)
-        elif isinstance(slot.settled, set):
-            change["value"] = self.encode(slot.settled)
-        else:
-            pairs = zip(slot.first, slot.settled, strict=False)
-            start = len(list(itertools.takewhile(lambda pair: pair[0] is pair[1], pairs)))
-            change["start"] = start
-            change["value"] = self.encode(slot.settled[start:])
-        return change
+
+def _reject_hidden_fields(value: Any, inspector: Inspector) -> None:
+    """A dataclass or a model is encoded with all its fields, also those that the application keeps to itself."""
+    if (members := data_members(value)) is None:
+        return
+    if inspector.is_own(value) and not isinstance(value, COLLECTIONS):
+        for name, item in fields_of(value).items():
+            if name not in members and item and not is_computed(value, name):
+                raise Fatal(f"the field {name!r} is private")
+    for child in children_in(members).values():
+        _reject_hidden_fields(child, inspector)
 
 
 def outline(value: Any) -> str:
@@ -149,6 +156,6 @@ def outline(value: Any) -> str:
 
 
 def _outline_of_item(value: Any) -> str:
-    if value is None or isinstance(value, (str, bytes, int, float, enum.Enum, Checksum, *SCALARS)):
+    if value is None or isinstance(value, (str, bytes, int, float, enum.Enum, *SCALARS)):
         return ascii(value)
     return "-" if value is MISSING else "?"

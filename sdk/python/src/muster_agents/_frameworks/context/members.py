@@ -1,27 +1,25 @@
-"""Decides which objects in a context are tracked, and reads and writes their members.
+"""Decides which objects are compared, and reads and writes their members.
 
-*Data* means dicts, lists, sets, tuples, and the public fields of dataclasses and models. The attributes of the
-application's own objects are tracked too. A library's objects are not, because they hold connections and
-other internals. The exception is a container, such as a NumPy array, which is tracked as a whole.
+A library's objects are not compared, because they hold connections and other internals.
 """
 
+import array
 import copy
 import dataclasses
 import enum
 import functools
+import io
 import pickle
 import sys
 import sysconfig
-import threading
-import traceback
 import types
 import weakref
+import zlib
 from collections import UserDict, UserList, deque
 from contextlib import suppress
 from typing import Any
 
 from ..._shared.encoding import is_model
-from .opaque import READ_BYTES_MAX, STATE, is_opaque_class, state_of, write_state
 
 Members = dict[Any, Any]
 
@@ -29,113 +27,98 @@ MISSING: Any = object()
 """The value of a member that does not exist."""
 CONTENT: Any = object()
 """The key of the only member of a list or set. That member is a copy of all its items."""
+CHECKSUM: Any = object()
+"""The key of the only member of a buffer or a data frame."""
 CELL_VALUE = "cell_contents"
-"""The key of the only member of a cell, in which Python keeps a variable that several functions use."""
+"""The key of the only member of a cell, in which Python keeps a captured variable."""
+COLLECTIONS = (dict, tuple, set, list, deque)
 
-_SEQUENCES = (list, deque)
-_COLLECTIONS = (dict, tuple, set, *_SEQUENCES)
 _LIBRARY_FOLDERS = ("site-packages", "dist-packages")
-_OWN_PACKAGE = "muster_agents"
 _GENERIC_CLASSES = (types.SimpleNamespace, UserDict, UserList)
 _MODEL_STATE_SECTIONS = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
+_BUILT_IN_FIELDS: dict[type, list[str]] = {
+    types.CellType: [CELL_VALUE],
+    types.MethodType: ["__self__", "__func__"],
+    types.BuiltinMethodType: ["__self__"],
+    functools.partial: ["func", "args", "keywords"],
+}
+_CHECKSUM_BYTES_MAX = 16 * 1024 * 1024
 
 # For each object's `id()`, the token of the only attempt that has seen the object, or None if several have.
 _viewers: dict[int, object | None] = {}
-# Lists and dicts cannot be weakly referenced, so `_viewers` cannot hold them. Those that a call has changed
-# are kept here with their attempt's token, until nothing else refers to them.
-_changed_collections: dict[int, tuple[Any, object]] = {}
-_CHANGED_COLLECTIONS_MAX = 1024
-_viewers_lock = threading.Lock()
 
 
 class Inspector:
-    """Reads the objects in the contexts of one attempt."""
+    """Reads objects for one attempt. `own_packages` count as the application even if they are installed."""
 
-    def __init__(self) -> None:
+    def __init__(self, own_packages: set[str]) -> None:
         self._token = object()
+        self._own_packages = own_packages
         self._data_objects: dict[int, Any] = {}
-        _forget_unused_collections()
-
-        # An application may be installed beside its libraries. Its package is then known only by the fact
-        # that it has called the adapter.
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
-        packages = {module.partition(".")[0] for module in modules}
-        self._calling_packages = packages - sys.stdlib_module_names - {_OWN_PACKAGE}
 
     def treat_as_data(self, value: Any) -> None:
-        """Tracks an object's public attributes, whatever its class is."""
+        """Stores an object's public attributes, whatever its class is."""
         if hasattr(value, "__dict__"):
             self._data_objects[id(value)] = value
 
     def is_data(self, value: Any) -> bool:
         return _is_data(value) or id(value) in self._data_objects
 
-    def note_change(self, owner: Any) -> None:
-        if isinstance(owner, list | dict | bytearray | types.SimpleNamespace):
-            with _viewers_lock:
-                _changed_collections.setdefault(id(owner), (owner, self._token))
-                if len(_changed_collections) > _CHANGED_COLLECTIONS_MAX:
-                    del _changed_collections[next(iter(_changed_collections))]
-
     def is_shared(self, value: Any) -> bool:
         """Returns whether another attempt has seen the object, which therefore outlives a replay."""
-        with _viewers_lock:
-            if changed := _changed_collections.get(id(value)):
-                return changed[1] is not self._token
-            if id(value) not in _viewers:
-                try:
-                    weakref.finalize(value, _viewers.pop, id(value), None)
-                except TypeError:
-                    return False
-                _viewers[id(value)] = self._token
-            elif _viewers[id(value)] is not self._token:
-                _viewers[id(value)] = None
-            return _viewers[id(value)] is None
+        if id(value) not in _viewers:
+            try:
+                weakref.finalize(value, _viewers.pop, id(value), None)
+            except TypeError:
+                return False
+        if _viewers.setdefault(id(value), self._token) is not self._token:
+            _viewers[id(value)] = None
+        return _viewers[id(value)] is None
 
-    def is_application_class(self, cls: type) -> bool:
+    def is_own_module(self, name: str) -> bool:
+        package = name.partition(".")[0]
+        return package in self._own_packages or not _is_library(package)
+
+    def is_own(self, value: Any) -> bool:
+        """Returns whether the value is one of the application's functions, or an instance of one of its classes."""
+        cls = type(value)
         if issubclass(cls, (type, enum.Enum, BaseException)):
             return False
-        return cls in _GENERIC_CLASSES or self.is_application_module(cls.__module__)
+        return cls in (*_GENERIC_CLASSES, functools.partial) or self.is_own_module(module_of(value))
 
-    def is_application_module(self, name: str) -> bool:
-        package = name.partition(".")[0]
-        return package in self._calling_packages or not _is_library(package)
+    def is_variable_compared(self, value: Any) -> bool:
+        """A variable may hold a framework's agent or model, whose public fields change as it works."""
+        return not _is_data(value) or isinstance(value, COLLECTIONS) or self.is_own(value)
 
-    def is_tracked(self, value: Any) -> bool:
-        return isinstance(value, _COLLECTIONS) or self.members(value, bytes_max=0) is not None
-
-    def members(self, value: Any, bytes_max: int = READ_BYTES_MAX) -> Members | None:
-        """Returns a copy of a value's members, or None if the value is not tracked."""
-        if value is None or isinstance(value, str | int | float):
+    def members(self, value: Any) -> Members | None:
+        """Returns a copy of a value's members, or None if the value is not compared."""
+        cls = type(value)
+        if value is None or issubclass(cls, str | int | float):
             return None
-        if isinstance(value, _COLLECTIONS):
+        if issubclass(cls, COLLECTIONS):
             return data_members(value)
-        if isinstance(value, types.CellType):
-            return _cell_members(value)
-        cls: type = type(value)
-        if self.is_application_class(cls) and not self.is_shared(value):
-            return attributes_of(value)
+        if cls in (types.CellType, types.MethodType, types.BuiltinMethodType):
+            return fields_of(value)
+        if self.is_own(value) and not self.is_shared(value):
+            return kept_fields_of(value)
         if self.is_data(value):
-            return _public_attributes(value)
-        if is_opaque_class(cls) and not self.is_shared(value):
-            return None if (state := state_of(value, bytes_max)) is None else {STATE: state}
-        return None
+            return _public_fields_of(value)
+        checksum = _checksum_of(value)
+        return None if checksum is None or self.is_shared(value) else {CHECKSUM: checksum}
 
 
-def _forget_unused_collections() -> None:
-    with _viewers_lock:
-        for key, entry in list(_changed_collections.items()):
-            # The two references are those of the entry and of the argument.
-            if sys.getrefcount(entry[0]) <= 2:
-                del _changed_collections[key]
+def module_of(value: Any) -> str:
+    """Returns the name of the module that defines a function, or another value's class."""
+    if type(value) is types.FunctionType:
+        # A decorator copies `__module__` from the function that it wraps.
+        return str(value.__globals__.get("__name__"))
+    return str(type(value).__module__)
 
 
 @functools.cache
 def _is_library(package: str) -> bool:
-    if package == _OWN_PACKAGE:
-        return True
-    if package == "__main__":
-        return False
+    if package in ("muster_agents", "__main__"):
+        return package == "muster_agents"
 
     file = getattr(sys.modules.get(package), "__file__", None)
     if package in sys.stdlib_module_names:
@@ -147,95 +130,100 @@ def _is_library(package: str) -> bool:
 
 def length_of(value: Any) -> int:
     """Returns the number of items in a collection without copying them, and 0 for any other value."""
-    return len(value) if isinstance(value, _COLLECTIONS) else 0
+    return len(value) if issubclass(type(value), COLLECTIONS) else 0
 
 
 def data_members(value: Any) -> Members | None:
     """Returns the members of data, or None for any other value."""
     if isinstance(value, dict):
         return dict(value)
-    if isinstance(value, _SEQUENCES):
+    if isinstance(value, list | deque):
         return {CONTENT: list(value)}
     if isinstance(value, set):
         return {CONTENT: set(value)}
     if isinstance(value, tuple):
         return dict(enumerate(value))
-    return _public_attributes(value) if _is_data(value) else None
-
-
-def _cell_members(cell: types.CellType) -> Members:
-    try:
-        return {CELL_VALUE: cell.cell_contents}
-    except ValueError:
-        return {}
+    return _public_fields_of(value) if _is_data(value) else None
 
 
 def _is_data(value: Any) -> bool:
     cls = type(value)
-    return isinstance(value, _COLLECTIONS) or dataclasses.is_dataclass(cls) or is_model(cls)
-
-
-def _public_attributes(value: Any) -> Members:
-    return {name: item for name, item in _all_attributes(value).items() if not is_private(name)}
-
-
-def has_attribute(owner: Any, name: Any) -> bool:
-    return not isinstance(owner, _COLLECTIONS) and name in _all_attributes(owner)
+    return issubclass(cls, COLLECTIONS) or dataclasses.is_dataclass(cls) or is_model(cls)
 
 
 def is_private(name: Any) -> bool:
     return isinstance(name, str) and name.startswith("_")
 
 
-def attributes_of(value: Any) -> Members:
-    """Returns an object's attributes, except for those that its own `__getstate__` leaves out."""
-    attributes = _all_attributes(value)
+def _public_fields_of(value: Any) -> Members:
+    return {name: item for name, item in kept_fields_of(value).items() if not is_private(name)}
+
+
+def kept_fields_of(value: Any) -> Members:
+    """Returns an object's fields, except for those that its own `__getstate__` leaves out."""
+    fields = fields_of(value)
     get_state = getattr(type(value), "__getstate__", None)
-    if get_state is getattr(object, "__getstate__", None):
-        return attributes
-    if is_model(type(value)):
-        return _pickled_attributes_of_model(value, attributes)
-
-    try:
-        state = value.__getstate__()
-    except (TypeError, pickle.PicklingError):
-        return {}
-    if isinstance(state, dict):
-        return {name: item for name, item in attributes.items() if name in state}
-    return attributes if state else {}
-
-
-def _pickled_attributes_of_model(model: Any, attributes: Members) -> Members:
-    if type(model).__getstate__.__module__.partition(".")[0] == "pydantic":
-        return attributes
+    if type(get_state) is not types.FunctionType or module_of(get_state).startswith("pydantic."):
+        return fields
 
     try:
         # Pydantic's state has the model's own `__dict__`, from which the method may delete an attribute.
-        state = copy.copy(model).__getstate__()
-    except (TypeError, pickle.PicklingError):
-        return attributes
+        state = get_state(copy.copy(value) if is_model(type(value)) else value)
+    except Exception:
+        # The class refuses to be pickled.
+        return fields if is_model(type(value)) else {}
     if not isinstance(state, dict):
-        return attributes
+        return fields if state else {}
 
     names = set(state).union(*(state.get(section) or () for section in _MODEL_STATE_SECTIONS))
-    return {name: item for name, item in attributes.items() if name in names}
+    return {name: item for name, item in fields.items() if name in names}
 
 
-def _all_attributes(value: Any) -> Members:
-    attributes = dict(getattr(value, "__dict__", {}))
-    if is_model(type(value)):
-        return attributes | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})
+def fields_of(value: Any) -> Members:
+    """Returns an object's attributes, or what a function has captured, without running the application's code."""
+    cls: Any = type(value)
+    if cls is types.FunctionType:
+        cells = dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True))
+        defaults = {"__defaults__": value.__defaults__, "__kwdefaults__": value.__kwdefaults__}
+        return cells | {name: values for name, values in defaults.items() if values}
 
-    for name in _slot_names(type(value)):
-        with suppress(AttributeError):
-            attributes[name] = object.__getattribute__(value, name)
-    return attributes
+    fields: Members = {}
+    with suppress(AttributeError):
+        fields |= object.__getattribute__(value, "__dict__")
+    if is_model(cls):
+        return fields | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})
+
+    for name in _slot_names(cls):
+        # Reading an empty cell raises `ValueError`.
+        with suppress(AttributeError, ValueError):
+            fields[name] = object.__getattribute__(value, name)
+    return fields
 
 
+@functools.lru_cache(maxsize=1024)
 def _slot_names(cls: type) -> list[str]:
+    if cls in _BUILT_IN_FIELDS:
+        return _BUILT_IN_FIELDS[cls]
     with_slots = (base for base in cls.__mro__ if "__slots__" in vars(base))
     descriptors = (item for base in with_slots for item in vars(base).values())
     return [item.__name__ for item in descriptors if isinstance(item, types.MemberDescriptorType)]
+
+
+def _checksum_of(value: Any) -> int | None:
+    """Returns None unless the value is a buffer, an in-memory file or a data frame that is small enough to read."""
+    package = module_of(value).partition(".")[0]
+    # An array of objects or a data frame may have items that cannot be pickled, and a file may be closed.
+    with suppress(Exception):
+        if isinstance(value, io.StringIO | io.BytesIO):
+            return hash(value.getvalue())
+        if isinstance(value, bytearray | array.array):
+            with memoryview(value) as view:
+                return zlib.crc32(view) if view.nbytes <= _CHECKSUM_BYTES_MAX else None
+        if package in ("numpy", "pandas") and type(value).__name__ in ("ndarray", "Series", "DataFrame"):
+            # Reading a data frame may merge the blocks that hold its columns, which would change its pickle.
+            content = [value.index, *value.items()] if type(value).__name__ == "DataFrame" else value
+            return zlib.crc32(pickle.dumps(content)) if value.size * 8 <= _CHECKSUM_BYTES_MAX else None
+    return None
 
 
 def children_in(members: Members) -> Members:
@@ -248,7 +236,7 @@ def children_in(members: Members) -> Members:
 
 def is_computed(owner: Any, name: Any) -> bool:
     """Returns whether the owner's class fills an attribute on demand, as `cached_property` and ORMs do."""
-    if not isinstance(name, str) or isinstance(owner, dict):
+    if not isinstance(name, str) or isinstance(owner, dict | types.CellType):
         return False
     descriptor = next((vars(base)[name] for base in type(owner).__mro__ if name in vars(base)), None)
     return hasattr(type(descriptor), "__get__") and not isinstance(descriptor, types.MemberDescriptorType)
@@ -256,7 +244,7 @@ def is_computed(owner: Any, name: Any) -> bool:
 
 def is_resource(value: Any) -> bool:
     """Returns whether a value holds something that only exists in this process, such as a connection."""
-    if type(value).__module__.partition(".")[0] in ("asyncio", "_asyncio"):
+    if module_of(value).partition(".")[0] in ("asyncio", "_asyncio"):
         return True
     try:
         pickle.dumps(value)
@@ -273,8 +261,6 @@ def write_member(owner: Any, key: Any, value: Any) -> None:
             owner.update(value)
         else:
             owner.extend(value)
-    elif key == STATE:
-        write_state(owner, value)
     elif isinstance(owner, dict):
         if value is MISSING:
             owner.pop(key, None)

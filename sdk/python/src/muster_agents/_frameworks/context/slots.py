@@ -40,10 +40,6 @@ class Slot:
     included_calls: set[str] = field(default_factory=set)
     # Whether a call that is not a step may have edited the value. A replay makes that call's edits again.
     has_unrecorded_author: bool = False
-    # Whether the value may have been edited while no call was executing, as it is by the handler's own code.
-    has_unknown_author: bool = False
-    # Whether an edit was merely found during a call, instead of being seen to come from the call's coroutine.
-    has_presumed_author: bool = False
 
     def add(self, edit: Edit, authors: Set[str]) -> None:
         self.latest = edit.after
@@ -72,11 +68,6 @@ class Slot:
             self.included_calls.update(*(edit.authors for edit in own_edits))
             self.settled = value
             self.pending = other_edits
-
-    def appended_items(self) -> list[Any] | None:
-        """Returns the items that were added to a list, or None if the edits have done anything else."""
-        is_appended = self.key is CONTENT and _is_extension(self.first, self.settled)
-        return self.settled[len(self.first) :] if is_appended else None
 
     def is_repeatable(self) -> bool:
         """Returns whether making the edits a second time would leave the value as it is, as in a set."""

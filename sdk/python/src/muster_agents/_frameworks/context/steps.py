@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
@@ -14,22 +15,22 @@ from ..._attempt.attempt import Attempt
 from ..._replay.records import is_finished, state_of
 from ..._replay.scope import Scope
 from ..._shared.errors import ReplayDiverged
-from .changes import Change, Roots
+from ..failures import fail_task
+from .changes import Roots
+from .reach import Reach
 from .tracker import Call, RecordedChanges, Tracker
-from .variables import HandlerVariables
 
 T = TypeVar("T")
 
 # The longest wait for recorded steps to be replayed. The limit is needed because a new version of the code
 # may no longer run a recorded step.
 _REPLAY_SECONDS_MAX = 1
-# A coroutine that is inside one of these functions of asyncio or AnyIO waits for a thread or for other tasks.
-_DELEGATING_FUNCTIONS = ("to_thread", "run_sync_in_worker_thread", "_wait", "wait_for", "__aexit__")
 
 
 @dataclass
 class _AttemptState:
-    tracker: Tracker = field(default_factory=Tracker)
+    reach: Reach
+    tracker: Tracker
     # The call whose coroutine is executing.
     active: Call | None = None
     # For each scope's key, the `order` of the last finished record inside it that new calls still wait for.
@@ -38,42 +39,27 @@ class _AttemptState:
 
 _states: WeakKeyDictionary[Attempt, _AttemptState] = WeakKeyDictionary()
 _current_call: ContextVar[Call | None] = ContextVar("muster_context_call", default=None)
-_handler_variables: ContextVar[HandlerVariables] = ContextVar("muster_handler_variables")
 
 
-def begin_tracking(attempt: Attempt) -> None:
-    """An adapter calls this at once, while the application's code is still on the stack."""
+def _state_of(attempt: Attempt) -> _AttemptState:
     if attempt not in _states:
-        _states[attempt] = _AttemptState()
-    _handler_variables.set(HandlerVariables(attempt.stop.handler, _states[attempt].tracker.inspector))
+        reach = Reach(attempt.handler)
+        _states[attempt] = _AttemptState(reach, Tracker(reach))
+        # A tool that has captured the task would keep the weak key alive.
+        if handler := attempt.stop.handler:
+            handler.add_done_callback(lambda _: _states.pop(attempt, None))
+    return _states[attempt]
 
 
-def variables_used_by(code: Any) -> Roots:
-    """Returns the roots for the handler's variables that a function, a tool or a graph can change."""
-    variables = _handler_variables.get(None)
-    return variables.used_by(code) if variables and code is not None else {}
-
-
-def tracks(attempt: Attempt, roots: Roots) -> bool:
-    return _states[attempt].tracker.tracks(roots)
+def reach_of(attempt: Attempt) -> Reach:
+    return _state_of(attempt).reach
 
 
 def restore(attempt: Attempt, tracker: Tracker, call: Call, recorded: RecordedChanges) -> None:
     try:
-        found_warnings = tracker.restore(call, recorded)
+        tracker.restore(call, recorded, attempt.stop.handler)
     except ReplayDiverged as error:
-        # The task must fail even if one of the agent's hooks handles errors.
-        attempt.fail_with(error)
-        raise
-    for warning in found_warnings:
-        attempt.warn(warning)
-    attempt.raise_if_ended()
-
-
-def warn_of_overwrites(attempt: Attempt) -> None:
-    """Call this when a run has ended, and so has restored all its recorded changes."""
-    for warning in _states[attempt].tracker.overwrites.take_warnings():
-        attempt.warn(warning)
+        fail_task(attempt, error)
 
 
 class TrackedStep:
@@ -81,10 +67,9 @@ class TrackedStep:
 
     def __init__(self, attempt: Attempt, subject: str, roots: Roots) -> None:
         self._attempt = attempt
-        self._state = _states[attempt]
+        self._state = _state_of(attempt)
         self._call = Call("", subject, roots, _current_call.get())
         self.has_run = False
-        self.changes: list[Change] = []
 
     def restoring(self) -> ExitStack:
         failures = self._attempt.replay.failures
@@ -118,8 +103,6 @@ class TrackedStep:
             await self._attempt.changed.until(lambda: self._attempt.replay.may_commit(scope))
             return result
 
-        if variables := _handler_variables.get(None):
-            call.find_contested_objects = variables.watch_handler()
         tracker.begin(call, self._state.active)
         token = _current_call.set(call)
         has_failed = True
@@ -155,31 +138,14 @@ class TrackedStep:
                 _current_call.reset(token)
             tracker.end(call, self._attempt.replay.records.last_order, has_failed=False)
 
-    def discard_changes(self) -> None:
-        """Call this inside the step if a replay will run the function again, and so make the changes itself."""
-        self._attempt.scope().state.pop("context_changes", None)
-
-    def take_lost_data(self) -> list[Change]:
-        """Removes and returns the changes to data that cannot be stored. The caller must fail the step for them."""
-        lost = [change for change in self.changes if "loss" in change and change["is_data"]]
-        if lost:
-            state = self._attempt.scope().state
-            others = [change for change in self.changes if change not in lost]
-            state["context_changes"] = json.dumps({**json.loads(state["context_changes"]), "changes": others})
-        return lost
-
     def _record(self, scope: Scope, has_failed: bool) -> None:
         try:
             recorded = self._state.tracker.end(
                 self._call, self._attempt.replay.records.last_order, has_failed
             )
         except ReplayDiverged as error:
-            self._attempt.fail_with(error)
-            raise
-        for warning in self._call.found_warnings:
-            self._attempt.warn(warning)
+            fail_task(self._attempt, error)
         if recorded:
-            self.changes = recorded["changes"]
             scope.state["context_changes"] = json.dumps(recorded)
 
     def _restore(self, scope: Scope) -> None:
@@ -194,7 +160,8 @@ class TrackedStep:
         orders = self._state.awaited_orders
         if parent.key not in orders:
             finished = filter(is_finished, self._attempt.replay.records.children_of(parent.key))
-            orders[parent.key] = max((record.get("order", 0) for record in finished), default=0)
+            with_changes = [record for record in finished if "context_changes" in state_of(record)]
+            orders[parent.key] = max((record.get("order", 0) for record in with_changes), default=0)
         await self._attempt.changed.until(
             lambda: parent.last_order >= orders[parent.key], _REPLAY_SECONDS_MAX
         )
@@ -219,7 +186,7 @@ class TrackedStep:
                 state.tracker.look_if_parallel(call)
                 state.active = outer
 
-            call.is_unobserved = _is_delegating(coroutine, awaited)
+            call.is_unobserved = _is_delegating(awaited)
             error = None
             try:
                 yield awaited
@@ -227,8 +194,8 @@ class TrackedStep:
                 error = thrown
 
 
-def _is_delegating(coroutine: Any, awaited: Any) -> bool:
-    """Returns whether a paused coroutine waits for code that runs in a thread or in another asyncio task."""
+def _is_delegating(awaited: Any) -> bool:
+    """Returns whether the current asyncio task is about to wait for a thread or for another task."""
     # Tasks and the results of `gather` are subclasses of `Future`.
     if awaited is not None and type(awaited) is not asyncio.Future:
         return True
@@ -236,8 +203,7 @@ def _is_delegating(coroutine: Any, awaited: Any) -> bool:
     if getattr(awaited, "_callbacks", None):
         return True
 
-    while code := getattr(coroutine, "cr_code", None):
-        if code.co_name in _DELEGATING_FUNCTIONS:
-            return True
-        coroutine = coroutine.cr_await
-    return False
+    # pydantic-ai runs synchronous tools in AnyIO's threads.
+    threads = sys.modules.get("anyio.to_thread")
+    borrowers = threads.current_default_thread_limiter().statistics().borrowers if threads else ()
+    return asyncio.current_task() in borrowers

@@ -1,40 +1,29 @@
 """Attributes the edits of contexts to the calls that made them, and restores the changes of recorded calls.
 
-A *call* is one run of a tool, a hook or a graph node. All calls of an attempt share one tracker, because
-several agents may share a context. This module does no I/O.
+A *call* is one run of a tool, a hook or a graph node. The calls of an attempt share one tracker, because several
+agents may share a context. This module does no I/O.
 """
 
 import itertools
-import json
-import types
-from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
-from ..._replay.records import RecordChanges
-from ..._shared import warnings
+from ..._old_records import contexts as old_records
 from ..._shared.errors import Fatal, ReplayDiverged
-from ..adapter_warnings import context_overwritten
-from .changes import VARIABLE, Change, Codec, Root, Roots, Route, outline, routes_from
-from .credentials import has_certain_credential, has_credential
-from .members import CONTENT, MISSING, Inspector, Members, children_in, is_resource, write_member
-from .opaque import STATE, Checksum, is_buffer, may_be_cache
-from .overwrites import Overwrites
+from .changes import Change, Roots, Route, decode, describe, encode, outline, routes_from
+from .members import COLLECTIONS, CONTENT, MISSING, Members, children_in, is_resource, write_member
+from .reach import Reach
 from .slots import Slot
 from .snapshot import Edit, Snapshot
 
-# The most lost changes that one call lists for a large variable, and the most oversized objects that it names.
-_LISTED_MAX = 20
-# The most that one call stores for a large variable. Replacing a table with a sorted copy changes all its values.
-_LARGE_CHANGES_BYTES_MAX = 256 * 1024
+# The most losses that one call lists. One is enough to stop a replay.
+_LOSSES_MAX = 20
 
+_NOT_DATA = "Muster stores only the plain data in the context"
+_UNSTORABLE = "the new value is not plain data"
+_UNCERTAIN_AUTHOR = "a tool that is not a step may have changed it at the same time"
 _NO_SUCH_OBJECT = "the replay has no such object"
-_UNSTORABLE = "the new value cannot be stored"
-_OVERSIZED = "it is too large to be tracked"
-_TOO_LARGE = "the change is too large to store"
-_CREDENTIAL = "the change may involve a credential, which Muster does not store"
-_UNCERTAIN_AUTHOR = "code that is not a step may have changed it at the same time"
 
 # The `id()` of an object, and the key of one of its members.
 _Address = tuple[int, Any]
@@ -44,6 +33,12 @@ class RecordedChanges(TypedDict):
     # A higher rank means a later state. A change includes the earlier changes of parallel calls to that value.
     rank: list[int]
     changes: list[Change]
+
+
+class _Loss(NamedTuple):
+    route: Route
+    slot: Slot
+    reason: str
 
 
 @dataclass(eq=False)
@@ -60,10 +55,6 @@ class Call:
     is_unobserved: bool = True
     # The values that the call has changed, directly or through the calls inside it. The dict is an ordered set.
     addresses: dict[_Address, None] = field(default_factory=dict)
-    # Returns the `id()` of each object that the handler's own code may have changed since the call began.
-    find_contested_objects: Callable[[], Container[int]] = frozenset
-    # What the task must be told when the call has ended.
-    found_warnings: list[warnings.WorkerWarning] = field(default_factory=list)
 
     @property
     def lineage(self) -> "list[Call]":
@@ -71,91 +62,59 @@ class Call:
 
 
 class Tracker:
-    def __init__(self) -> None:
-        self._inspector = Inspector()
-        self._codec = Codec(self._inspector)
+    def __init__(self, reach: Reach) -> None:
+        self._reach = reach
+        self._inspector = reach.inspector
         self._sequence = itertools.count()
         self._running: list[Call] = []
-        # These two start afresh whenever no call is running.
-        self._snapshot = Snapshot(self._inspector.members)
-        self._slots: dict[_Address, Slot] = {}
+        self._start_afresh()
         # For each value that this attempt has changed or restored, its owner and the rank of its state.
         self._ranks: dict[_Address, tuple[Any, list[int]]] = {}
         # For each restored value, the calls whose edits it may already include.
         self._included_calls: dict[_Address, set[str]] = {}
-        self.overwrites = Overwrites()
 
-    @property
-    def inspector(self) -> Inspector:
-        return self._inspector
+    def _start_afresh(self) -> None:
+        self._snapshot = Snapshot(self._inspector.members, self._inspector.is_variable_compared)
+        self._slots: dict[_Address, Slot] = {}
 
     def tracks(self, roots: Roots) -> bool:
-        self._adopt(roots)
-        return any(self._inspector.is_tracked(root.value) for root in roots.values())
-
-    def _adopt(self, roots: Roots) -> None:
-        for root in roots.values():
-            if root.on_mismatch == "overwrite":
-                self._inspector.treat_as_data(root.value)
+        return any(self._inspector.members(value) is not None for value in roots.by_name().values())
 
     # Recording
 
     def begin(self, call: Call, active: Call | None = None) -> None:
-        self.look(active)
-        # An object that several roots lead to is tracked in the way of the first, so the most exact come first.
-        for name, root in call.roots.items():
-            if not name.startswith(VARIABLE):
-                self._snapshot.add([root.value])
-        large_variables = []
-        for name, root in call.roots.items():
-            if name.startswith(VARIABLE) and not self._snapshot.add_small_variable(root.value, root.excluded):
-                large_variables.append(root)
-        for root in large_variables:
-            self._snapshot.add_large_variable(root.value, root.excluded)
+        self._look(active)
+        self._snapshot.add(call.roots.contexts.values(), is_context=True)
+        for value in call.roots.captured.values():
+            self._snapshot.add([value], is_context=False)
         self._running.append(call)
 
     def look_if_parallel(self, active: Call | None) -> None:
-        """Looks for edits if they could otherwise be attributed to the wrong call, and if that is affordable."""
-        # The handler's other code runs in parallel too, and may edit its variables. A quick look skips opaque ones.
-        has_variables = any(
-            name.startswith(VARIABLE) and STATE not in (self._snapshot.members_of(root.value) or {})
-            for call in self._running
-            for name, root in call.roots.items()
-        )
-        if has_variables or len(self._innermost_calls()) > 1:
-            self.look(active, is_quick=True)
-
-    def look(self, active: Call | None = None, is_quick: bool = False) -> None:
-        """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
-        if not (edits := self._snapshot.take_edits(is_quick)):
-            return
-
-        innermost = self._innermost_calls()
-        authors = [call for call in innermost if call is active or call.is_unobserved]
-        for edit in edits:
-            # The handler may have made a late edit while the calls were paused, and would repeat it in a replay.
-            is_author_unknown = edit.is_late or not authors
-            edit_authors = innermost if is_author_unknown else authors
-            slot = self._slot_for(edit, edit_authors)
-            slot.add(edit, {author.key for author in edit_authors})
-            slot.has_unknown_author |= is_author_unknown
-            slot.has_presumed_author |= not is_quick or active is None or edit.is_late
-            slot.has_unrecorded_author |= not all(author.is_recorded for author in edit_authors)
+        """Looks for edits if they could otherwise be attributed to the wrong call."""
+        if len(self._innermost_calls()) > 1:
+            self._look(active, is_quick=True)
 
     def end(self, call: Call, last_order: int, has_failed: bool) -> RecordedChanges | None:
         """Returns the call's changes. `last_order` is the `order` of the task's latest record."""
-        self.look()
+        self._look(None)
         self._running.remove(call)
         try:
-            if not call.is_recorded:
-                return None
             rank = [last_order, next(self._sequence)]
-            changes = self._settle(call, rank, has_failed) + self._oversized_objects(call)
+            changes = self._settle(call, rank, has_failed) if call.is_recorded else []
             return {"rank": rank, "changes": changes} if changes else None
         finally:
             if not self._running:
-                self._snapshot = Snapshot(self._inspector.members)
-                self._slots = {}
+                self._start_afresh()
+
+    def _look(self, active: Call | None, is_quick: bool = False) -> None:
+        """Attributes the edits since the last look. `active` is the call whose coroutine has run since then."""
+        innermost = self._innermost_calls()
+        known_authors = [call for call in innermost if call is active or call.is_unobserved]
+        for edit in self._snapshot.take_edits(is_quick):
+            authors = known_authors if known_authors and not edit.is_late else innermost
+            slot = self._slot_for(edit, authors)
+            slot.add(edit, {author.key for author in authors})
+            slot.has_unrecorded_author |= not all(author.is_recorded for author in authors)
 
     def _innermost_calls(self) -> list[Call]:
         parents = {call.parent for call in self._running}
@@ -177,115 +136,45 @@ class Tracker:
             if not (slot := self._slots.get(address)):
                 continue
             is_author = call.key in slot.authors() | slot.included_calls
-            if is_author and call.key in self._included_calls.get(address, ()):
+            if is_author and call.key in self._included_calls.get(address, ()) and not slot.is_repeatable():
                 repeated.add(address)
             slot.settle({outer.key for outer in call.lineage})
             # A failed call may run again in the task's next try.
             if not has_failed:
                 slot.included_calls.discard(call.key)
             self._ranks[address] = (slot.owner, rank)
-            self._inspector.note_change(slot.owner)
             slots_by_owner.setdefault(id(slot.owner), []).append(slot)
         if not slots_by_owner:
             return []
 
-        routes = self._routes_to(call.roots, slots_by_owner.keys())
-        # A token is often accompanied by its expiry time. Restoring only that would keep a replay from getting a token.
-        groups_with_credential = {
-            _group_of(route)
-            for route in routes
-            if any(self._is_credential(route, slot) for slot in slots_by_owner[id(route.value)])
-        }
-
-        contested_ids = call.find_contested_objects()
-        changes_by_root: dict[str, list[Change]] = {}
-        for route in routes:
-            slots = slots_by_owner[id(route.value)]
-            for slot in slots:
-                if (id(slot.owner), slot.key) in repeated and not slot.is_repeatable():
-                    self._check_repeated_change(call, slot, route)
-                self._check_stored_credential(call, slot, route)
-            root_changes = changes_by_root.setdefault(route.path[0], [])
-            is_contested = _is_among(contested_ids, route, call.roots)
-            root_changes += self._changes_at(
-                route, slots, _group_of(route) in groups_with_credential, is_contested
-            )
-
         changes: list[Change] = []
-        for name, root_changes in changes_by_root.items():
-            if name.startswith(VARIABLE) and id(call.roots[name].value) in self._snapshot.large_variables:
-                changes += self._limit_changes(name, root_changes)
-            else:
-                changes += root_changes
-        return changes
+        stored: set[_Address] = set()
+        lost: list[_Loss] = []
+        for route in self._routes_of(call):
+            slots = slots_by_owner.get(id(route.values[-1]), [])
+            for slot in slots:
+                address = (id(slot.owner), slot.key)
+                target = route.to(slot.key, None, self._inspector)
+                if address in repeated:
+                    raise _repeated_change(call, target.label)
+                if not target.is_data and _is_connecting(slot, slots):
+                    continue
 
-    def _limit_changes(self, name: str, changes: list[Change]) -> list[Change]:
-        """Keeps the record small if a call has changed much of a large variable."""
-        variable = Route((name,), None, is_data=False)
-        stored = [change for change in changes if "loss" not in change]
-        if len(json.dumps(stored)) > _LARGE_CHANGES_BYTES_MAX:
-            return [self._loss_at(variable, _TOO_LARGE)]
-        if len(changes) - len(stored) > _LISTED_MAX:
-            return [*stored, self._loss_at(variable, _UNCERTAIN_AUTHOR)]
-        return changes
+                change = self._stored_change(slot, route, target)
+                if isinstance(change, str):
+                    lost.append(_Loss(route, slot, change))
+                else:
+                    changes.append(change)
+                    stored.add(address)
 
-    def _oversized_objects(self, call: Call) -> list[Change]:
-        """Names what the call may have changed unseen, so that a replay which skips the call can warn."""
-        if not self._snapshot.oversized:
-            return []
-        routes = self._routes_to(call.roots, self._snapshot.oversized)
-        return [self._loss_at(route, _OVERSIZED) | {"is_doubtful": True} for route in routes[:_LISTED_MAX]]
-
-    def _loss_at(self, route: Route, reason: str) -> Change:
-        path = self._encoded_path(route)
-        return {"label": route.label, "path": path, "is_data": False, "loss": reason, "is_optional": True}
-
-    def _encoded_path(self, route: Route) -> RecordChanges:
-        """Returns only the root if the path itself cannot be stored."""
-        try:
-            return self._codec.encode(list(route.path))
-        except Fatal:
-            return self._codec.encode(list(route.path[:1]))
-
-    def _routes_to(self, roots: Roots, owner_ids: Container[int]) -> list[Route]:
-        routes = [
-            route
-            for name, root in roots.items()
-            for route in routes_from(name, root, self._inspector, self._settled_members)
-            if id(route.value) in owner_ids
-        ]
         # The handler usually has its context in a variable too.
-        in_contexts = {id(route.value) for route in routes if not route.is_variable}
-        return [route for route in routes if not (route.is_variable and id(route.value) in in_contexts)]
+        lost = [loss for loss in lost if (id(loss.slot.owner), loss.slot.key) not in stored]
+        return changes + self._recorded_losses(call, lost)
 
-    def _is_credential(self, route: Route, slot: Slot) -> bool:
-        """The data in a context is always stored, because the application has put it there for its tools."""
-        target = route.to(slot.key, None, self._inspector)
-        value = slot.appended_items() or slot.settled
-        return not target.is_data and has_credential(target.path, value, target.is_private, self._inspector)
-
-    def _check_stored_credential(self, call: Call, slot: Slot, route: Route) -> None:
-        """Reports a credential in a context's data. It is stored, because later tools may depend on it."""
-        target = route.to(slot.key, None, self._inspector)
-        if not target.is_data or slot.has_unrecorded_author:
-            return
-        if has_certain_credential(target.path, slot.appended_items() or slot.settled, self._inspector):
-            call.found_warnings.append(warnings.credential_stored(call.subject, target.label))
-
-    def _check_repeated_change(self, call: Call, slot: Slot, route: Route) -> None:
-        """Handles a call that changes a restored value, which may include the same change from its first run."""
-        target = route.to(slot.key, None, self._inspector)
-        if not (_is_optional(route, target) or self._has_only_new_items(slot)):
-            raise _repeated_change(call, target.label)
-        call.found_warnings.append(warnings.context_change_uncertain(call.subject, target.label))
-
-    def _has_only_new_items(self, slot: Slot) -> bool:
-        """If a list had none of the appended items, they are repeated only if they vary from run to run."""
-        with suppress(Fatal):
-            if new_items := slot.appended_items():
-                restored = [self._codec.encode(item) for item in slot.first]
-                return not any(self._codec.encode(item) in restored for item in new_items)
-        return False
+    def _routes_of(self, call: Call) -> Iterable[Route]:
+        for name, value in call.roots.by_name().items():
+            root = Route((name,), (value,), is_data=name in call.roots.contexts)
+            yield from routes_from(root, self._inspector, self._settled_members)
 
     def _settled_members(self, owner: Any) -> Members | None:
         """Returns an object's members as a replay would have them, without the edits of running calls."""
@@ -294,160 +183,130 @@ class Tracker:
         slots = ((key, self._slots.get((id(owner), key))) for key in members)
         return members | {key: slot.settled for key, slot in slots if slot}
 
-    def _changes_at(
-        self, route: Route, slots: list[Slot], is_beside_credential: bool, is_contested: bool
-    ) -> list[Change]:
-        changes: list[tuple[Slot, Change]] = []
-        has_new_resource = False
-        for slot in slots:
-            # For example, the call has added a row to a session and then committed it.
-            if isinstance(slot.settled, Checksum) and slot.settled == slot.first:
-                continue
+    def _stored_change(self, slot: Slot, route: Route, target: Route) -> Change | str:
+        """Returns the reason if the change cannot be stored."""
+        if not target.is_data:
+            return _NOT_DATA
+        if slot.has_unrecorded_author:
+            return _UNCERTAIN_AUTHOR
+        try:
+            change = describe(slot, route, self._inspector)
+        except Fatal:
+            return _UNSTORABLE
+        if slot.included_calls:
+            change["includes"] = sorted(slot.included_calls)
+        return {**change, "label": target.label}
 
-            target = route.to(slot.key, None, self._inspector)
-            change: Change = {"label": target.label, "is_data": target.is_data}
-            if slot.has_unrecorded_author or (slot.has_unknown_author and route.is_variable):
-                change |= {"loss": _UNCERTAIN_AUTHOR, "is_optional": True}
-            elif is_beside_credential and not target.is_data:
-                change |= {"loss": _CREDENTIAL, "is_optional": True}
-            else:
-                try:
-                    change |= self._codec.describe(slot, route)
-                except Fatal:
-                    if not target.is_data and is_resource(slot.settled):
-                        has_new_resource = True
-                        continue
-                    change |= {"loss": _UNSTORABLE, "is_optional": _is_optional(route, target)}
+    def _recorded_losses(self, call: Call, lost: list[_Loss]) -> list[Change]:
+        # A replay does not lack a change to an object that outlives the attempt.
+        outliving = {
+            id(slot.owner) for route, slot, _ in lost if self._outlives(call, route.path[0], route.values)
+        }
+        losses: dict[str, Change] = {}
+        for route, slot, reason in lost:
+            label = route.to(slot.key, None, self._inspector).label
+            if id(slot.owner) not in outliving and len(losses) < _LOSSES_MAX:
+                path = itertools.takewhile(lambda key: type(key) in (str, int), route.path)
+                losses[label] = {
+                    "label": label,
+                    "path": encode(list(path)[: route.public_length]),
+                    "loss": reason,
+                }
+        return list(losses.values())
 
-            if "loss" in change:
-                change["path"] = self._encoded_path(route)
-                if slot.key == STATE and may_be_cache(slot.owner):
-                    change["is_doubtful"] = True
-            elif is_contested and slot.has_presumed_author:
-                change["is_contested"] = True
-            if slot.included_calls:
-                change["includes"] = sorted(slot.included_calls)
-            changes.append((slot, change))
-
-        # An object that has opened a connection will open another one in a replay, unless a restored flag
-        # tells it that it is connected already.
-        return [
-            change
-            for slot, change in changes
-            if change["is_data"] or not (has_new_resource and isinstance(slot.settled, bool))
-        ]
+    def _outlives(self, call: Call, root_name: str, values: Iterable[Any]) -> bool:
+        return self._reach.outlives_attempt(values, through_collections=root_name not in call.roots.contexts)
 
     # Restoring
 
-    def restore(self, call: Call, recorded: RecordedChanges) -> list[warnings.WorkerWarning]:
-        """Repeats the changes of a call that a replay has skipped. Raises `ReplayDiverged` if that is impossible."""
-        self._adopt(call.roots)
-        self.look(call.parent)
-        found_warnings = []
-        for change in recorded["changes"]:
-            if reason := self._restore_change(call, change, recorded["rank"]):
-                is_needed = not change["is_optional"] if "loss" in change else change["is_data"]
-                if change.get("is_doubtful"):
-                    warning = warnings.context_maybe_not_restored(call.subject, change["label"], reason)
-                else:
-                    warning = warnings.context_not_restored(call.subject, change["label"], reason)
-                if is_needed:
-                    raise ReplayDiverged(f"{warning.message} {warning.remedy}")
-                found_warnings.append(warning)
-            elif change.get("is_contested"):
-                found_warnings.append(warnings.context_change_contested(call.subject, change["label"]))
+    def restore(self, call: Call, recorded: RecordedChanges, handler: Any = None) -> None:
+        """Repeats the changes of a call that a replay has skipped. Raises `ReplayDiverged` if that is impossible.
 
-        outer_calls = call.lineage[1:]
+        `handler` is the asyncio task that runs the handler. Only old records need it.
+        """
+        self._look(call.parent)
+        for change in recorded["changes"]:
+            if old_records.is_old(change):
+                reason = self._restore_old(call, change, recorded["rank"], handler)
+            else:
+                reason = self._restore(call, change, recorded["rank"])
+            if reason:
+                raise ReplayDiverged(
+                    f"{call.subject} changed `{change['label']}`, and a replay cannot repeat that change, because "
+                    f"{reason}. Keep what tools change as plain data in the context, and give the context the same "
+                    "first values in every attempt. Create a cache or a client outside the handler. Then retry "
+                    "the task from the start"
+                )
+
         for edit in self._snapshot.take_edits():
-            slot = self._slot_for(edit, outer_calls)
+            slot = self._slot_for(edit, call.lineage[1:])
             slot.add(edit, {call.key})
             slot.settle({outer.key for outer in call.lineage})
             slot.included_calls.discard(call.key)
-        return found_warnings
 
-    def _restore_change(self, call: Call, change: Change, rank: list[int]) -> str | None:
+    def _restore(self, call: Call, change: Change, rank: list[int]) -> str | None:
         """Returns the reason if the change cannot be restored."""
-        name, *path = self._codec.decode(change["path"])
-        if not (root := call.roots.get(name)):
-            return _NO_SUCH_OBJECT
-
-        owners = [root.value]
+        name, *path = decode(change["path"])
+        owners = [call.roots.by_name().get(name, MISSING)]
         for key in path:
-            owners.append(children_in(self._inspector.members(owners[-1]) or {}).get(key))
-        # An object that outlives the attempt still has the change, and maybe those of other tasks.
-        if not change["is_data"] and any(map(self._inspector.is_shared, owners)):
-            return None
-        if any(id(owner) in root.excluded for owner in owners):
-            return None
-        if "loss" in change:
-            return change["loss"]
+            owners.append(children_in(self._inspector.members(owners[-1]) or {}).get(key, MISSING))
 
-        members = self._inspector.members(owners[-1])
-        key = self._codec.decode(change["key"]) if "key" in change else CONTENT
+        reason = change.get("loss") or self._write_if_expected(call, change, rank, owners[-1])
+        # An object that outlives the attempt still has the change, and maybe those of other tasks.
+        found = [owner for owner in owners if not isinstance(owner, str | int | float | None)]
+        return None if not reason or self._outlives(call, name, found) else reason
+
+    def _write_if_expected(self, call: Call, change: Change, rank: list[int], owner: Any) -> str | None:
+        members = self._inspector.members(owner)
+        key = decode(change["key"]) if "key" in change else CONTENT
         if members is None or (key is CONTENT) != (CONTENT in members):
             return _NO_SUCH_OBJECT
-        return self._write(call, change, rank, root, owners[-1], key, members.get(key, MISSING))
+
+        present = members.get(key, MISSING)
+        value = decode(change["value"]) if "value" in change else MISSING
+        if "start" in change:
+            value = [*present[: change["start"]], *value]
+        address = (id(owner), key)
+        if address in self._ranks or address in self._slots or outline(present) == change["before"]:
+            return self._write(call, change, rank, owner, key, value)
+        return None if _has_already(present, value) else "the replay began with a different value"
+
+    def _restore_old(self, call: Call, change: Change, rank: list[int], handler: Any) -> str | None:
+        update = old_records.update_for(change, call.roots.by_name(), handler)
+        if not isinstance(update, old_records.Update):
+            return update
+        if update.may_be_shared and self._reach.outlives_attempt(update.owners, through_collections=False):
+            return None
+        if update.buffer is not None:
+            old_records.write_buffer(update.owners[-1], update.buffer)
+            return None
+        key, value = update.member.get("key", CONTENT), update.member.get("value", MISSING)
+        return self._write(call, change, rank, update.owners[-1], key, value)
 
     def _write(
-        self, call: Call, change: Change, rank: list[int], root: Root, owner: Any, key: Any, present: Any
+        self, call: Call, change: Change, rank: list[int], owner: Any, key: Any, value: Any
     ) -> str | None:
         address = (id(owner), key)
         outer_keys = {outer.key for outer in call.lineage}
-        known = self._ranks.get(address)
         if (slot := self._slots.get(address)) and slot.authors() - outer_keys:
             return "a parallel call has changed it first"
-        if known and known[1] > rank:
+        if address in self._ranks and self._ranks[address][1] > rank:
             return None
 
-        value = self._codec.decode(change["value"]) if "value" in change else MISSING
-        if "start" in change:
-            value = [*present[: change["start"]], *value]
-        may_overwrite = change["is_data"] and root.on_mismatch == "overwrite"
-        is_expected = known or slot or outline(present) == change["before"]
-        if not (is_expected or may_overwrite):
-            return None if _has_already(present, value) else "the replay began with a different value"
-
-        # Appending loses nothing if the list has as many items as it had for the recorded call.
-        keeps_all_items = isinstance(present, list) and len(present) == change.get("start")
-        if not (is_expected or keeps_all_items):
-            self.overwrites.add(address, present, context_overwritten(call.subject, change["label"]))
-        self.overwrites.note_write(address, value)
-
         write_member(owner, key, value)
-        self._inspector.note_change(owner)
         self._ranks[address] = (owner, rank)
         self._included_calls[address] = set(change.get("includes", ())) - outer_keys
         return None
 
 
-def _is_optional(owner: Route, target: Route) -> bool:
-    """Returns whether the value may be a cache or a statistic, which a correct program does not depend on."""
-    if target.is_data:
+def _is_connecting(slot: Slot, slots: list[Slot]) -> bool:
+    """Returns whether the slot has got a connection, or is a flag beside one. A replay opens another connection."""
+    if slot.key is CONTENT:
         return False
-    # The pickle of a library's container may also change when the container only reorganizes itself.
-    if target.path[-1] == STATE and not is_buffer(owner.value):
-        return True
-    # An object that holds a connection is a client.
-    return target.is_private or target.is_variable or is_resource(owner.value)
-
-
-def _is_among(ids: Container[int], route: Route, roots: Roots) -> bool:
-    """The root counts too, because the search that has found the ids may have stopped inside it."""
-    root = roots[route.path[0]].value
-    # A frame shows the value in a cell, but not the cell itself.
-    is_assignable = isinstance(root, types.CellType) and id(_content_of(root)) in ids
-    return is_assignable or id(root) in ids or id(route.value) in ids
-
-
-def _content_of(cell: types.CellType) -> Any:
-    with suppress(ValueError):
-        return cell.cell_contents
-    return MISSING
-
-
-def _group_of(route: Route) -> int | None:
-    """Identifies the values that belong together: the members of one object, or the handler's own variables."""
-    return None if isinstance(route.value, types.CellType) else id(route.value)
+    candidates = slots if isinstance(slot.settled, bool) else [slot]
+    return any(
+        not isinstance(other.settled, COLLECTIONS) and is_resource(other.settled) for other in candidates
+    )
 
 
 def _has_already(present: Any, value: Any) -> bool:

@@ -1,0 +1,105 @@
+"""What every adapter does about a model that reports no usage, and about a renamed agent.
+
+Each check gets `run_agent`, an `async (world, task, tool, name="a", **options)` whose agent has that one tool.
+"""
+
+import json
+import uuid
+
+import httpx2
+from comparison import Pattern, World
+from scripted_model import call, say
+
+from muster_agents import TaskFailed
+
+
+class ReticentWorld(World):
+    """Its model reports usage only if the request asks for it, and never if the message is "silent"."""
+
+    def serve(self, request):
+        body = json.loads(request.content)
+        response = super().serve(request)
+        is_asked = body.get("stream_options", {}).get("include_usage")
+        if is_asked and "silent" not in str(body["messages"]):
+            return response
+        events = [event for event in response.text.split("\n\n") if '"usage"' not in event]
+        return httpx2.Response(200, content="\n\n".join(events), headers=response.headers)
+
+
+async def look() -> str:
+    """Looks."""
+    return "looked"
+
+
+def look_twice(request):
+    return say("Done.") if len(request.results) >= 2 else call("look")
+
+
+def send(comparison, handler, text, **options):
+    """Returns how a turn has ended, its number of requests, and its warnings' codes."""
+    name = uuid.uuid4().hex
+    world = comparison._worlds[name] = ReticentWorld(Pattern("", look_twice, None, handler))
+    task = comparison.server.client.submit("agent", text, conversation=name, **options)
+    try:
+        comparison.server._finish(task, lambda _: True, {})
+        ending = "completed"
+    except TaskFailed as error:
+        ending = error.code
+    return ending, len(world.requests), {warning["code"] for warning in task.get().get("warnings", ())}
+
+
+def check_usage_is_requested(comparison, run_agent):
+    def handler(world, task):
+        return run_agent(world, task, look)
+
+    assert send(comparison, handler, "go", budget={"tokens": 1000}) == ("completed", 3, set())
+
+
+def check_missing_usage(comparison, run_agent):
+    async def handler(world, task):
+        if "reported" in task.text:
+            await task.use(tokens=1)
+        await run_agent(world, task, look)
+
+    missing = {"usage_missing"}
+    assert send(comparison, handler, "silent", budget={"tokens": 1000}) == ("usage_missing", 1, missing)
+    assert send(comparison, handler, "silent", budget={"requests": 9}) == ("completed", 3, missing)
+    assert send(comparison, handler, "silent") == ("completed", 3, missing)
+    assert send(comparison, handler, "silent reported", budget={"tokens": 1000}) == ("completed", 3, missing)
+
+
+def check_missing_usage_before_a_replay(comparison, run_agent):
+    async def handler(world, task):
+        world.pattern.script = lambda _: say("Done.")
+        await run_agent(world, task, look, name="first")
+        await task.approve("Go on?")
+        await run_agent(world, task, look, name="second")
+
+    ending, request_count, _ = send(comparison, handler, "silent", budget={"tokens": 1000})
+    assert (ending, request_count) == ("usage_missing", 1), ending
+
+
+def check_unknown_cost(comparison, run_agent):
+    def handler(world, task):
+        return run_agent(world, task, look, cost=lambda *_: None)
+
+    assert send(comparison, handler, "go", budget={"cost": 1})[:2] == ("usage_missing", 1)
+    assert send(comparison, handler, "go", budget={"tokens": 1000})[:2] == ("completed", 3)
+    assert send(comparison, handler, "go") == ("completed", 3, set())
+
+
+def check_renamed_agent(comparison, run_agent):
+    async def handler(world, task):
+        await run_agent(world, task, look, name=task.text)
+
+    world = comparison.on_muster(Pattern("", lambda _: say("Hi."), None, handler, turns=("old", "new")))
+    assert [message["role"] for message in world.requests[-1]["messages"]] == ["user", "assistant", "user"]
+
+
+BUDGET_CHECKS = [
+    check_usage_is_requested,
+    check_missing_usage,
+    check_missing_usage_before_a_replay,
+    check_unknown_cost,
+    check_renamed_agent,
+]
