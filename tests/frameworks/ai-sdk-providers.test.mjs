@@ -23,7 +23,7 @@ let server, provider, current;
 before(async () => {
   [server, provider] = await Promise.all([TestServer.start(), MockProvider.start()]);
   const worker = new Worker();
-  worker.task("agent", (task) => run(task, current.settings, { cost }));
+  worker.task("agent", (task) => run(task, current.settings, { cost, acceptTruncated: !current.error }));
   await server.serve(worker);
 });
 after(() => Promise.all([server.close(), provider.close()]));
@@ -71,12 +71,14 @@ for (const { name, api, replies, isNative, expected } of providerCases()) {
       );
       expected.requests = requests.length;
     }
-    const { requests, cancelled } = (current = agentAt(api, replies));
+    const { requests, cancelled } = (current = { ...agentAt(api, replies), error: expected.error });
     const running = replies[0].calls?.[0][0] === "refund" ? runDenied() : server.run("agent", "go");
-    const outcome = await running.catch((error) => assert.ok(error instanceof TaskFailed, error));
+    let failure;
+    const outcome = await running.catch((error) => assert.ok((failure = error) instanceof TaskFailed, error));
     assert.ok(requests.length > 0);
     const seen = {
       status: outcome ? "completed" : "failed",
+      error: failure?.code,
       text: outcome?.text,
       requests: requests.length,
       cancelled,

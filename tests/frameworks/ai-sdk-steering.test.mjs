@@ -7,7 +7,7 @@ import { currentTask, run } from "muster-agents/ai-sdk";
 import { requirePrice } from "../../sdk/typescript/dist/worker/deals/charges.js";
 import { attemptOf } from "../../sdk/typescript/dist/worker/task.js";
 import { sized } from "../harness/size.mjs";
-import { call, isStepCount, say, scriptedModel, streamText, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { call, finish, isStepCount, say, scriptedModel, streamText, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
 
 const codesOf = (warnings) => warnings.map(({ code }) => code);
@@ -89,12 +89,11 @@ test("a message that arrives during the last request becomes the next turn", asy
   assert.deepEqual(promptsOf(world), [["user: one"], ["user: one", "assistant: done", "user: Too late."]]);
 });
 
-test("outside a conversation, a late message causes a warning, as do a missing amount and a broken response", async () => {
+test("outside a conversation, a late message causes a warning, as does a missing amount", async () => {
   async function handler(task) {
     const send = sender("Too late.");
-    const broken = ReadableStream.from(say("So"));
-    const model = scriptedModel(async () => (task.text === "break" ? broken : say(await send())));
-    await run(task, { model, maxRetries: 0 }, { steering: true }).catch(() => {});
+    const model = scriptedModel(async () => say(await send()));
+    await run(task, { model }, { steering: true });
     if (task.text === "read") for await (const _ of task.messages({ wait: false })) await task.use({ cost: undefined });
   }
   comparison.server.serve(new Worker().task("late", handler));
@@ -102,25 +101,38 @@ test("outside a conversation, a late message causes a warning, as do a missing a
   for (const [text, expected] of [
     ["ignore", /^message_unread [^;]*$/],
     ["read", /^usage_missing [^;]*'cost'[^;]*$/],
-    ["break", /^usage_missing [^;]*was interrupted/],
   ]) {
     const { warnings } = await comparison.server.run("late", text);
     assert.match(warnings.map(({ code, message }) => `${code} ${message}`).join(";"), expected);
   }
 });
 
-test("an agent that passes its stopWhen because of approvals causes a warning", async () => {
-  const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
-  const model = scriptedModel(({ results }) => (results.length < 2 ? call("pay") : say("Done.")));
-  const handler = (task) => run(task, { model, tools: { pay }, stopWhen: isStepCount(Number(task.text)) });
-  comparison.server.serve(new Worker().task("limited", handler));
+test("a check refuses a message before the model gets it", async () => {
+  function check(text) {
+    if (text !== "one") throw new Fatal("refused");
+    return check;
+  }
+  const world = await comparison.onMuster({ ...steered({ isOn: (task) => check(task.text) }), turns: ["one"] });
+  assert.deepEqual([world.results, world.failure.message], [[{ failed: "Fatal" }], "refused"]);
+  assert.deepEqual(promptsOf(world), [["user: one"]]);
+});
 
-  for (const [limit, expected] of [
-    ["2", ["limit_restarted"]],
-    ["3", []],
+test("stopWhen counts the steps before an approval too, and an approved tool still runs", async () => {
+  for (const [limit, needsApproval] of [
+    [2, () => true],
+    [3, (count) => count === 0],
   ]) {
-    const { warnings } = await comparison.server.run("limited", limit, { answers: [true, true] });
-    assert.deepEqual(codesOf(warnings), expected);
+    let count = 0;
+    const pay = {
+      inputSchema: z.object({}).loose(),
+      needsApproval: () => needsApproval(count),
+      execute: () => (count += 1),
+    };
+    const turn = (world) => world.run({ model: world.model, tools: { pay }, stopWhen: isStepCount(limit) });
+    const script = ({ text }) => (text === "one" ? call("pay") : say("Done."));
+    const world = await comparison.onMuster({ turns: ["one", "two"], script, turn });
+    assert.deepEqual([count, codesOf(world.outcomes[0].warnings)], [limit, []]);
+    assert.deepEqual(promptsOf(world).slice(limit), [["user: one", ...Array(limit).fill(CALL).flat(), "user: two"]]);
   }
 });
 
@@ -188,39 +200,65 @@ test("a direct model call in prepareStep causes a warning, and a nested run() do
   assert.deepEqual(codesOf((await comparison.server.run("compacting", "nested")).warnings), []);
 });
 
-test("an unknown cost causes a warning only under a budget", async () => {
-  const handler = (task) => run(task, { model: scriptedModel(() => say("Hi.")) }, { cost: () => undefined });
-  comparison.server.serve(new Worker().task("unpriced", handler));
+test("usage that a budget limits must be reported, or the task fails before its next request", async () => {
+  let requestCount;
+  const silence = { ...finish("tool-calls")[0], usage: { inputTokens: {}, outputTokens: {} } };
+  async function handler(task) {
+    const model = scriptedModel(({ results }) => {
+      requestCount += 1;
+      if (results.length > 0) return say("Done.");
+      return task.text === "unpriced" ? call("look") : ReadableStream.from([...call("look"), silence]);
+    });
+    const look = { inputSchema: z.object({}), needsApproval: task.text === "parked", execute: () => "looked" };
+    if (task.text === "reported") await task.use({ tokens: 1 });
+    await run(task, { model, tools: { look }, stopWhen: isStepCount(5) }, { cost: () => undefined });
+  }
+  comparison.server.serve(new Worker().task("metered", handler));
 
-  const warningsWith = async (options) => (await comparison.server.run("unpriced", "go", options)).warnings;
-  // The server adds a warning of its own, because the task reports no cost at all.
-  assert.match(JSON.stringify(await warningsWith({ budget: { cost: 1 } })), /`cost` function returned nothing/);
-  assert.deepEqual(await warningsWith({}), []);
+  for (const [text, budget, expected] of [
+    ["silent", { tokens: 99 }, ["usage_missing", 1]],
+    ["parked", { tokens: 99 }, ["usage_missing", 1]],
+    ["unpriced", { cost: 1 }, ["usage_missing", 1]],
+    ["unpriced", { tokens: 99 }, ["completed", 2]],
+    ["silent", { requests: 9 }, ["completed", 2]],
+    ["reported", { tokens: 99 }, ["completed", 2]],
+    ["silent", undefined, ["completed", 2]],
+  ]) {
+    requestCount = 0;
+    const ending = await comparison.server.run("metered", text, { budget, answers: () => true }).then(
+      () => "completed",
+      ({ code }) => code,
+    );
+    assert.deepEqual([ending, requestCount], expected, text);
+  }
 });
 
-test("an agent that passes its timeout because of an approval causes a warning", async () => {
-  // The recorded times are changed, so that no real timeout can expire on a busy machine.
+test("a model is asked for its usage, which is estimated if the response breaks off", async () => {
+  const model = scriptedModel(() => ReadableStream.from(say("word ".repeat(8))));
+  model.config = { includeUsage: undefined };
+  comparison.server.serve(new Worker().task("broken", (task) => run(task, { model, maxRetries: 0 })));
+
+  const task = await comparison.server.client.submit("broken", "word ".repeat(80));
+  await assert.rejects(task.result());
+  const { input_tokens, output_tokens } = (await task.usage()).own;
+  assert.deepEqual([Math.round(input_tokens / 10), output_tokens, model.config.includeUsage], [10, "10", true]);
+});
+
+test("the timeout continues after an approval", async () => {
   const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
   const model = scriptedModel(({ results }) => (results.length === 0 ? call("pay") : say("Done.")));
   function handler(task) {
-    function onStepEnd() {
-      const { records } = attemptOf(task).replay;
-      const requests = records.inside("").filter(({ name }) => name === "model");
-      for (const [index, request] of requests.entries()) {
-        Object.assign(request, { started_ms: 1 + index * 1e6, ended_ms: index * 1e6 + 400_000 });
-      }
-    }
-    return run(task, { model, tools: { pay }, timeout: Number(task.text), onStepEnd });
+    // The recorded time is changed, so that no real timeout can expire on a busy machine.
+    const request = attemptOf(task)
+      .replay.records.inside("")
+      .find(({ name }) => name === "model");
+    if (request) request.ended_ms = request.started_ms + 700_000;
+    return run(task, { model, tools: { pay }, timeout: Number(task.text) });
   }
   comparison.server.serve(new Worker().task("timed", handler));
 
-  for (const [timeout, expected] of [
-    ["600000", ["limit_restarted"]],
-    ["1000000", []],
-  ]) {
-    const { warnings } = await comparison.server.run("timed", timeout, { answers: [true] });
-    assert.deepEqual(codesOf(warnings), expected);
-  }
+  await assert.rejects(comparison.server.run("timed", "600000", { answers: [true] }), /timeout/);
+  assert.equal((await comparison.server.run("timed", "1000000", { answers: [true] })).result, "Done.");
 });
 
 test("a later turn hides only the message that the application refused with clientFault", async () => {

@@ -10,8 +10,14 @@ import path from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { Client, Fatal, Worker } from "muster-agents";
+import { Client, Fatal } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
+import { MockLanguageModelV4 } from "../../sdk/typescript/node_modules/ai/dist/test/index.js";
+import { outline } from "../../sdk/typescript/dist/ai-sdk/context/changes.js";
+import { CONTENT } from "../../sdk/typescript/dist/ai-sdk/context/members.js";
+import { Reach } from "../../sdk/typescript/dist/ai-sdk/context/reach.js";
+import { Tracker } from "../../sdk/typescript/dist/ai-sdk/context/tracker.js";
+import { attemptOf } from "../../sdk/typescript/dist/worker/task.js";
 import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
 import { inRepository } from "../harness/manual.mjs";
 import { until } from "../harness/server.mjs";
@@ -36,15 +42,10 @@ async function chatIn(world, options) {
   return chatAt(`${url}/ai-sdk/agent`, { id: world.name, headers, ...options });
 }
 
-class Cart {
-  items = [];
-  _total = 0;
-}
-
 /** Calls the tools at once with one context, and then parks the task, so that the result comes from a replay. */
 function withContext(executes, resultOf) {
   async function turn(world, _, task) {
-    const context = { cart: new Cart(), seen: new Map() };
+    const context = { cart: { items: [], total: 0 }, seen: new Map() };
     const names = Object.keys(executes);
     const toolFor = (name) => acting(world, name, { execute: (_, options) => executes[name](options.context, task) });
     const tools = Object.fromEntries(names.map((name) => [name, toolFor(name)]));
@@ -61,189 +62,120 @@ function withContext(executes, resultOf) {
 test("a replay restores what tools and callbacks have changed in their contexts", async () => {
   function add({ cart, seen }) {
     cart.items.push({ name: "tea" });
-    cart._total += 3;
+    cart.total += 3;
     seen.set("tea", new Date(5));
     throw new Error("sold out");
   }
-  const resultOf = ({ cart, seen }, { steps }) => [cart.items, cart._total, seen.get("tea").getTime(), steps];
+  const resultOf = ({ cart, seen }, { steps }) => [cart.items, cart.total, seen.get("tea").getTime(), steps];
   const world = await comparison.onMuster(withContext({ add }, resultOf));
   assert.deepEqual(world.results, [[[{ name: "tea" }], 3, 5, 2]]);
 });
 
-test("a replay restores the handler's arrays, and reports an assignment or a credential that it lacks", async () => {
-  const shared = [];
-  async function turn(world, text, task) {
-    const items = [];
-    const client = new Cart();
-    const alias = shared;
-    let total = 0;
-    function execute() {
-      items.push("tea");
-      alias.push("this task");
-      if (text === "assign") total += 3;
-      if (text === "refresh") client._token = "hunter2";
-      return "added";
-    }
-    await world.run(agentWith(world, { add: { inputSchema: z.object({}).loose(), execute } }), {
-      memory: null,
-      prompt: "go",
-    });
-    await task.approve("Pay?");
-    return [items, total, client._token ?? null];
-  }
-  const world = await comparison.onMuster({ turns: ["push", "assign", "refresh"], script: calling("add"), turn });
-  assert.deepEqual(world.results, Array(3).fill([["tea"], 0, null]));
-  const codes = world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
-  assert.deepEqual(codes, [[], ["run_state_changed"], ["run_state_changed"]]);
-  assert.equal(shared.length, 3);
-});
-
 const codesOf = (world) => world.outcomes.map(({ warnings }) => warnings.map(({ code }) => code));
-const runTool = (world, execute) =>
-  world.run(agentWith(world, { add: { inputSchema: z.object({}).loose(), execute } }), { memory: null, prompt: "go" });
+const runTool = (world, execute, context = {}) => {
+  const tools = { add: { inputSchema: z.object({}).loose(), execute } };
+  return world.run(agentWith(world, tools, { toolsContext: { add: context } }), { memory: null, prompt: "go" });
+};
 
 class Basket {
-  #items = [];
-  #total = 0;
+  items = [];
+  #notes = [];
 
-  add(item, price) {
-    this.#items.push(item);
-    this.#total += price;
-  }
-
-  get content() {
-    return [this.#items, this.#total];
+  note(text) {
+    this.#notes.push(text);
   }
 }
 
-test("a replay restores large variables, typed arrays and the arrays in private fields, or reports the loss", async () => {
+test("a replay stops at a change outside the context's data, whose value is not stored", async () => {
+  const noteIn = (names) => () => names.push("hunter2");
   async function turn(world, text, task) {
-    const rows = Array.from({ length: text === "reverse" ? 100_000 : 12_000 }, (_, number) => number);
-    const scores = new Float64Array(2);
-    const basket = new Basket();
-    const url = new URL("https://example.com/");
-    await runTool(world, async () => {
-      rows.push("tea");
-      await task.write("Adding.");
-      scores[1] = 1.5;
-      basket.add("tea", text === "assign" ? 3 : 0);
-      if (text === "reverse") rows.reverse();
-      if (text === "query") url.searchParams.set("item", "tea");
-    });
-    await task.approve("Pay?");
-    return [rows.at(-1), scores[1], basket.content];
-  }
-  const turns = ["change", "assign", "reverse", "query"];
-  const world = await comparison.onMuster({ turns, script: calling("add"), turn });
-  assert.deepEqual(world.results[0], ["tea", 1.5, [["tea"], 0]]);
-  assert.deepEqual(world.results[1], ["tea", 1.5, [[], 0]]);
-  assert.deepEqual(codesOf(world)[0], []);
-  for (const [index, label] of ["basket.#total", "rows", "url"].entries()) {
-    assert.ok(JSON.stringify(world.outcomes[index + 1].warnings).includes(`\`variable ${label}\``), label);
-  }
-});
-
-test("a replay that lacks a tool's assignment to a variable is reported, and goes on", async () => {
-  const world = comparison.open({ turns: [], script: calling("add") });
-  async function handler(task) {
-    let rate;
-    const add = { inputSchema: z.object({}).loose(), execute: () => (rate ??= 3) };
-    await run(task, agentWith(world, { add }), { prompt: "go" });
-    await task.approve("Pay?");
-    return rate ?? 3;
-  }
-  comparison.server.serve(new Worker().task("cached", handler));
-
-  const { result, warnings } = await comparison.server.run("cached", "one", { answers: () => true });
-  assert.deepEqual([result, warnings.map(({ code }) => code)], [3, ["run_state_changed"]]);
-});
-
-test("a replay does not repeat the handler's own edit of a large variable or a buffer as a tool's", async () => {
-  async function turn(world, text, task) {
-    const rows = Array(text.endsWith("large") ? 12_000 : 5_000).fill(0);
+    const secrets = {};
+    const rows = { table: Array.from({ length: text === "rows" ? 60_000 : 0 }, () => [0, 0, 0]), seen: [[]] };
     const scores = new Float64Array(1);
-    const items = [];
-    const started = Promise.withResolvers();
-    const edited = Promise.withResolvers();
-    const running = runTool(world, async () => {
-      // These pauses use up the comparisons for `rows`, but not those for `items`.
-      for (let count = 0; text.startsWith("slow") && count < 500; count += 1) await null;
-      started.resolve();
-      await edited.promise;
-      items.push("tea");
-      return rows.length + scores.length;
-    });
-
-    await Promise.race([started.promise, running]);
-    if (text === "buffer") scores[0] += 1;
-    else rows[0] += 1;
-    edited.resolve();
-    await running;
-    await task.approve("Pay?");
-    return [rows[0] + scores[0], items];
+    const context = { basket: new Basket(), items: [], url: new URL("https://example.com/") };
+    let total = 0;
+    const changes = {
+      secrets: () => (secrets.hunter2 = "hunter2"),
+      total: () => (total += 1),
+      rows: () => rows.seen[0].push("hunter2"),
+      scores: () => (scores[0] = 1),
+      "basket.items": () => context.basket.items.push("hunter2"),
+      "basket.#notes": () => context.basket.note("hunter2"),
+      items: () => context.items.push(new Basket()),
+      url: () => context.url.searchParams.set("key", "hunter2"),
+    };
+    const change = changes[text] ?? noteIn([]);
+    await runTool(world, () => void change(), context);
+    assert.doesNotMatch(JSON.stringify(attemptOf(task).replay.records.inside("")), /hunter2/);
+    if (text !== "unreplayed") await task.approve("Pay?");
+    return total;
   }
-  const turns = ["large", "buffer", "slow large", "slow small"];
-  const world = await comparison.onMuster({ turns, script: calling("add"), turn });
-  assert.deepEqual(world.results, Array(4).fill([1, ["tea"]]));
-  assert.deepEqual(codesOf(world), Array(4).fill(["run_state_changed"]));
+
+  for (const label of [
+    "secrets",
+    "total",
+    "rows",
+    "scores",
+    "basket.items",
+    "basket.#notes",
+    "items",
+    "url",
+    "names",
+  ]) {
+    const world = await oneTurn({ turns: [label], script: calling("add"), turn });
+    assert.deepEqual(world.results, [{ failed: "replay_diverged" }], label);
+    assert.ok(world.failure.message.includes(`${label}\``), world.failure.message);
+  }
+  const world = await oneTurn({ turns: ["unreplayed"], script: calling("add"), turn });
+  assert.deepEqual([world.results, codesOf(world)], [[0], [[]]]);
 });
 
-test("a replay warns if it repeats an edit of a context that may be the handler's own", async () => {
+const statistics = { calls: 0 };
+const sharedBasket = new Basket();
+
+test("a replay needs no change to a module's object, to a library's client, or by the handler itself", async () => {
   async function turn(world, _, task) {
-    const context = { notes: [], items: [] };
+    const counts = statistics;
+    const model = new MockLanguageModelV4({ doGenerate: async () => ({}) });
+    const results = [];
+    const context = { items: [], basket: sharedBasket };
     const started = Promise.withResolvers();
     const edited = Promise.withResolvers();
-    async function execute(_input, options) {
+    async function execute() {
       started.resolve();
       await edited.promise;
-      return options.context.items.push("tea");
+      counts.calls += 1;
+      context.basket.note("tea");
+      await model.doGenerate({});
+      return context.items.push(results.length);
     }
-    const tools = { add: acting(world, "add", { execute }) };
-    const running = world.run(agentWith(world, tools, { toolsContext: { add: context } }));
 
+    const running = runTool(world, execute, context);
     await Promise.race([started.promise, running]);
-    if (task.attempt === 1) context.notes.push("jam");
+    results.push("jam");
     edited.resolve();
     await running;
     await task.approve("Pay?");
-    return context;
+    return [task.attempt, results, context.items];
   }
-  const world = await comparison.onMuster({ turns: ["one"], script: calling("add"), turn });
-  assert.deepEqual(world.results, [{ notes: ["jam"], items: ["tea"] }]);
-  assert.deepEqual(codesOf(world), [["run_state_changed"]]);
+  const world = await oneTurn({ script: calling("add"), turn });
+  assert.deepEqual(world.results, [[2, ["jam"], [1]]], world.failure?.message);
 });
 
-test("a replay warns about a context that has used up its comparisons only if the handler ran meanwhile", async () => {
-  async function turn(world, text, task) {
-    const context = { rows: Array(5_000).fill(0), items: [] };
-    const started = Promise.withResolvers();
-    const edited = Promise.withResolvers();
-    const pauses = { count: 0 };
-    async function execute(_input, options) {
-      // The tool uses a variable, so the adapter compares the context at each of these pauses.
-      while (pauses.count < 500) pauses.count += await 1;
-      if (text === "edited") {
-        started.resolve();
-        await edited.promise;
-      }
-      return (options.context.rows[1] += 1);
-    }
-    const tools = { add: acting(world, "add", { execute }) };
-    const running = world.run(agentWith(world, tools, { toolsContext: { add: context } }));
-
-    await Promise.race([started.promise, running]);
-    if (text === "edited" && task.attempt === 1) context.rows[0] += 1;
-    edited.resolve();
-    await running;
-    await task.approve("Pay?");
-    return context.rows.slice(0, 2);
-  }
-  const world = await comparison.onMuster({ turns: ["edited", "idle"], script: calling("add"), turn });
-  assert.deepEqual(world.results, [
-    [1, 1],
-    [0, 1],
-  ]);
-  assert.deepEqual(codesOf(world), [["run_state_changed"], []]);
+test("the changes that 0.2.0 has recorded are restored", () => {
+  const names = [];
+  const scores = new Uint8Array(2);
+  const roots = { toolsContext: { basket: new Basket() }, code: () => [names, scores] };
+  const change = (update) => ({ isData: false, isOptional: false, update: { result: update } });
+  const before = outline([], CONTENT);
+  const changes = [
+    change({ path: ["variable names"], start: 0, value: ["jam"], before }),
+    change({ path: ["variable scores"], key: "<opaque state>", value: "base64:AQI=" }),
+    change({ path: ["toolsContext", "basket", "items"], start: 0, value: ["tea"], before }),
+    { isData: false, isOptional: true, loss: "it is a credential", ownerPath: ["toolsContext", "basket"] },
+  ];
+  new Tracker(new Reach()).restore({ key: "", roots, slots: new Set() }, { rank: [0, 0], changes });
+  assert.deepEqual([names, [...scores], roots.toolsContext.basket.items], [["jam"], [1, 2], ["tea"]]);
 });
 
 test("a replay restores a tool's edits in a callback of an older connection, and before a bound function", async () => {
@@ -266,50 +198,6 @@ test("a replay restores a tool's edits in a callback of an older connection, and
   assert.deepEqual(world.results, [{ replies: ["ok"], items: ["tea"] }]);
 });
 
-test("a replay restores a subclass of Map without calling its `get`", async () => {
-  class DefaultMap extends Map {
-    #misses = [];
-
-    get(key) {
-      if (!this.has(key)) {
-        this.#misses.push(String(key));
-        this.set(key, []);
-      }
-      return super.get(key);
-    }
-
-    get misses() {
-      return this.#misses;
-    }
-  }
-  async function turn(world, _, task) {
-    const groups = new DefaultMap([["drinks", []]]);
-    await runTool(world, () => [groups.get("drinks").push("tea"), groups.get("food").push("bun")]);
-    await task.approve("Pay?");
-    return [Array.from(groups, ([key, items]) => `${String(key)}: ${items}`), groups.misses];
-  }
-  const world = await oneTurn({ script: calling("add"), turn });
-  assert.deepEqual(world.results, [[["drinks: tea", "food: bun"], ["food"]]]);
-  assert.deepEqual(codesOf(world), [[]]);
-});
-
-test("data that a tool only reads does not keep a replay from restoring the small array beside it", async () => {
-  // No single object is large here, so only knowing that it outlives the attempt helps.
-  const shelves = Array.from({ length: 100 }, () => Array(500).fill(0));
-  async function turn(world, text, task) {
-    const session = { catalog: text === "shared" ? shelves : Array(50_000).fill(0), cart: [] };
-    await runTool(world, async () => {
-      for (let count = 0; count < 50; count += 1) await null;
-      return session.cart.push("tea");
-    });
-    await task.approve("Pay?");
-    return session.cart;
-  }
-  const world = await comparison.onMuster({ turns: ["shared", "own"], script: calling("add"), turn });
-  assert.deepEqual(world.results, [["tea"], ["tea"]]);
-  assert.deepEqual(codesOf(world), [[], []]);
-});
-
 test("a tool may use or create a Muster client, in a variable or in its context", async () => {
   const options = { url: comparison.server.url, key: comparison.server.env.MUSTER_CLIENT_KEY };
   async function turn(world, _, task) {
@@ -330,66 +218,16 @@ test("a tool may use or create a Muster client, in a variable or in its context"
   assert.deepEqual(codesOf(world), [[]], world.failure);
 });
 
-test("a lost private field of one instance does not keep a replay from restoring another instance", async () => {
-  async function turn(world, _, task) {
-    const priced = new Basket();
-    const free = new Basket();
-    await runTool(world, () => [priced.add("tea", 3), free.add("water", 0)]);
-    await task.approve("Pay?");
-    return [priced.content[0], free.content[0]];
-  }
-  const world = await oneTurn({ script: calling("add"), turn });
-  assert.deepEqual(world.results, [[[], ["water"]]]);
-  assert.doesNotMatch(JSON.stringify(world.outcomes[0].warnings), /variable free/);
-});
-
-test("a strict replay names the data that is too large to track, and restores the rest", async () => {
-  const world = comparison.open({ turns: [], script: calling("add") });
-  async function handler(task) {
-    const numbers = Array(1_000_000).fill(0);
-    const bytes = new Uint8Array(64 * 1024 * 1024);
-    const baskets = Array.from({ length: 2_000 }, () => new Basket());
-    const rows = Array.from({ length: 150_000 }, (_, id) => ({ id }));
-    const toolsContext = { add: { rows, order: { cart: new Cart() } } };
-    const execute = (_, { context }) => context.order.cart.items.push(numbers.length + bytes[0] + baskets.length);
-    const tools = { add: { inputSchema: z.object({}).loose(), execute } };
-    await run(task, agentWith(world, tools, { toolsContext }), { prompt: "go" });
-    await task.approve("Pay?");
-    return toolsContext.add.order.cart.items;
-  }
-  comparison.server.serve(new Worker({ strict: true }).task("huge", handler));
-
-  const { result, warnings } = await comparison.server.run("huge", "one", { answers: () => true });
-  assert.deepEqual(result, [1_002_000]);
-  assert.equal(warnings.length, 1);
-  assert.match(warnings[0].message, /in `toolsContext`, `variable numbers`, `variable bytes`, `variable baskets`, so/);
-});
-
-test("a credential in a context's data is reported, but the token of a page is not", async () => {
-  const storing = (name) =>
-    withContext({ add: ({ seen }) => void seen.set(name, "a81f3c0d9e7b4a5c8d2e6f10") }, ({ seen }) => seen.size);
-  const leaking = await comparison.onMuster(storing("accessToken"));
-  const paging = await comparison.onMuster(storing("nextPageToken"));
-  assert.deepEqual([leaking.results, codesOf(leaking), codesOf(paging)], [[1], [["credential_stored"]], [[]]]);
-});
-
-test("a replay fails if a tool has put a value into its context that cannot be restored", async () => {
-  const add = ({ cart }) => cart.items.push(new Cart());
-  const world = await comparison.onMuster(withContext({ add }, () => null));
-  assert.deepEqual(world.results, [{ failed: "replay_diverged" }]);
-  assert.match(world.failure.message, /toolsContext\.add\.cart\.items/);
-});
-
 test("a crash between parallel tools neither loses nor repeats a change to their context", async () => {
   const changing = (name, amount, ms) => async (context) => {
     await sleep(1);
     context.cart.items.push(name);
-    context.cart._total += amount;
+    context.cart.total += amount;
     await sleep(ms);
     return name;
   };
   const executes = { slow: changing("slow", 5, 150), fast: changing("fast", 3, 0) };
-  const pattern = withContext(executes, ({ cart }) => [cart.items.toSorted(), cart._total]);
+  const pattern = withContext(executes, ({ cart }) => [cart.items.toSorted(), cart.total]);
   for (const commit of [3, 4, 5]) {
     const world = await comparison.onMuster(pattern, commit);
     assert.deepEqual(world.results, [[["fast", "slow"], 8]], world.crashedAt);

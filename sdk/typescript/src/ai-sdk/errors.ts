@@ -24,6 +24,10 @@ class AgentFailed extends Fatal {}
 /** A provider has said when to retry. */
 class ProviderBusy extends Retry {}
 
+/** Returns an error whose `code` becomes the type of the task's error. */
+export const fatalError = (message: string, code: string): Fatal =>
+  Object.assign(new Fatal(message), { name: code, code });
+
 /**
  * Whether an error must be passed on to Muster's worker unchanged. If a tool runs a sub-agent and the sub-agent fails,
  * that error is not passed on. Instead, the model that called the tool receives it as an ordinary tool error.

@@ -14,16 +14,18 @@ import { checkOptions, failIfNew } from "../worker/attempt/new-mistakes.js";
 import { runningAgent } from "../worker/attempt/step-restarts.js";
 import { SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
+import { FORMAT } from "../worker/replay/records.js";
 import type { WorkerTask } from "../worker/task.js";
+import { observingHandler } from "./context/steps.js";
 import { watchingDirectCalls } from "./direct-calls.js";
-import { throwFatalIfSdkError } from "./errors.js";
+import { fatalError, throwFatalIfSdkError } from "./errors.js";
+import { StopReached } from "./limits.js";
 import { readMessages, usingMemory } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, AgentRun } from "./run.js";
 import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
 import { Steering } from "./steering.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
-import { warnIfPastTimeout } from "./timeout.js";
 import type { Cost } from "./usage.js";
 import { RESPONSE_FILTERED, TOKEN_LIMIT_REACHED } from "./warnings.js";
 
@@ -39,10 +41,25 @@ type Refused = "experimental_transform" | "experimental_steering" | "experimenta
 /** The return type of `run`. It is the structured output type if one is configured, and `string` otherwise. */
 type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.InferGenerateOutput<OUTPUT>;
 
-const RUN_OPTIONS = ["approver", "cost", "memory", "quiet", "steering", "summary", "prompt", "messages"];
+const RUN_OPTIONS = [
+  "acceptTruncated",
+  "approver",
+  "cost",
+  "memory",
+  "quiet",
+  "steering",
+  "summary",
+  "prompt",
+  "messages",
+];
 
 /** The options of `run`. */
 export interface RunOptions {
+  /**
+   * If true, `run()` returns an answer that was cut off, for example by the token limit. Otherwise, such an answer fails
+   * a task outside a conversation with `answer_truncated`. A run inside a tool inherits this option.
+   */
+  acceptTruncated?: boolean;
   /**
    * Specifies who can approve tool calls. With `approver: "owner"`, your staff or backend must approve, and the end
    * user cannot.
@@ -67,9 +84,9 @@ export interface RunOptions {
   /**
    * If true, messages that the user sends while the task is running (steering messages) are added to the next model
    * request. A message that arrives too late becomes the next turn or, outside a conversation, causes the warning
-   * `message_unread`.
+   * `message_unread`. To check each message first, pass a function. It gets the text, and throws to refuse it.
    */
-  steering?: boolean;
+  steering?: boolean | ((text: string) => unknown);
   /**
    * Replaces the older turns of a long conversation with a rolling summary. The model receives the summary instead of
    * those turns, and Muster saves the summary for the next turn. If the summary is empty or truncated, the turn uses
@@ -129,13 +146,14 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
   const allOptions = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
-  const { approver, cost, quiet, memory, summary, steering: isSteered, prompt, messages, ...settings } = allOptions;
+  const { acceptTruncated, approver, cost, quiet, ...otherOptions } = allOptions;
+  const { memory, summary, steering: steeringOption, prompt, messages, ...settings } = otherOptions;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
 
-  const agentRun = new AgentRun(task, approver, quiet, cost);
+  const agentRun = new AgentRun(task, { acceptTruncated, approver, cost, quiet });
   checkOptions(agentRun.attempt, "run()", allOptions, RUN_OPTIONS, checkForwardedOptionNames);
-  const steering = isSteered ? new Steering(agentRun) : undefined;
+  const steering = steeringOption ? new Steering(agentRun, steeringOption) : undefined;
   // `start` calls the AI SDK with the wrapped model and tools. The fourth argument says whether the messages come from
   // the conversation's history.
   const start = starterOf(agentRun, isAgent ? agent : undefined, settings, input === undefined, steering);
@@ -168,24 +186,31 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   async function callUntilFinished(history: ai.ModelMessage[]): Promise<unknown> {
     // An agent's `prepareCall` hook may read the `prompt` option, so convert the prompt to messages only if necessary.
     let call: Settings = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
+    let result: Result | undefined;
     for (;;) {
-      const result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
-      warnIfPastTimeout(agentRun, settings.timeout);
-      await warnIfTruncated(agentRun, result);
+      try {
+        result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
+      } catch (error) {
+        if (!(error instanceof StopReached) || !result) throw error;
+        history.push(...error.responses);
+        return outputOf(result);
+      }
+
+      await checkFinishReason(agentRun, result);
       const added = await result.responseMessages;
       history.push(...(steering?.mergeInto(added) ?? added));
       await agentRun.writeMissingParts(added);
       // The AI SDK stops when it needs an approval or the result of a client-side tool. Ask the client, and then
       // continue.
       const answers = await answersTo(agentRun, await result.finalStep);
-      if (answers.length === 0) return Promise.resolve(result.output).catch(throwFatalIfSdkError);
+      if (answers.length === 0) return outputOf(result);
       agentRun.stepsBeforeQuestion.push(...(await result.steps));
       history.push({ role: "tool", content: answers });
       call = { messages: [...history] };
     }
   }
 
-  return usingMemory(agentRun.attempt, memoryName, input !== undefined, async () => {
+  async function runWithHistory(): Promise<unknown> {
     const [, { messages: history, save: saveHistory }] = await Promise.all([
       agentRun.begin(identity),
       readMessages(task, memoryName, input),
@@ -195,7 +220,12 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     const output = await runningAgent(() => currentRun.run(agentRun, () => callUntilFinished(history)));
     saveHistory();
     return output;
-  });
+  }
+
+  const { tools = {} } = isAgent ? ((agent as { settings?: Settings }).settings ?? {}) : settings;
+  return observingHandler(agentRun.attempt, tools, () =>
+    usingMemory(agentRun.attempt, memoryName, input !== undefined, runWithHistory),
+  );
 }
 
 /**
@@ -220,8 +250,7 @@ async function writeSummary(
   { model, headers, providerOptions, maxRetries, timeout, abortSignal }: Settings,
   messages: ai.ModelMessage[],
 ): Promise<string | undefined> {
-  // `true` makes the run quiet, so that it streams no output.
-  const agentRun = new AgentRun(outer.task, outer.approver, true, outer.cost);
+  const agentRun = new AgentRun(outer.task, { approver: outer.approver, cost: outer.cost, quiet: true });
   await agentRun.begin(["summary", ...identity]);
 
   // If a different model writes the summary, omit the agent's headers, because they may contain the key for the agent's
@@ -242,10 +271,22 @@ async function writeSummary(
   return undefined;
 }
 
-async function warnIfTruncated({ attempt }: AgentRun, result: Result): Promise<void> {
+const outputOf = (result: Result): Promise<unknown> => Promise.resolve(result.output).catch(throwFatalIfSdkError);
+
+async function checkFinishReason({ attempt, acceptsTruncated }: AgentRun, result: Result): Promise<void> {
   const reason = await result.finishReason;
-  if (reason === "length") attempt.warn(TOKEN_LIMIT_REACHED);
-  if (reason === "content-filter") attempt.warn(RESPONSE_FILTERED);
+  if (reason !== "length" && reason !== "content-filter") return;
+
+  // A person in a conversation sees that the answer is cut off, and can ask for the rest.
+  if (!acceptsTruncated && attempt.conversation === null) {
+    const message =
+      `a model's answer was cut off (finish reason: ${reason}). Raise the token limit or shorten the prompt, and ` +
+      "retry the task from the start. To use such an answer, pass `acceptTruncated: true` to run()";
+    const error = fatalError(message, "answer_truncated");
+    if (attempt.replay.records.lowestFormat === FORMAT) attempt.failWith(error);
+    failIfNew(attempt, error);
+  }
+  attempt.warn(reason === "length" ? TOKEN_LIMIT_REACHED : RESPONSE_FILTERED);
 }
 
 /** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */

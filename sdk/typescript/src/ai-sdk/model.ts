@@ -8,6 +8,7 @@ import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
 import type { AgentRun } from "./run.js";
 import { ReportedUsage } from "./reported-usage.js";
+import { failIfBudgetIsBlind } from "./uncounted-usage.js";
 import { reportUsage } from "./usage.js";
 
 /** The AI SDK's own delay before the first retry. */
@@ -41,6 +42,7 @@ export function recordedModel(
 ): Model {
   const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
   const model = typeof userModel === "string" ? provider.languageModel(userModel) : userModel;
+  askForUsage(model);
 
   // A web page runs a client-side tool as soon as the stream marks the call as complete. So a call of such a tool must
   // not be marked as complete until the AI SDK has validated the call.
@@ -51,9 +53,10 @@ export function recordedModel(
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
       async (): Promise<RecordedResponse> => {
+        await failIfBudgetIsBlind(run.attempt);
         // Wait until the task's rate limits allow one more request.
         await acquire(run.attempt, { requests: 1 });
-        const usage = new ReportedUsage();
+        const usage = new ReportedUsage(params.prompt);
         try {
           const { stream, response } = await inner.doStream({ ...params, includeRawChunks: true });
           const chunks = await streamResponse(run, stream, new ResponseParts(run.tools, isComplete), usage, params);
@@ -81,6 +84,15 @@ export function recordedModel(
   };
 
   return ai.wrapLanguageModel({ model, middleware: { wrapStream } });
+}
+
+/**
+ * The package `@ai-sdk/openai-compatible` asks for a stream's usage only if its `includeUsage` is set, and has no such
+ * setting for one request.
+ */
+function askForUsage(model: object): void {
+  const { config } = model as { config?: { includeUsage?: boolean } };
+  if (config && "includeUsage" in config) config.includeUsage ??= true;
 }
 
 /** Returns the chunks to record, and keeps `usage` up to date. */
@@ -126,6 +138,7 @@ async function streamResponse(
   }
 
   requireFinishReason(chunks);
+  usage.isComplete = true;
   return chunks;
 }
 

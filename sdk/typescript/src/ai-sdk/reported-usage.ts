@@ -1,8 +1,12 @@
 // Tracks the token counts that a provider reports for a request. The AI SDK reports usage only in a response's last
-// chunk, so the usage of a stopped or interrupted response has to come from the provider's raw events.
+// chunk, so the usage of a stopped or interrupted response has to come from the provider's raw events, and from an
+// estimate.
 
 import { type Fields, isFields } from "../client/values.js";
 import type { Chunk } from "./parts.js";
+
+/** The usual size of a token, for an estimate. */
+const BYTES_PER_TOKEN = 4;
 
 const fieldsOf = (value: unknown): Fields => (isFields(value) ? value : {});
 
@@ -54,6 +58,13 @@ function countsIn(event: Fields): Counts {
   };
 }
 
+/** Returns the size of the texts in a prompt. Providers do not bill the content of a file as text. */
+function textBytes(value: unknown): number {
+  if (typeof value === "string") return Buffer.byteLength(value);
+  if (typeof value !== "object" || value === null || ArrayBuffer.isView(value)) return 0;
+  return Object.entries(value).reduce((total, [name, item]) => total + (name === "data" ? 0 : textBytes(item)), 0);
+}
+
 export class ReportedUsage {
   readonly #counts = countsIn({});
   /**
@@ -61,12 +72,17 @@ export class ReportedUsage {
    * raw events.
    */
   isFinal = false;
-  /** Whether the model has begun to respond. */
-  hasBegun = false;
+  #hasBegun = false;
+  #answerBytes = 0;
+  /** Whether the response has ended with a finish reason. */
+  isComplete = false;
+
+  constructor(readonly prompt: unknown) {}
 
   add(chunk: Chunk): void {
     const counts = this.#counts;
-    this.hasBegun ||= chunk.type !== "stream-start" && chunk.type !== "error";
+    this.#hasBegun ||= chunk.type !== "stream-start" && chunk.type !== "error";
+    if ("delta" in chunk) this.#answerBytes += Buffer.byteLength(chunk.delta);
     if (chunk.type === "finish") {
       this.isFinal = true;
       counts.input = chunk.usage?.inputTokens?.total || counts.input;
@@ -81,7 +97,15 @@ export class ReportedUsage {
   }
 
   billed(): BilledUsage {
-    const { input: reported, output, cached, cacheWrite, reasoning, total } = this.#counts;
+    const counts = { ...this.#counts };
+    // Providers send the final counts only at the end of a response.
+    const hasFinalCounts = this.isComplete || (this.isFinal && counts.output > 0);
+    if (this.#hasBegun && !hasFinalCounts) {
+      counts.input ||= Math.ceil(textBytes(this.prompt) / BYTES_PER_TOKEN);
+      counts.output = Math.max(counts.output, Math.ceil(this.#answerBytes / BYTES_PER_TOKEN));
+    }
+
+    const { input: reported, output, cached, cacheWrite, reasoning, total } = counts;
     // Some gateways exclude cached tokens from the input count, as Anthropic does.
     const input = cached + cacheWrite > reported ? reported + cached + cacheWrite : reported;
 

@@ -11,9 +11,9 @@ import { recordsNamed, step, type StepOptions } from "../worker/operations/steps
 import type { StepRecord } from "../worker/replay/records.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, ToolCallTracker } from "./calls.js";
-import type { Roots } from "./context/changes.js";
+import { CODE, type Roots } from "./context/changes.js";
 import { TrackedStep } from "./context/steps.js";
-import { HandlerVariables } from "./context/variables.js";
+import { msLeft } from "./limits.js";
 import type { Cost } from "./usage.js";
 
 /**
@@ -22,15 +22,26 @@ import type { Cost } from "./usage.js";
  */
 export type Approver = "client" | "owner" | "customer" | "provider";
 
+/** The options that a run inside another run inherits, or that depend on such an outer run. */
+interface InheritedOptions {
+  approver?: Approver | undefined;
+  quiet?: boolean | undefined;
+  cost?: Cost | undefined;
+  acceptTruncated?: boolean | undefined;
+}
+
 export const currentRun = new AsyncLocalStorage<AgentRun>();
 
 export class AgentRun {
   readonly attempt: Attempt;
   readonly approver: Approver;
   readonly cost: Cost | undefined;
+  readonly acceptsTruncated: boolean;
   readonly isQuiet: boolean;
   readonly isInStep: boolean;
   readonly signal: AbortSignal;
+  /** Aborts when the run's steps have used up its `timeout`, in all attempts. */
+  readonly timeoutSignal: AbortSignal;
   readonly calls = new ToolCallTracker();
   /** The user's unwrapped tools for the AI SDK's current call. An agent's `prepareCall` may change them. */
   tools: ToolSet = {};
@@ -43,15 +54,14 @@ export class AgentRun {
   /** How many steps with each name and id have run the application's code. */
   readonly #stepCounts = new Map<string, number>();
   readonly #running = new Set<Promise<unknown>>();
-  readonly #variables: HandlerVariables;
+  readonly #timeoutController = new AbortController();
+  readonly #scopeKey: string;
   #id = "";
   #failure: { error: unknown } | undefined;
 
   constructor(
     readonly task: WorkerTask<unknown>,
-    approver: Approver | undefined,
-    quiet: boolean | undefined,
-    cost: Cost | undefined,
+    { approver, quiet, cost, acceptTruncated }: InheritedOptions,
   ) {
     const attempt = attempts.get(task.signal);
     if (!attempt) throw new Fatal("the first argument of run() must be the task that the handler received");
@@ -59,12 +69,14 @@ export class AgentRun {
     const outer = current?.attempt === attempt ? current : undefined;
 
     this.attempt = attempt;
-    this.#variables = new HandlerVariables(attempt);
     this.approver = approver ?? outer?.approver ?? "client";
     this.cost = cost ?? outer?.cost;
+    this.acceptsTruncated = acceptTruncated ?? outer?.acceptsTruncated ?? false;
     this.isQuiet = quiet ?? outer !== undefined;
+    this.#scopeKey = attempt.scope().key;
     this.isInStep = attempt.scope() !== attempt.replay.root;
     this.signal = this.isInStep ? task.stepSignal() : task.signal;
+    this.timeoutSignal = this.#timeoutController.signal;
   }
 
   /**
@@ -82,7 +94,9 @@ export class AgentRun {
   async step<Result>(options: StepOptions, work: () => Promise<Result>): Promise<Result> {
     this.throwIfFailed();
     const id = `${this.#id}:${options.id ?? ""}`;
-    const running = step(this.attempt, { ...options, id }, work, []);
+    // The AI SDK's own timer has stopped when it calls the last callback.
+    const isLast = /^(experimental_)?on(End|Finish)$/.test(options.name);
+    const running = step(this.attempt, { ...options, id }, isLast ? work : () => this.#withinTimeout(work), []);
     this.#running.add(running);
 
     try {
@@ -95,7 +109,23 @@ export class AgentRun {
     }
   }
 
-  /** Like `step`, for the tool or callback `code`. A replay restores its changes to the contexts and to variables. */
+  /** Only a step that really runs can time out. A replay thus gets as far as the earlier attempts did. */
+  async #withinTimeout<Result>(work: () => Promise<Result>): Promise<Result> {
+    const ms = msLeft(this.timeout, () => this.#records(), this.attempt.replay.records);
+    if (ms === undefined) return work();
+
+    const expire = (): void =>
+      this.#timeoutController.abort(new DOMException("the timeout has expired", "TimeoutError"));
+    if (ms <= 0) expire();
+    const timer = setTimeout(expire, Math.max(ms, 0));
+    try {
+      return await work();
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  /** Like `step`, for the tool or callback `code`. A replay restores its changes to the contexts. */
   async trackedStep<Result>(
     { code, ...options }: { name: string; id: string; code: unknown },
     work: () => Promise<Result>,
@@ -104,7 +134,7 @@ export class AgentRun {
     const position = (this.#stepCounts.get(operationName) ?? 0) + 1;
     this.#stepCounts.set(operationName, position);
     const record = recordsNamed(this.attempt, operationName).find(({ key }) => key.endsWith(`#${position}`));
-    const tracked = new TrackedStep(this.attempt, options.name, this.contexts, this.#variables.usedBy(code));
+    const tracked = new TrackedStep(this.attempt, options.name, { ...this.contexts, [CODE]: code });
 
     this.throwIfFailed();
     try {
@@ -122,9 +152,9 @@ export class AgentRun {
     await Promise.allSettled(this.#running);
   }
 
-  /** Returns the records of this run's steps, from all attempts. Call it where `run()` was called. */
-  records(): StepRecord[] {
-    const siblings = this.attempt.replay.records.inside(this.attempt.scope().key);
+  /** Returns the records of this run's steps, from all attempts. */
+  #records(): StepRecord[] {
+    const siblings = this.attempt.replay.records.inside(this.#scopeKey);
     return siblings.filter(({ key }) => key.includes(`@${this.#id}:`));
   }
 

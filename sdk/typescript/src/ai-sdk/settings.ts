@@ -6,9 +6,10 @@
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";
-import { STOP_CONDITION_RESTARTED } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
+import { FORMAT } from "../worker/replay/records.js";
 import { outcomeOf, valueOf } from "./errors.js";
+import { continuing, StopReached, throwIfStopReached } from "./limits.js";
 import { recordedModel } from "./model.js";
 import type { AgentRun } from "./run.js";
 import type { Steering } from "./steering.js";
@@ -44,7 +45,7 @@ const UNSUPPORTED = {
  * Matches the names of the callbacks that run as steps. `onChunk` is left out because it is called too often, and
  * `onError` and `onAbort` because no step can run after them.
  */
-export const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
+const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
 
 /** Returns a function that calls the SDK with a prompt or with messages. */
 export function starterOf(
@@ -55,18 +56,20 @@ export function starterOf(
   steering?: Steering,
 ): (input: Settings) => Result | Promise<Result> {
   rejectUnsupported(settings);
-  const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
+  const abortSignal = AbortSignal.any([
+    run.signal,
+    run.timeoutSignal,
+    ...(settings.abortSignal ? [settings.abortSignal] : []),
+  ]);
   const call = { ...withRecordedCallbacks(run, settings), abortSignal };
 
-  // By default, the AI SDK logs each error, which `run` throws anyway.
-  const onError = (): void => {};
   // By default, the AI SDK rejects system messages in the message list. Allow them if the list comes from the
   // conversation. That is safe, because end users cannot send system messages.
   const prepared = (callSettings: Settings): Settings => ({
-    ...recordedSettings(run, callSettings, steering),
+    ...recordedSettings(run, callSettings, settings.timeout, steering),
     allowSystemInMessages: callSettings.allowSystemInMessages ?? readsConversation,
   });
-  if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
+  if (!agent) return (input) => ai.streamText({ ...prepared(call), ...input } as StreamTextOptions);
 
   const usualAgent = ai.ToolLoopAgent.prototype as { stream: unknown };
   if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== usualAgent.stream) {
@@ -78,7 +81,6 @@ export function starterOf(
 
   const { prepareCall, ...agentSettings } = agent.settings as unknown as AgentSettings;
   const copy = new ai.ToolLoopAgent({
-    onError,
     ...withRecordedCallbacks(run, agentSettings),
     prepareCall: async (callSettings: Settings) => prepared((await prepareCall?.(callSettings)) ?? callSettings),
   } as never);
@@ -93,18 +95,30 @@ function rejectUnsupported(settings: Fields): void {
   }
 }
 
-function recordedSettings(run: AgentRun, settings: Settings, steering: Steering | undefined): Settings {
+function recordedSettings(
+  run: AgentRun,
+  settings: Settings,
+  callTimeout: Settings["timeout"],
+  steering: Steering | undefined,
+): Settings {
   rejectUnsupported(settings);
   const { tools, toolApproval, prepareStep, maxRetries = 2, experimental_refineToolInput } = settings;
   const userRepair = settings.repairToolCall ?? settings.experimental_repairToolCall;
   const repair = userRepair && recordedRepair(run, userRepair);
   const changesCalls = Boolean(repair ?? experimental_refineToolInput);
   run.tools = tools ?? {};
-  run.timeout = settings.timeout;
+  run.timeout = callTimeout ?? settings.timeout;
   run.contexts = { toolsContext: settings.toolsContext, runtimeContext: settings.runtimeContext };
+
+  // The replay of an old record must go on wherever its first run went on.
+  const isAfterQuestion = run.stepsBeforeQuestion.length > 0 && run.attempt.replay.records.lowestFormat === FORMAT;
+  const stopWhen = isAfterQuestion && settings.stopWhen && continuing(settings.stopWhen, run.stepsBeforeQuestion);
 
   return {
     ...settings,
+    ...(stopWhen && { stopWhen }),
+    // By default, the AI SDK logs each error, which `run` throws anyway.
+    onError: (event) => (event.error instanceof StopReached ? undefined : settings.onError?.(event)),
     // Turn off the AI SDK's retries. The model's step retries instead, because only a step can take back an answer that
     // has been partly streamed to clients.
     maxRetries: 0,
@@ -114,7 +128,7 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
       await run.writeMissingParts(options.responseMessages);
-      await warnIfPastStop(run, settings.stopWhen, options.steps);
+      if (stopWhen && options.steps.length === 0) await throwIfStopReached(stopWhen, options.responseMessages);
       const message = steering && (await steering.take(options.responseMessages));
       const messages = message ? [...options.messages, message] : options.messages;
       const prepared = await prepareStep?.({ ...options, messages });
@@ -128,29 +142,6 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
       return { ...prepared, model, ...(message && { messages: prepared?.messages ?? messages }) };
     },
   };
-}
-
-/**
- * Warns if `stopWhen` would have prevented the next model request, had no question interrupted the AI SDK's call. The
- * agent is not stopped, because it continues without Muster too, and because replays must take the same path.
- */
-async function warnIfPastStop(
-  run: AgentRun,
-  stopWhen: Settings["stopWhen"],
-  currentSteps: ai.StepResult<ai.ToolSet>[],
-): Promise<void> {
-  if (!stopWhen || run.stepsBeforeQuestion.length === 0) return;
-
-  const steps = [...run.stepsBeforeQuestion, ...currentSteps];
-  for (const condition of [stopWhen].flat()) {
-    // A condition without a parameter keeps its own state, which a further call could change.
-    if (condition.length === 0) continue;
-    try {
-      if (await condition({ steps })) run.attempt.warn(STOP_CONDITION_RESTARTED);
-    } catch {
-      // The AI SDK would not have made this call, so its error must not fail the task.
-    }
-  }
 }
 
 type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;

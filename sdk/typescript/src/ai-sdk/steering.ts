@@ -10,19 +10,23 @@ import type { Attempt } from "../worker/attempt/attempt.js";
 import { readSteering } from "../worker/operations/waits.js";
 import type { AgentRun } from "./run.js";
 
+type Check = (text: string) => unknown;
+
 export class Steering {
   readonly #run: AgentRun;
+  readonly #check: Check | undefined;
   /** The steering messages of the AI SDK's current call, each with the number of response messages before it. */
   readonly #taken: { index: number; message: ModelMessage }[] = [];
 
-  constructor(run: AgentRun) {
+  constructor(run: AgentRun, option: true | Check) {
     this.#run = run;
+    this.#check = option === true ? undefined : option;
     run.attempt.hasSteeredAgent = true;
   }
 
   /** Returns the new messages as one message from the user, which follows `responses`. */
   async take(responses: ModelMessage[]): Promise<ModelMessage | undefined> {
-    const content = await this.#run.step({ name: "steering" }, () => takeUnread(this.#run.attempt));
+    const content = await this.#run.step({ name: "steering" }, () => takeUnread(this.#run.attempt, this.#check));
     if (!content) return undefined;
     this.#taken.push({ index: responses.length, message: { role: "user", content } });
     return { role: "user", content };
@@ -39,13 +43,15 @@ export class Steering {
   }
 }
 
-async function takeUnread(attempt: Attempt): Promise<string> {
+async function takeUnread(attempt: Attempt, check: Check | undefined): Promise<string> {
   // Take no messages while the handler is replaying an earlier attempt. The next model response then comes from a
   // record, so no model would see the messages. This case arises if steering was enabled after the task began.
   if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
   // `attempt.messageIds` holds the ids of the messages that the task has already read.
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
   for (const { id } of unread) attempt.messageIds.add(id);
+  // A message that the check refuses stays unread.
+  for (const { content } of unread) await check?.(content);
   for (const { id, content } of unread) await attempt.write({ type: "message", id, text: content });
   // Providers reject a blank message.
   return unread.flatMap(({ content }) => (content.trim() ? content : [])).join("\n\n");

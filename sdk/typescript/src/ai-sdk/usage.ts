@@ -1,26 +1,26 @@
 // Reports the tokens and the cost of a model request to Muster.
 
 import type { Amount } from "../client/tasks/options.js";
-import { usageInterrupted, usageMissing } from "../worker/attempt/warnings.js";
+import { usageMissing } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
 import type { BilledUsage, ReportedUsage } from "./reported-usage.js";
+import { noteUncounted } from "./uncounted-usage.js";
 import { costUnknown } from "./warnings.js";
 
 /**
  * A function that receives the model name and the token usage, and returns the cost of the request. If it returns
- * nothing in a task that has a budget, the task gets the warning `usage_missing`.
+ * nothing although a budget limits the cost, the task fails with `usage_missing` before its next request.
  */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
 /** Call this inside the request's step, even if the response was stopped or interrupted. */
 export async function reportUsage(run: AgentRun, model: string, reported: ReportedUsage): Promise<void> {
-  if (reported.hasBegun && !reported.isFinal && !run.attempt.hasEnded) run.attempt.warn(usageInterrupted(model));
-
   const usage = reported.billed();
-  if (!usage.inputTokens && !usage.outputTokens)
-    return reported.isFinal ? run.attempt.warn(usageMissing(model)) : undefined;
+  if (!usage.inputTokens && !usage.outputTokens) {
+    return reported.isFinal ? noteUncounted(run.attempt, usageMissing(model), "tokens", "cost") : undefined;
+  }
 
   const counts = {
     input_tokens: usage.inputTokens,
@@ -42,7 +42,7 @@ export async function reportUsage(run: AgentRun, model: string, reported: Report
     return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
 
-  if (run.cost && cost === undefined && run.attempt.checksBudget) run.attempt.warn(costUnknown(model));
+  if (run.cost && cost === undefined && run.attempt.hasBudget) noteUncounted(run.attempt, costUnknown(model), "cost");
   await use(run.attempt, cost === undefined ? tokens : { ...tokens, cost });
 }
 

@@ -19,9 +19,3 @@ export const RESPONSE_FILTERED: Warning = {
   message: "The provider's content filter stopped a model's response, so the response is incomplete.",
   remedy: "Check the task's result before you use it.",
 };
-
-export const TIMEOUT_RESTARTED: Warning = {
-  code: "limit_restarted",
-  message: "The agent has worked for longer than its `timeout`, which starts again after each question or replay.",
-  remedy: "To limit the whole task, give it a deadline or a budget.",
-};

@@ -2,17 +2,7 @@
 
 import { digest } from "../../worker/replay/digests.js";
 import { decodeResult, type EncodedResult, encodeResult } from "../../worker/replay/encoding.js";
-import {
-  childrenIn,
-  CONTENT,
-  isData,
-  isObject,
-  type Members,
-  MISSING,
-  PRIVATE_FIELDS,
-  PrivateFields,
-} from "./members.js";
-import { canWriteState, STATE } from "./opaque.js";
+import { childrenIn, CONTENT, isData, isObject, type Members, MISSING, PRIVATE_FIELDS } from "./members.js";
 import type { Slot } from "./slots.js";
 import { commonLength } from "./snapshot.js";
 
@@ -24,28 +14,22 @@ const PATHS_MAX = 8;
 /** Marks the values that the encoding of step results would not restore exactly. */
 const TAG = "$context";
 
-/** Begins the name of a root that is one of the handler's variables. */
-export const VARIABLE = "variable ";
+/** The name of the root that is the call's function. Nothing in its variables is stored. */
+export const CODE = "code";
 
-/** The objects that a call can change, by the name of their setting or variable. */
+/** The objects that a call can change, by the name of their setting. */
 export type Roots = Record<string, unknown>;
 
 export interface Change {
   /** The path to the changed member, as text for messages. */
   label: string;
-  /** Whether the path leads only through the data in a context. */
-  isData: boolean;
-  /** Whether a correct program may do without the change, so that a replay which lacks it only warns. */
-  isOptional: boolean;
   /** The calls that may run again, although the value may include their edits. */
-  includes: string[];
+  includes?: string[];
   /** The encoded `Update`. It is absent if the new value could not be stored. */
   update?: EncodedResult;
   /** If there is no `update`, the reason for that, and the path to the changed object. */
   loss?: string;
   ownerPath?: (string | number)[];
-  /** Whether `update` may include an edit by the handler, which a replay then makes a second time. */
-  isContested?: boolean;
 }
 
 export interface Update {
@@ -63,53 +47,57 @@ export interface Update {
 /** One way from a root to an object. */
 export interface Route {
   path: unknown[];
-  value: unknown;
+  /** The objects along the way. The last one is that object. */
+  values: unknown[];
+  /** Whether the way leads only through a context's data. */
   isData: boolean;
-  /** Whether the path has a property of an instance whose name begins with `_` or `#`. */
-  isPrivate: boolean;
+  /** How much of the path may be stored. The keys in data that is not stored may be secret too. */
+  publicLength: number;
 }
 
-export const isVariable = ({ path }: Route): boolean => String(path[0]).startsWith(VARIABLE);
-
-export function extend(route: Route, key: unknown, value?: unknown): Route {
-  const isPrivateKey = key === PRIVATE_FIELDS || (typeof key === "string" && key.startsWith("_"));
-  const isPrivate = route.isPrivate || (isPrivateKey && !isData(route.value));
-  return { path: [...route.path, key], value, isData: route.isData && isData(route.value), isPrivate };
+export function extend({ path, values, publicLength, ...route }: Route, key: unknown, value?: unknown): Route {
+  const owner = values.at(-1);
+  const isCollection = isData(owner) || owner instanceof Map;
+  const staysData = route.isData && isData(owner);
+  const isStorableKey = typeof key === "string" || typeof key === "number";
+  const isPublic = publicLength === path.length && isStorableKey && (staysData || !isCollection);
+  return {
+    path: [...path, key],
+    values: [...values, value],
+    isData: staysData,
+    publicLength: publicLength + Number(isPublic),
+  };
 }
 
-export const storableKey = (key: unknown): string | number =>
-  typeof key === "string" || typeof key === "number" ? key : "?";
-
-export const labelOf = ({ path }: Route): string =>
+export const labelOf = ({ path, publicLength }: Route): string =>
   path
-    .filter((key) => key !== CONTENT && key !== STATE && key !== PRIVATE_FIELDS)
-    .map(storableKey)
+    .slice(path[0] === CODE ? 1 : 0, publicLength)
+    .filter((key) => key !== PRIVATE_FIELDS)
     .join(".");
 
-/** Yields the routes to all tracked objects. An object comes before the objects inside it. */
+/** Yields the routes to all compared objects. An object comes before the objects inside it. */
 export function* routesFrom(roots: Roots, membersOf: (value: unknown) => Members | undefined): Generator<Route> {
   const visits = new Map<unknown, number>();
   const pending = Object.entries(roots).map(
-    ([name, value]): Route => ({ path: [name], value, isData: !name.startsWith(VARIABLE), isPrivate: false }),
+    ([name, value]): Route => ({ path: [name], values: [value], isData: name !== CODE, publicLength: 1 }),
   );
 
   for (const route of pending) {
-    const members = membersOf(route.value);
-    const count = visits.get(route.value) ?? 0;
+    const value = route.values.at(-1);
+    const members = membersOf(value);
+    const count = visits.get(value) ?? 0;
     if (!members || count >= PATHS_MAX) continue;
-    visits.set(route.value, count + 1);
+    visits.set(value, count + 1);
     yield route;
 
     for (const [key, child] of childrenIn(members)) {
-      if (isObject(child)) pending.push(extend(route, key, child));
+      if (isObject(child) || typeof child === "function") pending.push(extend(route, key, child));
     }
   }
 }
 
 /** Returns `undefined` if a replay could not restore the slot's value. */
-export function encodeUpdate({ owner, key, first, settled }: Slot, { path }: Route): EncodedResult | undefined {
-  if (owner instanceof PrivateFields || (key === STATE && !canWriteState(first, settled))) return undefined;
-
+export function encodeUpdate({ key, first, settled }: Slot, { path }: Route): EncodedResult | undefined {
   const update: Update = { path, before: outline(first, key) };
   if (key === CONTENT) {
     update.start = commonLength(first as unknown[], settled as unknown[]);

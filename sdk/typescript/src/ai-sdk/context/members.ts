@@ -1,13 +1,13 @@
-// Decides which objects in a context are tracked, and reads and writes their members.
+// Decides which objects are compared, and reads and writes their members.
 //
-// Data means plain objects, arrays, maps, sets and dates. The properties of class instances are tracked too, except
-// for resources, such as connections, which only make sense in one process.
+// Resources, such as connections, are not compared, because they only make sense in one process.
 
 import { EventEmitter } from "node:events";
 import { types } from "node:util";
+import { crc32 } from "node:zlib";
 import { Api } from "../../client/http/api.js";
 import { Client } from "../../client/index.js";
-import { isBuffer, isOpaque, STATE, stateOf, writeState } from "./opaque.js";
+import type { Reach } from "./reach.js";
 import { privateFieldsOf } from "./scopes.js";
 
 export type Members = Map<unknown, unknown>;
@@ -16,11 +16,13 @@ export type Members = Map<unknown, unknown>;
 export const MISSING = Symbol("missing");
 /** The key of the only member of an array, set or date. That member is an array with all its items. */
 export const CONTENT = Symbol("content");
+/** The key of the only member of a buffer, or of an object such as a `URL` whose contents are not properties. */
+export const CHECKSUM = Symbol("checksum");
 /** The key of the member that leads to an instance's `PrivateFields`. */
 export const PRIVATE_FIELDS = "<private fields>";
 
-/** Stands for the `#private` fields of an instance. They can be read, and the objects in them changed, but not assigned. */
-export class PrivateFields {
+/** Stands for the `#private` fields of an instance. */
+class PrivateFields {
   #areIgnored: boolean | undefined;
 
   constructor(readonly instance: object) {}
@@ -43,12 +45,11 @@ const RESOURCE_SEARCH_VALUES_MAX = 10_000;
 /** Reading this many bytes of a buffer takes about as long as reading one value. */
 const BYTES_PER_VALUE = 256;
 /** A request to the inspector takes about as long as reading this many values. */
-const PRIVATE_FIELDS_COST = 500;
+const INSPECTION_COST = 500;
+const CHECKSUM_BYTES_MAX = 16 * 1024 * 1024;
+const WEB_CLASS_TAGS: unknown[] = ["URL", "URLSearchParams", "Headers"];
 
-/** For each object, the only attempt's inspector that has seen it, or `null` if several have. */
-const viewers = new WeakMap<object, symbol | null>();
-const PRIVATE_FIELD_USE = /\.#[\w$]/;
-/** For each prototype, whether its class or a parent class uses private fields. */
+/** For each prototype, whether its instances have private fields. */
 const privateFieldUsers = new WeakMap<object, boolean>();
 
 export const isObject = (value: unknown): value is object => typeof value === "object" && value !== null;
@@ -56,7 +57,17 @@ export const isObject = (value: unknown): value is object => typeof value === "o
 export const isData = (value: unknown): boolean =>
   isObject(value) && !types.isProxy(value) && DATA_PROTOTYPES.includes(Object.getPrototypeOf(value));
 
-function isResource(value: unknown): boolean {
+const isBuffer = (value: unknown): value is ArrayBufferView | ArrayBufferLike =>
+  ArrayBuffer.isView(value) || types.isAnyArrayBuffer(value);
+
+const hasChecksum = (value: object): boolean =>
+  isBuffer(value) || WEB_CLASS_TAGS.includes(Reflect.get(value, Symbol.toStringTag));
+
+/** Whether an object can be read often. */
+export const isCheap = (value: object): boolean =>
+  isObject(value) && !(value instanceof PrivateFields) && !hasChecksum(value);
+
+export function isResource(value: unknown): boolean {
   if (!isObject(value)) return typeof value === "function";
   if (types.isProxy(value)) return true;
   const isTimer = "hasRef" in value;
@@ -79,16 +90,24 @@ function holds(origins: unknown[], isWanted: (inner: unknown) => boolean): boole
   return false;
 }
 
-function usesPrivateFields(prototype: object | null): boolean {
+function hasPrivateFields(instance: object): boolean {
+  const prototype = Reflect.getPrototypeOf(instance);
   if (!prototype || DATA_PROTOTYPES.includes(prototype)) return false;
-  let isUser = privateFieldUsers.get(prototype);
-  if (isUser === undefined) {
-    const Class: unknown = Object.getOwnPropertyDescriptor(prototype, "constructor")?.value;
-    const source = typeof Class === "function" ? Function.prototype.toString.call(Class) : "";
-    isUser = PRIVATE_FIELD_USE.test(source) || usesPrivateFields(Reflect.getPrototypeOf(prototype));
-    privateFieldUsers.set(prototype, isUser);
+  if (!privateFieldUsers.has(prototype)) privateFieldUsers.set(prototype, privateFieldsOf(instance).size > 0);
+  return privateFieldUsers.get(prototype) === true;
+}
+
+function checksumOf(value: object): number {
+  if (!isBuffer(value)) {
+    return crc32(JSON.stringify(Symbol.iterator in value ? [...(value as Iterable<unknown>)] : value));
   }
-  return isUser;
+  // Memory that was transferred to another thread is empty, and cannot be viewed.
+  if (value.byteLength === 0 || value.byteLength > CHECKSUM_BYTES_MAX) return 0;
+  return crc32(
+    ArrayBuffer.isView(value)
+      ? new Uint8Array(value.buffer, value.byteOffset, value.byteLength)
+      : new Uint8Array(value),
+  );
 }
 
 /** The private fields of such an object are the internals of a library's client, as those of the task are. */
@@ -98,32 +117,28 @@ function holdsConnection(instance: object): boolean {
   return holds(fields, isConnection);
 }
 
-/** Reads the objects in the contexts of one attempt. */
+/** Reads objects for one attempt. */
 export class Inspector {
-  readonly #token = Symbol();
   readonly #privateFields = new WeakMap<object, PrivateFields>();
 
-  /** Whether another attempt has seen the object, which therefore outlives a replay. */
-  isShared(value: unknown): boolean {
-    if (!isObject(value)) return false;
-    const isOwn = !viewers.has(value) || viewers.get(value) === this.#token;
-    viewers.set(value, isOwn ? this.#token : null);
-    return !isOwn;
-  }
+  constructor(readonly reach: Reach) {}
 
   tracks(value: unknown): value is object {
-    return isObject(value) && !isResource(value) && !this.isShared(value);
+    const isReadable = typeof value === "function" || (isObject(value) && !isResource(value));
+    return isReadable && !this.reach.isShared(value);
   }
 
   /** Returns a copy of a value's members, or `undefined` if the value is not tracked. */
   members(value: unknown): Members | undefined {
     if (!this.tracks(value)) return undefined;
+    if (typeof value === "function") return this.reach.variablesOf(value);
     if (value instanceof PrivateFields) return value.read();
-    if (isOpaque(value)) return new Map([[STATE, stateOf(value)]]);
+    if (hasChecksum(value)) return new Map([[CHECKSUM, checksumOf(value)]]);
 
     const members = membersOf(value);
-    const privateFields = this.#privateFieldsOf(value);
-    return privateFields ? members.set(PRIVATE_FIELDS, privateFields) : members;
+    if (!hasPrivateFields(value)) return members;
+    if (!this.#privateFields.has(value)) this.#privateFields.set(value, new PrivateFields(value));
+    return members.set(PRIVATE_FIELDS, this.#privateFields.get(value));
   }
 
   /** Like `members`, but does not copy a plain map. A replay may read a large one for each of many changes. */
@@ -137,53 +152,26 @@ export class Inspector {
     if (this.tracks(owner) && Array.isArray(owner) && typeof key === "number") return owner[key];
     return childrenIn(this.currentMembers(owner)).get(key);
   }
-
-  #privateFieldsOf(value: object): PrivateFields | undefined {
-    if (!usesPrivateFields(Reflect.getPrototypeOf(value))) return undefined;
-    if (!this.#privateFields.has(value)) this.#privateFields.set(value, new PrivateFields(value));
-    return this.#privateFields.get(value);
-  }
-}
-
-/** Returns the nearest values that the origins lead to. It follows at most `limit` references, and none out of `ends`. */
-export function reachFrom(
-  origins: unknown[],
-  limit: number,
-  ends?: ReadonlySet<unknown>,
-): { values: Set<unknown>; isComplete: boolean } {
-  const values = new Set(origins);
-  let remaining = limit;
-  let isComplete = true;
-  for (const value of values) {
-    if (!isObject(value) || isResource(value) || ArrayBuffer.isView(value)) continue;
-    if (types.isModuleNamespaceObject(value) || ends?.has(value)) continue;
-    const size = sizeOf(value);
-    if (size > remaining) {
-      isComplete = false;
-      continue;
-    }
-
-    remaining -= size;
-    for (const child of childrenIn(membersOf(value)).values()) values.add(child);
-  }
-  return { values, isComplete };
 }
 
 /** Estimates the work of reading an object's members, as a number of values. */
 export function costOf(value: object): number {
-  if (value instanceof PrivateFields) return PRIVATE_FIELDS_COST;
-  return 1 + (isBuffer(value) ? Math.ceil(value.byteLength / BYTES_PER_VALUE) : sizeOf(value));
+  return typeof value === "function" || value instanceof PrivateFields ? INSPECTION_COST : 1 + sizeOf(value);
 }
 
-function sizeOf(value: object): number {
+export function sizeOf(value: object): number {
+  if (isBuffer(value)) return Math.ceil(value.byteLength / BYTES_PER_VALUE);
   if (Array.isArray(value)) return value.length;
-  return value instanceof Map || value instanceof Set ? value.size : Object.keys(value).length;
+  return types.isMap(value) || types.isSet(value) ? value.size : Object.keys(value).length;
 }
 
 export function membersOf(value: object): Members {
-  if (Array.isArray(value) || value instanceof Set) return new Map([[CONTENT, [...(value as Iterable<unknown>)]]]);
-  if (value instanceof Date) return new Map([[CONTENT, [value.getTime()]]]);
-  if (value instanceof Map) return new Map(value as Members);
+  // The built-in methods are called directly, because a subclass may have replaced them.
+  if (Array.isArray(value)) return new Map([[CONTENT, [...Array.prototype.values.call(value)]]]);
+  if (types.isSet(value)) return new Map([[CONTENT, [...Set.prototype.values.call(value)]]]);
+  if (types.isDate(value)) return new Map([[CONTENT, [Date.prototype.getTime.call(value)]]]);
+  if (types.isMap(value)) return new Map(Map.prototype.entries.call(value));
+  if (isBuffer(value) || types.isModuleNamespaceObject(value)) return new Map();
 
   // Getters are not called, because they may have effects.
   const members: Members = new Map();
@@ -205,8 +193,6 @@ export const memberIn = (members: Members, key: unknown): unknown => (members.ha
 export function writeMember(owner: object, key: unknown, value: unknown): void {
   if (key === CONTENT) {
     writeContent(owner, value as unknown[]);
-  } else if (isBuffer(owner)) {
-    writeState(owner, value as string);
   } else if (owner instanceof Map) {
     if (value === MISSING) owner.delete(key);
     else owner.set(key, value);

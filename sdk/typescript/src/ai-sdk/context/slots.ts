@@ -5,7 +5,6 @@
 // records ["b"], and the slow tool later records ["a", "b"].
 
 import { MISSING } from "./members.js";
-import { STATE } from "./opaque.js";
 import { commonLength, type Edit } from "./snapshot.js";
 
 const INSEPARABLE = Symbol("inseparable");
@@ -25,10 +24,6 @@ export class Slot {
   settled: unknown;
   /** The calls that may run again, although `settled` may include their edits. */
   readonly includedCalls = new Set<string>();
-  /** Whether the value may have been edited while no call was executing, as it is by the handler's own code. */
-  hasUnknownAuthor = false;
-  /** Whether an edit seems to come from outside the calls. A call may still have caused it, as through a callback. */
-  hasOutsideEdit = false;
   #latest: unknown;
   #pending: PendingEdit[] = [];
 
@@ -70,9 +65,8 @@ export class Slot {
 }
 
 /** Returns what the edit would have made of another value, or `INSEPARABLE` if that is unknown. */
-function repeat({ owner, key, before, after }: Edit, value: unknown): unknown {
+function repeat({ owner, before, after }: Edit, value: unknown): unknown {
   if (Object.is(before, value) || owner instanceof Date) return after;
-  if (key === STATE) return INSEPARABLE;
   if (Array.isArray(before) && Array.isArray(after) && Array.isArray(value)) {
     const isAppended = commonLength(before, after) === before.length;
     return isAppended ? [...(value as unknown[]), ...(after as unknown[]).slice(before.length)] : INSEPARABLE;

@@ -1,20 +1,21 @@
-// Records what an agent's tools and callbacks change in `toolsContext`, `runtimeContext` and the handler's variables.
-// Makes the same changes in a replay, which creates new contexts and skips the finished steps.
+// Records what an agent's tools and callbacks change in `toolsContext` and `runtimeContext`. Makes the same changes in a
+// replay, which creates new contexts and skips the finished steps.
 //
-// The changes are stored in the step's record. `tracker.ts` decides which step has made which change.
+// Only a context's data is stored: plain objects, arrays, maps, sets and dates. Class instances, and the variables that
+// a tool has captured, are only compared. A change to one of those is a loss. The record names it without its value, and
+// a replay that skips the tool stops. `tracker.ts` decides which step has made which change.
 
 import { AsyncLocalStorage, createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
+import type { ToolSet } from "ai";
 import { type Attempt, currentContext } from "../../worker/attempt/attempt.js";
-import { VARIABLES_UNSEEN } from "../../worker/attempt/warnings.js";
 import { ReplayDiverged } from "../../worker/errors.js";
 import { isFinished, type StepRecord } from "../../worker/replay/records.js";
 import type { Scope } from "../../worker/replay/scope.js";
 import { currentRun } from "../run.js";
-import { type Change, type Roots, VARIABLE } from "./changes.js";
-import { isClient } from "./members.js";
+import { CODE, type Roots } from "./changes.js";
+import { Reach } from "./reach.js";
 import { type Call, type RecordedChanges, Tracker } from "./tracker.js";
-import type { UsedVariables } from "./variables.js";
 
 /** The longest wait for recorded steps to be replayed. A new version of the code may no longer run such a step. */
 const REPLAY_MS_MAX = 1_000;
@@ -34,10 +35,10 @@ const states = new WeakMap<Attempt, AttemptState>();
 const currentCall = new AsyncLocalStorage<TrackedCall>();
 /** The call that has created each promise, timer or request. */
 const creators = new WeakMap<object, TrackedCall>();
-let runningCount = 0;
+let observationCount = 0;
 
 // Looks for edits before and after each piece of a call's code, because the edits in between are that call's own. The
-// hook is enabled only while a tracked call is running.
+// hook slows down every promise, so it is enabled only while it is needed.
 const observer = createHook({
   init(_id, _type, _triggerId, resource: object) {
     const creator = currentCall.getStore();
@@ -62,13 +63,35 @@ function trackerOfExecutingHandler(): Tracker | undefined {
   return attempt && !currentRun.getStore() ? states.get(attempt)?.tracker : undefined;
 }
 
-const assignmentTo = (name: string): Change => ({
-  label: VARIABLE + name,
-  isData: false,
-  isOptional: true,
-  includes: [],
-  loss: "only a change inside an object or array can be restored, not an assignment to a variable",
-});
+function stateOf(attempt: Attempt): AttemptState {
+  const state = states.get(attempt) ?? { tracker: new Tracker(new Reach(attempt.handler)), awaitedOrders: new Map() };
+  states.set(attempt, state);
+  return state;
+}
+
+async function observing<Result>(work: () => Promise<Result>): Promise<Result> {
+  observationCount += 1;
+  observer.enable();
+  try {
+    return await work();
+  } finally {
+    observationCount -= 1;
+    if (observationCount === 0) observer.disable();
+  }
+}
+
+/**
+ * Runs an agent. If its tools have captured variables, the observer must see the handler's own edits to them. It does
+ * not see code that began to await before it was enabled, so it is enabled for the whole run.
+ */
+export function observingHandler<Result>(
+  attempt: Attempt,
+  tools: ToolSet,
+  work: () => Promise<Result>,
+): Promise<Result> {
+  const { tracker } = stateOf(attempt);
+  return Object.values(tools).some(({ execute }) => tracker.tracks({ [CODE]: execute })) ? observing(work) : work();
+}
 
 /** Run the step's function through `track`, and call `restore` when the step has ended. */
 export class TrackedStep {
@@ -79,16 +102,12 @@ export class TrackedStep {
   constructor(
     readonly attempt: Attempt,
     name: string,
-    contexts: Roots,
-    readonly variables: UsedVariables,
+    roots: Roots,
   ) {
-    this.#state = states.get(attempt) ?? { tracker: new Tracker(), awaitedOrders: new Map() };
-    states.set(attempt, this.#state);
+    this.#state = stateOf(attempt);
     const outer = currentCall.getStore();
     const parent = outer?.tracker === this.#state.tracker ? outer.call : undefined;
-    const roots = { ...contexts, ...variables.roots };
-    const { largeRoots, shared } = variables;
-    this.#call = { key: "", name, roots, largeRoots, shared, warnings: [], parent, slots: new Set() };
+    this.#call = { key: "", name, roots, parent, slots: new Set() };
   }
 
   async track<Result>(work: () => Promise<Result>): Promise<Result> {
@@ -96,9 +115,7 @@ export class TrackedStep {
     const { tracker } = this.#state;
     const call = this.#call;
     this.#hasRun = true;
-    const assignedBefore = this.variables.readAssigned();
-    if (this.variables.areUnseen) attempt.scope().state.variables_unseen = true;
-    if (!tracker.tracks(call.roots) && assignedBefore.size === 0) return work();
+    if (!tracker.tracks(call.roots)) return work();
 
     const scope = attempt.scope();
     call.key = scope.key;
@@ -106,9 +123,7 @@ export class TrackedStep {
     await this.#awaitRecordedChanges(scope.parent ?? attempt.replay.root);
 
     tracker.begin(call, executingCall()?.call);
-    runningCount += 1;
-    observer.enable();
-    return currentCall.run({ tracker, call }, async () => {
+    const workUntilCommittable = async (): Promise<Result> => {
       let hasFailed = true;
       try {
         // The observer sees a call's code only from its first `await` on.
@@ -119,41 +134,31 @@ export class TrackedStep {
         hasFailed = false;
         return result;
       } finally {
-        runningCount -= 1;
-        if (runningCount === 0) observer.disable();
-        this.#record(scope, hasFailed, assignedBefore);
+        this.#record(scope, hasFailed);
       }
-    });
+    };
+    return observing(() => currentCall.run({ tracker, call }, workUntilCommittable));
   }
 
   /** Does nothing unless the step was skipped. A step that has failed has changes too. */
   restore(record: StepRecord | undefined): void {
     if (this.#hasRun || this.attempt.hasEnded || !isFinished(record)) return;
-    if (record.state?.variables_unseen) this.attempt.warn(VARIABLES_UNSEEN);
     const text = record.state?.context_changes;
     if (!text) return;
 
     this.#call.key = record.key;
     const recorded = JSON.parse(text) as RecordedChanges;
-    for (const warning of this.#failingTask(() => this.#state.tracker.restore(this.#call, recorded))) {
-      this.attempt.warn(warning);
-    }
-    this.attempt.throwIfEnded();
+    this.#failingTask(() => this.#state.tracker.restore(this.#call, recorded));
   }
 
-  #record(scope: Scope, hasFailed: boolean, assignedBefore: Map<string, unknown>): void {
+  #record(scope: Scope, hasFailed: boolean): void {
     const { lastOrder } = this.attempt.replay.records;
     const active = executingCall()?.call;
     const recorded = this.#failingTask(() => this.#state.tracker.end(this.#call, active, lastOrder, hasFailed));
-    for (const warning of this.#call.warnings) this.attempt.warn(warning);
-
-    for (const [name, value] of this.variables.readAssigned()) {
-      if (!Object.is(value, assignedBefore.get(name)) && !isClient(value)) recorded.changes.push(assignmentTo(name));
-    }
-    if (recorded.changes.length > 0 || recorded.untrackedRoots) scope.state.context_changes = JSON.stringify(recorded);
+    if (recorded.changes.length > 0) scope.state.context_changes = JSON.stringify(recorded);
   }
 
-  /** A divergence must fail the task even if the handler catches errors. */
+  /** A divergence must end the attempt even if the handler catches errors. */
   #failingTask<Result>(work: () => Result): Result {
     try {
       return work();

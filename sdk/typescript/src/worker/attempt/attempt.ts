@@ -162,7 +162,7 @@ export class Attempt {
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
   sleepMs: number | undefined;
-  readonly #hasBudget: boolean;
+  readonly hasBudget: boolean;
   readonly #budgetCheckedUntil: number;
   readonly #isReplay: boolean;
   readonly #recordsError: Error | undefined;
@@ -194,7 +194,7 @@ export class Attempt {
     this.hasEarlierOutput = claim.last_seq > 0;
     this.hasMoved = claim.moved ?? false;
     this.hasUntrustedUser = claim.has_untrusted_user ?? false;
-    this.#hasBudget = claim.check_budget ?? false;
+    this.hasBudget = claim.check_budget ?? false;
     this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
     this.#recordsError = claim.recordsError;
@@ -226,7 +226,7 @@ export class Attempt {
   get checksBudget(): boolean {
     // `lastOrder` counts the operations that have ended, so 0 means that the handler has only just started.
     const isCoveredByClaim = this.replay.records.lastOrder === 0 && performance.now() < this.#budgetCheckedUntil;
-    return (this.#hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
+    return (this.hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
   }
 
   /** Loads the task's step records, including the pages that did not fit into the claim. */

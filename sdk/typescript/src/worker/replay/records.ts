@@ -61,8 +61,6 @@ export interface RecordState {
   thrown?: string;
   /** What an agent's step changed in its contexts, as JSON text. */
   context_changes?: string;
-  /** Whether an agent's step ran without the inspector, so that `context_changes` may be incomplete. */
-  variables_unseen?: boolean;
   /**
    * What the enclosing scope did first after it had caught this failure. It is "write", "return", or an operation's
    * kind, name and count. For example, `step:invoice#2` is the second step of that name in the scope.
