@@ -1,6 +1,7 @@
 """No work is repeated, and no value changes, unless the task stops."""
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -67,6 +68,17 @@ class WaitsInsideSteps(HandlerTest):
         await asyncio.sleep(0.05)
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual((self.effects, self.task.text), (["charge"] * 2, "Wait. Done."))
+
+    async def test_an_asyncio_timeout_wakes_the_task(self):
+        async def tool(task):
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(task.sleep(3600), 0.2)
+
+        async def order(task):
+            await task.step("tool", tool, task)
+
+        self.assertEqual(await self.task.attempt(order), "complete")
+        self.assertLessEqual(self.task.kept_releases[0]["sleep_ms"], 200)
 
     async def test_a_worker_that_cannot_keep_the_task_waits_in_its_slot(self):
         async def order(task):

@@ -16,18 +16,19 @@ _WAIT_FOR_CODE = asyncio.tasks.wait_for.__code__
 _TIMEOUT_CLASS = getattr(asyncio, "Timeout", ())
 
 
-def fail_if_timeout_is_defeated(attempt: Attempt, sleep_ms: float) -> None:
-    """Call this before the task is parked for at most `sleep_ms`. A timeout that is longer makes no difference."""
+def own_timeout_ms(attempt: Attempt) -> float:
+    """Returns the shortest timeout around one of the attempt's waits, or infinity."""
     # A connection's background task may also have a timeout, but that one does not enclose a wait.
     tasks = attempt.waiting_tasks()
     timeouts = [*_seconds_of_wait_for(tasks), *_seconds_of_timeout_blocks(attempt.loop, tasks)]
-    if min(timeouts, default=math.inf) * 1000 < sleep_ms:
-        attempt.fail_with(
-            Fatal(
-                "the handler has put an asyncio timeout around a wait, but that timeout cannot wake a parked task. "
-                "To limit a wait, pass it and a `task.sleep` to `task.race`"
-            )
-        )
+    return min(timeouts, default=math.inf) * 1000
+
+
+def timeout_defeated() -> Fatal:
+    return Fatal(
+        "the handler has put an asyncio timeout around a wait, but that timeout cannot wake a parked task. "
+        "To limit a wait, pass it and a `task.sleep` to `task.race`"
+    )
 
 
 def _seconds_of_wait_for(tasks: set[object]) -> Iterator[float]:

@@ -16,7 +16,6 @@ from .._operations.task_files import attachments_of
 from .._rest.attachments import FILES_MAX
 from .._shared.file_values import reference_to
 from .._shared.parts import FilePart
-from .._shared.warnings import history_shortened
 
 T = TypeVar("T")
 
@@ -110,7 +109,7 @@ class StateFiles:
                     return copy.deepcopy(file.item)
 
             if any(_is_same(item, placeholder) for placeholder in self._unloaded_placeholders):
-                self._attempt.warn(history_shortened())
+                self._attempt.warn("history_shortened")
             return item
 
         has_files = self._loaded_files or self._unloaded_placeholders

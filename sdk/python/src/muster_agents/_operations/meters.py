@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from weakref import WeakSet
 
 from .._attempt.attempt import Attempt
 from .._replay.scope import Scope, UsageReports, Wait
@@ -51,6 +52,9 @@ def exempt_from_budget() -> Iterator[None]:
         with suppress(ValueError):
             is_budget_exempt.reset(token)
 
+
+# The attempts that cannot be parked while they wait for capacity. The test kit answers their budgets' questions.
+waiting_on_worker: WeakSet[Attempt] = WeakSet()
 
 # Keeps the running reports from being garbage collected. The event loop has only weak references to its
 # tasks.
@@ -210,6 +214,8 @@ async def pause_for_budget(attempt: Attempt, ms: int) -> None:
 
 
 async def _pause(attempt: Attempt, parkable_scope: Scope | None, ms: int) -> None:
+    if not parkable_scope:
+        waiting_on_worker.add(attempt)
     if not parkable_scope or parkable_scope.open_children or parkable_scope.wait or ms <= _SHORT_WAIT_MS:
         await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
     elif parkable_scope.parent:

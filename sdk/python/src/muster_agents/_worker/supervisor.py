@@ -15,7 +15,7 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, log
-from .._attempt.own_timeouts import fail_if_timeout_is_defeated
+from .._attempt.own_timeouts import own_timeout_ms, timeout_defeated
 from .._attempt.unstopped_steps import await_failed_steps
 from .._operations.handover import has_running_step, is_handing_over, stop_race_clocks
 from .._operations.meters import check_budget
@@ -336,7 +336,11 @@ def _prepare_parking(attempt: Attempt, waits: list[Wait]) -> FrameFields:
         not (wait.question or wait.event) and wait.until is None for wait in waits
     )
     timers = _timers_ms(attempt, waits)
-    fail_if_timeout_is_defeated(attempt, min(timers, default=math.inf))
+    if (own_ms := own_timeout_ms(attempt)) < min(timers, default=math.inf):
+        # A kept task's timer stays in memory, and only needs the task to wake.
+        if not attempt.replay.unrepeatable_steps:
+            attempt.fail_with(timeout_defeated())
+        timers.append(math.ceil(own_ms))
     if attempt.children.are_blocked:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
         timers = [ms if ms > _LINGER_MS else max(ms, yield_ms) for ms in timers]

@@ -20,7 +20,6 @@ from .._messages.files import File
 from .._messages.history import without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import history_of, read_turns
-from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.values import Object, as_text
 from .._worker.task import Task
@@ -79,7 +78,7 @@ class Memory:
         if index is not None and index < len(same_named):
             return same_named[index]
 
-        self._task._attempt.warn(warnings.agent_not_found(name, self._agent.name))
+        self._task._attempt.warn("agent_not_found", name)
         return self._agent
 
     def continue_response(self) -> str | None:
@@ -183,7 +182,7 @@ def _without_rejected(task: Task, turns: list[Turn], rejected_ids: list[str]) ->
         was_rejected = _was_rejected(turn) or turn["id"] in rejected_ids
         is_rejected = was_rejected or (is_rejected and _is_unanswered(turn))
         if is_rejected and not was_rejected and turn["id"] != task.id:
-            task._attempt.warn(warnings.unanswered_message_hidden())
+            task._attempt.warn("history_shortened")
         result_turns.append(without_message(turn) if is_rejected else turn)
     return result_turns[::-1]
 

@@ -27,7 +27,6 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_ai.durable_exec._toolset import run_args_validator, unwrap_tool_call_result
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed
 
-from .._attempt.step_restarts import watch_current_step, watch_for_other_work
 from .._frameworks.approvals import ask_approval, denial_message
 from .._old_records.pydantic_ai import bare_tool_result, is_bare_tool_result
 from .._shared.values import Object
@@ -131,12 +130,10 @@ class _RecordedToolset(WrapperToolset[Any]):
                 partial(self.wrapped.call_tool, name, tool_args, ctx, tool)
             )
 
-        async def call_watched(step_context: RunContext[Any]) -> Any:
-            watch_current_step()
-            watch_for_other_work(self.steps.task._attempt)
+        async def call_tool(step_context: RunContext[Any]) -> Any:
             return await self.wrapped.call_tool(name, tool_args, step_context, tool)
 
-        call = RecordedCall(changes, call_watched)
+        call = RecordedCall(changes, call_tool)
 
         async def execute() -> StepResult:
             recorded, result = await call.execute()
