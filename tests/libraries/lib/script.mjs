@@ -122,13 +122,17 @@ const ERROR_SHAPES = {
   },
 };
 
-/** The values that people put into a child's input, and that can differ between two runs of a handler. */
+/** Stands for the code that this process was deployed with: "old" or "new". */
+const RELEASE = process.env.RELEASE ?? "old";
+
+/** The values that people put into inputs, arguments and text, and that can differ between two runs of a handler. */
 const REFERENCES = {
   id: (task) => task.id,
   text: (task) => `order ${task.id} of today`,
   stable: (task) => task.workId,
   time: () => performance.timeOrigin + performance.now(),
   date: () => new Date().toISOString().slice(0, 10),
+  release: () => RELEASE,
 };
 
 /** Runs `each` after every result. Gives the outputs and the errors' messages in the order of the inputs. */
@@ -176,10 +180,22 @@ const INSTRUCTIONS = {
   always: (task, script, after) => run(task, script).finally(() => run(task, after)),
   /** Gives the code of the script's error. */
   codeOf: (task, script) => run(task, script).catch(({ code }) => code),
-  /** Creates a child whose input also has one of the `REFERENCES`. */
-  refer(task, how, reference, options) {
+  byRelease: (task, oldScript, newScript) => run(task, RELEASE === "new" ? newScript : oldScript),
+  /** Creates a child or defers a cleanup whose input also has one of the `REFERENCES`. */
+  async refer(task, how, reference, options) {
     const input = { options, reference: REFERENCES[reference](task) };
-    return how === "map" ? map(task, [input], 1) : task[how]("script", input);
+    if (how === "map") return map(task, [input], 1);
+    const result = await task[how]("script", input);
+    return how === "defer" ? null : result;
+  },
+  /** A step whose argument is one of the `REFERENCES`. In Rust, a step has no arguments. */
+  stepGiven: (task, options, reference, script) =>
+    task.step(options, () => run(task, script), REFERENCES[reference](task)),
+  /** Writes a word that ends with one of the `REFERENCES`, and gives that word. */
+  async writeWith(task, name, reference) {
+    const word = `${name}/${REFERENCES[reference](task)}`;
+    await task.write(`${word} `);
+    return word;
   },
   /** Turns to an agent that may not exist. */
   async approach(task, how, did, options) {
@@ -221,7 +237,9 @@ const INSTRUCTIONS = {
     const inputs = scripts.map((options) => ({ options }));
     return map(task, inputs, limit, each);
   },
-  approve: (task, prompt, id) => task.approve(prompt, { id, to: "owner" }),
+  /** With a timeout, the default is to approve. */
+  approve: (task, prompt, id, timeoutMs) =>
+    task.approve(prompt, { id, to: "owner", ...(timeoutMs && { default: true, timeoutMs }) }),
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
   askFor: (task, prompt, schema) => task.ask(prompt, { schema }),
   askWithin: (task, prompt, timeoutMs) => task.ask(prompt, { timeoutMs }),

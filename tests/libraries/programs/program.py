@@ -21,6 +21,7 @@ import muster_agents
 from muster_agents import Client, Fatal, MusterError, Retry, Worker
 
 KEY = Path(os.environ["KEY_FILE"]).read_text if "KEY_FILE" in os.environ else None
+RELEASE = os.environ.get("RELEASE", "old")
 
 
 class Error(Exception):
@@ -108,6 +109,12 @@ def in_seconds(options):
         name.removesuffix("Ms"): value / 1000 if name.endswith("Ms") else value
         for name, value in options.items()
     }
+
+
+def step_of(given: dict) -> "muster_agents.Step":
+    names = {"reversesNothing": "reverses_nothing"}
+    options = {names.get(name, name): value for name, value in in_seconds(given).items()}
+    return muster_agents.Step(options.pop("name"), **options)
 
 
 def terms_of(given):
@@ -221,8 +228,33 @@ def reference_of(task: "muster_agents.Task", name: str) -> object:
         "stable": lambda: task.work_id,
         "time": time.time,
         "date": lambda: time.strftime("%F", time.gmtime(time.time())),
+        "release": lambda: RELEASE,
     }
     return references[name]()
+
+
+async def run_given(_argument: object, task: "muster_agents.Task", script: list) -> object:
+    return await run(task, script)
+
+
+async def execute_varying(task: "muster_agents.Task", instruction: list) -> object:
+    match instruction:
+        case "byRelease", old, new:
+            return await run(task, new if RELEASE == "new" else old)
+        case "refer", how, reference, script:
+            input = {"options": script, "reference": reference_of(task, reference)}
+            if how == "map":
+                return await run_map(task, [input], 1, [])
+            result = await getattr(task, how)("script", input)
+            return None if how == "defer" else result
+        case "stepGiven", options, reference, script:
+            return await task.step(step_of(options), run_given, reference_of(task, reference), task, script)
+        case "writeWith", name, reference:
+            word = f"{name}/{reference_of(task, reference)}"
+            await task.write(f"{word} ")
+            return word
+        case _:
+            raise Fatal(instruction)
 
 
 async def execute_error_handling(task: "muster_agents.Task", instruction: list) -> object:
@@ -249,24 +281,18 @@ async def execute_error_handling(task: "muster_agents.Task", instruction: list) 
                 return await run(task, script)
             except Exception as error:
                 return getattr(error, "code", None)
-        case "refer", how, reference, script:
-            input = {"options": script, "reference": reference_of(task, reference)}
-            if how == "map":
-                return await run_map(task, [input], 1, [])
-            return await getattr(task, how)("script", input)
         case "approach", "send", did, _:
             await task.send(did, "note", "hello")
         case "approach", "negotiate", did, _:
             await task.negotiate(did, offer="1", capability="script")
         case "approach", how, did, script:
             await getattr(task, how)(did, {"options": script}, capability="script")
-        case "slowStep", {"name": name, **options}, gate:
-            step = muster_agents.Step(name, **in_seconds(options))
-            return await task.step(step, work_until_open, task, name, gate)
+        case "slowStep", options, gate:
+            return await task.step(step_of(options), work_until_open, task, options["name"], gate)
         case ["undoing"]:
             return {"key": task.undoing.key, "result": task.undoing.result}
         case _:
-            raise Fatal(instruction)
+            return await execute_varying(task, instruction)
 
 
 async def execute_long_running(task: "muster_agents.Task", instruction: list) -> object:
@@ -345,8 +371,8 @@ async def execute(task, instruction):
             await task.part(part)
         case "step", name, script:
             return await task.step(name, run, task, script)
-        case "stepWith", {"name": name, **options}, script:
-            return await task.step(muster_agents.Step(name, **in_seconds(options)), run, task, script)
+        case "stepWith", options, script:
+            return await task.step(step_of(options), run, task, script)
         case "closure", name, script:
             return await task.step(name, lambda: run(task, script))
         case "stepOf", name, script:
@@ -359,6 +385,8 @@ async def execute(task, instruction):
             return await run_map(task, [{"options": script} for script in scripts], limit, each)
         case "approve", prompt, id:
             return await task.approve(prompt, id=id, to="owner")
+        case "approve", prompt, id, ms:
+            return await task.approve(prompt, id=id, to="owner", default=True, timeout=ms / 1000)
         case "ask", prompt:
             return await task.ask(prompt)
         case "ask", prompt, default, ms:

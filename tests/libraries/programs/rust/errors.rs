@@ -1,6 +1,5 @@
-//! The instructions that raise and catch errors, undo steps, and vary a child's input.
+//! The instructions that raise and catch errors, and undo steps.
 
-use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use muster_agents::client::Target;
@@ -9,9 +8,8 @@ use muster_agents::{Error, Result, Value, json};
 
 use crate::long_running::block_until;
 use crate::scenarios::print_effect;
-use crate::{dealings, map, report, run, step_of, text};
+use crate::{report, run, step_of, text, varying};
 
-const DAY_SECONDS: u64 = 86_400;
 const REFUSED: &str = "the connection was refused";
 
 #[derive(Debug)]
@@ -62,30 +60,6 @@ pub async fn catch_if(task: &Task, instruction: &Value) -> Result<Value> {
     }
 }
 
-#[allow(
-    clippy::disallowed_methods,
-    reason = "The input must differ in each run, as it does in a handler that reads the clock."
-)]
-fn reference_of(task: &Task, name: &str) -> Value {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    match name {
-        "id" => task.id().into(),
-        "text" => format!("order {} of today", task.id()).into(),
-        "stable" => task.work_id().into(),
-        "time" => now.as_nanos().to_string().into(),
-        _ => (now.as_secs() / DAY_SECONDS).into(),
-    }
-}
-
-async fn refer(task: &Task, how: &str, reference: &str, script: &Value) -> Result<Value> {
-    let input = json!({ "options": script, "reference": reference_of(task, reference) });
-    match how {
-        "call" => task.call("script", input).await,
-        "start" => Ok(json!(task.start("script", input).await?)),
-        _ => map(task, vec![input], &json!(1), &Value::Null).await,
-    }
-}
-
 async fn approach(task: &Task, how: &str, did: &str, script: &Value) -> Result {
     let input = json!({ "options": script });
     let target = Target::from(did).capability("script");
@@ -119,7 +93,6 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         "codeOf" => run(task, a)
             .await
             .unwrap_or_else(|error| error.code().into()),
-        "refer" => Box::pin(refer(task, text(a), text(b), c)).await?,
         "approach" => Box::pin(approach(task, text(a), text(b), c)).await?.into(),
         "slowStep" => {
             let work = || work_until_open(task, a["name"].clone(), b.clone());
@@ -129,6 +102,6 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             let undoing = task.undoing().unwrap();
             json!({ "key": undoing.key, "result": undoing.result })
         }
-        other => Box::pin(dealings::execute(task, other, [a, b, c])).await?,
+        other => Box::pin(varying::execute(task, other, [a, b, c])).await?,
     })
 }

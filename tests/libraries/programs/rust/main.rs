@@ -20,6 +20,7 @@ mod scenarios;
 mod schedules;
 mod traders;
 mod typed;
+mod varying;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,6 +166,15 @@ async fn event(task: &Task, instruction: &Value) -> Result<Value> {
     })
 }
 
+async fn approve(task: &Task, [prompt, id, timeout]: [&Value; 3]) -> Result<bool> {
+    let approval = task.approve(text(prompt)).id(text(id)).to("owner");
+    if timeout.is_null() {
+        approval.await
+    } else {
+        approval.default(true).timeout(ms(timeout)).await
+    }
+}
+
 async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
     let [name, a, b, c] = [0, 1, 2, 3].map(|place| &instruction[place]);
     Ok(match text(name) {
@@ -190,7 +200,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         }
         "catchIf" => Box::pin(errors::catch_if(task, instruction)).await?,
         "askFor" => task.ask(text(a)).schema(b.clone()).await?,
-        "approve" => task.approve(text(a)).id(text(b)).to("owner").await?.into(),
+        "approve" => Box::pin(approve(task, [a, b, c])).await?.into(),
         "ask" if b.is_null() => task.ask(text(a)).await?,
         "askWithin" => task.ask(text(a)).timeout(ms(b)).await?,
         "ask" => task.ask(text(a)).default(b.clone()).timeout(ms(c)).await?,
