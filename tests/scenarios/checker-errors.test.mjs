@@ -3,16 +3,29 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { PLANNED } from "./lib/scenario.mjs";
-import { A, B, cleanup, FINISHED, line, op, printed, ran, retry, settled, task, verdict } from "./lib/written-logs.mjs";
+import {
+  A,
+  B,
+  COMPLETED,
+  cleanup,
+  FINISHED,
+  inAttempt,
+  line,
+  op,
+  printed,
+  ran,
+  replayed,
+  retry,
+  settled,
+  task,
+  verdict,
+  warned,
+  withCleanups,
+} from "./lib/written-logs.mjs";
 
-const STRICT = { strict: true };
-const inAttempt = (attempt, ...lines) => lines.flat().map((one) => ({ ...one, attempt }));
-const warned = (base, code) => ({ ...base, warnings: [{ code, message: "A sentence.", remedy: "A remedy." }] });
 const cutShort = (id, name) => ["begun", "effect"].map((type) => line(type, id, name, `${name} in ${id}`));
 const failed = (name) => [...cutShort("A", name), line("raised", "A", name, PLANNED)];
 const replayedFailure = (name) => ["begun", "raised"].map((type) => line(type, "A", name, PLANNED));
-const replayed = (id, name, value) => ["begun", "returned"].map((type) => line(type, id, name, value));
-const COMPLETED = task("A", "completed");
 const around = (id, fields) => [op(id, { body: [op("step2")], ...fields })];
 
 test("G11: the copy of an error takes the branch that the error took", () => {
@@ -32,7 +45,11 @@ test("G11: the copy of an error takes the branch that the error took", () => {
 
 test("G11: a replay may stop only after an error that a record cannot hold", () => {
   const error = { type: "replay_diverged", message: "the handler took another path after the copy of that error" };
-  const stopping = (shape) => verdict([op("step1", { error: shape })], [settled({ ...A, error })]);
+  const stopping = (shape) =>
+    verdict(
+      [op("step1", { error: shape })],
+      [failed("step1"), inAttempt(2, replayedFailure("step1")), settled({ ...A, error })],
+    );
   assert.equal(stopping("opaque"), "");
   assert.match(stopping("response"), /^G11 an error that can be restored/);
 });
@@ -53,16 +70,15 @@ test("G12: a caught rejection stays one, unless the retry begins before it", () 
   assert.match(after(), /^G12 a rejection/);
 });
 
-test("G12: a failed step's word stays only with a warning, and only if another operation made it permanent", () => {
-  const reading = (text, body, ended = COMPLETED) =>
+test("G12: the word of a caught failure is always taken back", () => {
+  const body = [op("step4"), op("step3", { writes: true })];
+  const reading = (text) =>
     verdict(
       [op("catch1", { body: [op("call2", { stream: true, body })] })],
-      [ran("A", "catch1/fallback", "x"), settled(ended), { type: "output", task: "A", text }],
+      [ran("A", "catch1/fallback", "x"), settled(COMPLETED), { type: "output", task: "A", text }],
     );
-  const [step, reported] = [op("step3", { writes: true }), warned(COMPLETED, "output_not_taken_back")];
-  assert.deepEqual([reading("", [step]), reading("step3 ", [op("step4"), step], reported)], ["", ""]);
-  for (const wrong of [reading("step3 ", [op("step4"), step]), reading("step3 ", [step], reported)])
-    assert.match(wrong, /^G12 the partial output/);
+  assert.equal(reading(""), "");
+  assert.match(reading("step3 "), /^G12 the partial output/);
 });
 
 const child = (id, parent, fields) => task(id, "completed", { handler: "call1", parent_task_id: parent, ...fields });
@@ -78,57 +94,62 @@ test("G13: a retry's new id makes a new child only if the caller asks for that",
   assert.equal(after(), "G13 a retry's new id made a new child");
 });
 
-test("G13 and G16: a new date makes a new child only with a warning, and never on a strict worker", () => {
-  const buying = (parent, setup) =>
-    verdict(calling("date"), [line("begun", "A", "call1"), settled(parent, child("C", "A"), child("D", "A"))], setup);
-  const open = task("A", "pending");
-  assert.equal(buying(warned(open, "child_input_changed")), "");
-  assert.equal(buying(open), "G13 a child was bought again without a warning");
-  assert.equal(buying(warned(open, "child_input_changed"), STRICT), "G16 a strict worker bought a child again");
-});
-
-test("G13: a replay may stop short of its earlier output only after a warning about a new input", () => {
-  const diverged = { ...A, error: { type: "replay_diverged", message: "the replay did not reach /sleep#1" } };
-  assert.equal(verdict(calling("date"), [settled(warned(diverged, "child_input_changed"))]), "");
-  assert.match(verdict(calling("date"), [settled(diverged)]), /^G5 a task failed without a cause/);
-});
-
-test("G15 and G16: a step before a raise gives another try only with a warning, and never in a strict run", () => {
-  for (const kind of ["rethrow", "finally"]) {
-    const trying = (ended, setup, before = []) =>
-      verdict(
-        [op("step0", { undo: true }), ...around(`${kind}1`)],
-        [
-          [...before, ...failed("step2"), ...ran("A", `${kind}1/fallback`, "x"), line("raised", "A", `${kind}1`)],
-          inAttempt(2, ran("A", "step2", "y"), kind === "finally" ? replayed("A", "finally1/fallback", "x") : []),
-          settled(ended),
-        ],
-        setup,
-      );
-    const reported = warned(COMPLETED, "step_after_failure");
-    assert.equal(trying(reported), "");
-    assert.match(trying(COMPLETED), /^G15 a possible rollback/);
-    for (const wrong of [trying(reported, STRICT), trying(reported, {}, ran("A", "step0", "z"))])
-      assert.match(wrong, /^G16 a strict worker tried again/);
+test("G19: a new date or release makes no second child", () => {
+  for (const reference of ["date", "release"]) {
+    const buying = (...children) => verdict(calling(reference), [settled(task("A", "pending"), ...children)]);
+    assert.equal(buying(child("C", "A")), "");
+    assert.equal(buying(child("C", "A"), child("D", "A")), "G19 a new input made a second child");
   }
 });
 
-test("G15 and G16: a warning is complete and has a cause, and stops exactly the strict runs", () => {
-  const stopped = { ...A, error: { type: "strict_stop", message: "", details: { warning: "step_after_failure" } } };
-  const ending = (ended, setup, handler = around("rethrow1")) => verdict(handler, [settled(ended)], setup);
-  const reported = warned(stopped, "step_after_failure");
-  assert.equal(ending(reported, STRICT), "");
-  assert.equal(ending(reported, {}, [op("step0", { undo: true }), ...around("rethrow1")]), "");
-  assert.equal(ending(stopped, STRICT), "G15 the warning of a strict stop was not stored");
-  assert.equal(ending(reported), "G16 a worker that is not strict stopped a task");
-  assert.match(ending(reported, STRICT, around("catch1")), /^G15 .* has no cause/);
-  assert.match(ending({ ...A, warnings: [{ code: "step_after_failure" }] }), /^G15 a warning lacks/);
-  assert.equal(ending(warned(COMPLETED, "step_after_failure"), STRICT), "G16 a strict worker went on after a warning");
+test("G16: a step before a raise allows another try or a plain retry only if it reverses nothing", () => {
+  for (const kind of ["rethrow", "finally"]) {
+    const first = [...failed("step2"), ...ran("A", `${kind}1/fallback`, "x"), line("raised", "A", `${kind}1`)];
+    const after = (reversesNothing, ...entries) =>
+      verdict(around(`${kind}1`, { reversesNothing }), [first, ...entries]);
+    const anotherTry = [inAttempt(2, ran("A", "step2", "y")), settled(COMPLETED)];
+    const retrying = (from) => [retry(from), ran("B", "step2", "y"), settled(A, B)];
+    const refusal = [settled(A), { ...retry(undefined, null), refusal: "The step ran after the failure" }];
+
+    assert.deepEqual([after(true, ...anotherTry), after(true, ...retrying())], ["", ""]);
+    assert.deepEqual([after(false, ...retrying("step2")), after(false, ...refusal)], ["", ""]);
+    assert.equal(after(false, ...anotherTry), "G16 another try followed a possible rollback");
+    assert.equal(after(false, ...retrying()), "G16 a plain retry followed a possible rollback");
+    assert.match(after(true, ...refusal), /^G16 a retry was refused/);
+  }
+});
+
+test("G16: a stop has a cause in its scenario", () => {
+  const stopping = (warning, handler) =>
+    verdict(handler, [settled({ ...A, error: { type: "strict_stop", message: "", details: { warning } } })]);
+  assert.equal(stopping("step_after_failure", around("rethrow1")), "");
+  for (const wrong of [
+    stopping("step_after_failure", around("catch1")),
+    stopping("step_after_failure", around("rethrow1", { reversesNothing: true })),
+    stopping("race_uncertain", around("rethrow1")),
+  ])
+    assert.match(wrong, /^G16 the stop .* has no cause/);
+});
+
+test("G15: a warning is complete, and is one of the diagnostics", () => {
+  const seeing = (ended) => verdict([op("step1")], [settled(ended)]);
+  for (const code of ["event_unread", "no_worker_version", "undo_not_run"])
+    assert.equal(seeing(warned(COMPLETED, code)), "");
+  for (const code of ["cleanup_withdrawn", "step_after_failure", "undo_not_run"])
+    assert.equal(seeing(warned(A, code)), `G15 a task has the warning ${code}`);
+  assert.match(seeing({ ...A, warnings: [{ code: "event_unread" }] }), /^G15 a warning lacks/);
+});
+
+test("G1: a timed-out step's next try waits for its function, unless the worker was killed", () => {
+  const [first, second] = ["x", "y"].map((value) => line("effect", "A", "step1", value, { worker: "a" }));
+  const trying = (...entries) => verdict([op("step1", { fault: "timeout" })], [first, ...entries, settled(A)]);
+  const released = { type: "released", op: "step1" };
+  assert.deepEqual([trying(released, second), trying({ type: "signalled", worker: "a" }, second, released)], ["", ""]);
+  assert.match(trying(second, released), /^G1 a step's next try began before/);
 });
 
 const SAGA = [op("step1"), op("step2", { undo: true }), op("step3")];
 const CHARGED = [...ran("A", "step1", "a"), ...ran("A", "step2", "b", { key: "k" })];
-const withCleanups = (tasks, ...cleanups) => ({ ...settled(...tasks), cleanups });
 const UNDO = cleanup("X", "step2");
 const undid = (value) => line("returned", "X", "step2/undoing", value);
 

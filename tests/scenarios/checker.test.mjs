@@ -28,7 +28,7 @@ test("G1: a recorded step may run again only at or after the retry point", () =>
   for (const from of [undefined, "step2"]) assert.equal(after(from), "G1 a retry repeated a recorded step");
 });
 
-test("G1: a step that was cut short keeps its idempotency key", () => {
+test("G19: a step that was cut short keeps its idempotency key", () => {
   const withKey = (key) =>
     verdict(STEPS, [
       line("effect", "A", "step1", "x", { key: "k" }),
@@ -36,7 +36,7 @@ test("G1: a step that was cut short keeps its idempotency key", () => {
       settled(A),
     ]);
   assert.equal(withKey("k"), "");
-  assert.equal(withKey("other"), "G1 a replay changed an idempotency key");
+  assert.equal(withKey("other"), "G19 a replay doubled an effect under a new key");
 });
 
 test("G1: a second retry may return the first, be refused, or name a step", () => {
@@ -209,8 +209,14 @@ test("G8: a task and its retry pay a recorded charge once, and an interrupted on
 test("G8: a task and its retry share a limit on prices, in which a refund or a grant makes room", () => {
   const held = sale("D", "pending", { price: "4", parent_task_id: "B" });
   const after = (status, ...entries) =>
-    verdict(PRICED, [settled(A, sale("C", status, { price: "4" })), ...entries, settled(B, held)], { paid: "5" });
-  assert.deepEqual([after("cancelled"), after("completed", sent("Spend more?"))], ["", ""]);
+    verdict(
+      PRICED,
+      [settled(A, sale("C", status, { price: "4" })), ...entries, settled({ ...B, status: "pending" }, held)],
+      { paid: "5" },
+    );
+  assert.deepEqual([after("cancelled"), after("completed", sent("Raise the budget (@paid 8) and pay?"))], ["", ""]);
+  for (const question of ["Raise the budget (@paid 7.9) and pay?", "This has reached its budget (tokens 2). Go on?"])
+    assert.equal(after("completed", sent(question)), "G8 a price overdrew a budget");
   assert.equal(after("completed"), "G8 a price overdrew a budget");
   const refused = settled({ ...A, error: { type: "budget_spent", message: "a price of 4 would exceed the budget" } });
   assert.equal(verdict(PRICED, [refused], { paid: "3" }), "");
@@ -228,6 +234,13 @@ test("G5: only a retry from a step may find that its agreement has paid already"
   assert.equal(after(retry("call1")), "");
   const others = [retry(), retry("start"), retry("call1", "other")].map((request) => after(request));
   for (const wrong of [...others, after(retry("call1"), "cancelled")]) assert.match(wrong, /^G5 .* without a cause/);
+});
+
+test("G5: an agreement expires only in a skip", () => {
+  const expired = { ...A, error: { type: "NoDeal", message: "agreement_expired" } };
+  const after = (kind) => verdict(NEGOTIATED, [agreed("3"), action(kind), settled(expired)]);
+  assert.equal(after("skip"), "");
+  assert.match(after("away"), /^G5 .* without a cause/);
 });
 
 test("G1: a second message, publication, vote or negotiation needs a retry that asks for it", () => {
@@ -363,19 +376,28 @@ test("G3: cleanups complete in reverse order, and see how their task ended", () 
 });
 
 test("G3: a cleanup may expire only if no worker was there until its deadline", () => {
-  const expiring = (days, before, between = []) => {
+  const expiring = (days, ...presences) => {
     const times = { created_at: new Date(0).toISOString(), completed_at: new Date(days * DAY_MS).toISOString() };
-    const seen = (fields) => ({ ...settled(A), cleanups: [cleanup("X", "defer1", { ...times, ...fields })] });
-    const [queued, expired] = [{ status: "pending" }, { status: "failed", error: { type: "deadline_exceeded" } }];
-    return verdict([op("defer1")], [printed("defer1"), before, seen(queued), between, seen(expired), FINISHED]);
+    const seen = (fields, more) => ({
+      ...settled(A),
+      cleanups: [cleanup("X", "defer1", { ...times, ...fields })],
+      ...more,
+    });
+    return verdict(
+      [op("defer1")],
+      [
+        printed("defer1").map((one) => ({ ...one, worker: "a" })),
+        { type: "signalled", worker: "a", signal: "SIGKILL" },
+        presences.map((at) => seen({ status: "pending" }, { at, workers: [{}] })),
+        seen({ status: "failed", error: { type: "deadline_exceeded" } }, { at: days * DAY_MS }),
+        FINISHED,
+      ],
+    );
   };
-  const [away, back, deploy] = ["away", "back", "deploy"].map((kind) => ({ type: "action", kind }));
-  assert.equal(expiring(8, away), "");
-  assert.match(expiring(4, away), /did not complete$/);
-  assert.match(expiring(8, { ...away, seller: true }), /did not complete$/);
-  assert.match(expiring(8, [], away), /did not complete$/);
-  for (const returned of [back, deploy, { type: "finishing" }])
-    assert.match(expiring(8, away, returned), /did not complete$/);
+  // In its first minute, the cleanup waits for the killed worker's report.
+  assert.deepEqual([expiring(8), expiring(8, 59_000)], ["", ""]);
+  for (const wrong of [expiring(4), expiring(8, 61_000), expiring(8, 4 * DAY_MS)])
+    assert.match(wrong, /did not complete$/);
 });
 
 test("G1: a kill may cut a step short, but a drain may not", () => {

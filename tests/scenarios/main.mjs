@@ -5,7 +5,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "../chaos/folders.mjs";
-import { handlesErrors, hasSeller, isLongRunning } from "./lib/generate.mjs";
+import { changesCode, handlesErrors, hasSeller, isLongRunning, varies } from "./lib/generate.mjs";
 import { Checkout, withoutRust } from "./lib/release.mjs";
 import { byKind, describe } from "./lib/report.mjs";
 import { LANGUAGES } from "./lib/scenario.mjs";
@@ -23,6 +23,8 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   --market             run only the seeds whose scenarios deal with another owner
   --long-running       run only the seeds whose scenarios have cleanups and drains
   --errors             run only the seeds whose scenarios branch on errors, undo steps or vary their inputs
+  --changes            run only the seeds whose scenarios deploy changed code
+  --varying            run only the seeds whose scenarios have text or inputs that differ in each run
   --checkout FOLDER    use the Python and the built TypeScript library of another checkout, and no Rust worker
   --without NAME,…     leave out what that checkout lacks: ${Object.keys(SCENARIOS.features).join(", ")};
                        with --owners: ${Object.keys(MARKETS.features).join(", ")}
@@ -33,16 +35,21 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   FILE                 run the scenario that an earlier run has saved in this JSON file, instead of new ones`;
 const MIX = ["embedded", "postgres", "embedded", "cluster", "postgres", "embedded", "postgres", "embedded"];
 const NUMBERS = { seed: randomInt(2 ** 30), count: 1_000, minutes: 40, "shrink-minutes": 10, batch: 20, jobs: 3 };
+/** The flags that choose seeds. */
+const SEED_FILTERS = {
+  market: hasSeller,
+  "long-running": isLongRunning,
+  errors: handlesErrors,
+  changes: changesCode,
+  varying: varies,
+};
 
 function readOptions() {
   const strings = [...Object.keys(NUMBERS), "library", "store", "checkout", "without"].map((name) => [
     name,
     { type: "string" },
   ]);
-  const flags = ["cluster", "owners", "market", "long-running", "errors", "help"].map((name) => [
-    name,
-    { type: "boolean" },
-  ]);
+  const flags = ["cluster", "owners", ...Object.keys(SEED_FILTERS), "help"].map((name) => [name, { type: "boolean" }]);
   const options = Object.fromEntries([...strings, ...flags]);
   const { values, positionals } = parseArgs({ options, allowPositionals: true });
   for (const [name, standard] of Object.entries(NUMBERS)) {
@@ -55,8 +62,9 @@ function readOptions() {
   const languages = LANGUAGES.filter((language) => !values.checkout || language !== "rust");
   const saved = positionals.map((file) => JSON.parse(readFileSync(file, "utf8")).scenario);
   const suite = values.owners || saved.some(({ setup }) => setup.parties) ? MARKETS : SCENARIOS;
-  if (values.owners && (values.market || values["long-running"] || values.errors))
-    throw new Error("--owners cannot be combined with --market, --long-running or --errors.");
+  const filters = Object.keys(SEED_FILTERS).filter((name) => values[name]);
+  if (values.owners && filters.length > 0) throw new Error(`--owners cannot be combined with --${filters[0]}.`);
+  if (values.changes && values.varying) throw new Error("No seed has both --changes and --varying.");
   const without = values.without?.split(",") ?? [];
   const unknown = without.find((feature) => !(feature in suite.features));
   if (unknown) throw new Error(`--without does not know ${unknown}.`);
@@ -64,7 +72,7 @@ function readOptions() {
   for (const [name, choices] of Object.entries({ library: languages, store: stores })) {
     if (values[name] && !choices.includes(values[name])) throw new Error(`--${name} must be ${choices.join(" or ")}.`);
   }
-  return { ...values, without, saved, suite };
+  return { ...values, without, filters, saved, suite };
 }
 
 const chunks = (items, size) =>
@@ -121,9 +129,8 @@ async function shrinkResult(result, kind, { batch: batchSize, checkout, suite },
   return failing.get(JSON.stringify(smallest)) ?? result;
 }
 
-function seedsOf({ seed: first, count, market, "long-running": longRunning, errors }) {
-  const isWanted = (seed) =>
-    (!market || hasSeller(seed)) && (!longRunning || isLongRunning(seed)) && (!errors || handlesErrors(seed));
+function seedsOf({ seed: first, count, filters }) {
+  const isWanted = (seed) => filters.every((name) => SEED_FILTERS[name](seed));
   const seeds = [];
   for (let seed = first; seeds.length < count; seed += 1) if (isWanted(seed)) seeds.push(seed);
   return seeds;

@@ -1,11 +1,8 @@
 // G11 and G12: once a handler has acted on a failure, every replay takes the same branch, and the failure stays one.
-// G15 and G16 cover the exception: a handler that raises the error again gets a warning, or a strict worker stops it.
+// G16 covers a handler that raises the error again: it gets another try only if its step in between reverses nothing.
 
 import { CATCHES } from "../lib/scenario.mjs";
-import { hasWarning, isAfterCopy, isInside, violation } from "./history.mjs";
-
-/** A record cannot hold what the handler tests in an error of this shape, so the replay may stop. */
-const LOSSY_SHAPE = "opaque";
+import { isInside, violation } from "./history.mjs";
 
 const isBranchOf = (op, line) => [`${op.id}/fallback`, `${op.id}/otherwise`].includes(line.op);
 
@@ -18,7 +15,7 @@ function linesKeptAt(history, op, entry) {
 /** The last effect with which a handler acted on a failure in the body of `op`. A `finally` step also runs without one. */
 function reactionBefore(history, op, entry) {
   const followsFailure = (effect) =>
-    history.attemptBefore(effect.task, effect).some((line) => line.type === "raised" && line.op === op.body[0].id);
+    history.runBefore(effect.task, effect).some((line) => line.type === "raised" && line.op === op.body[0].id);
   const effects = linesKeptAt(history, history.operation(op.body[0].id), entry).filter(
     (line) => line.type === "effect" && isBranchOf(op, line),
   );
@@ -42,7 +39,7 @@ function lastRaise(history, op, reaction, entry) {
   const raise = history
     .all("raised")
     .findLast((line) => isRaise(line) && line.index > reaction.index && line.index < entry.index);
-  const branchLines = raise ? history.attemptBefore(raise.task, raise).filter((line) => isBranchOf(op, line)) : [];
+  const branchLines = raise ? history.runBefore(raise.task, raise).filter((line) => isBranchOf(op, line)) : [];
   return { raise, branchLines };
 }
 
@@ -62,11 +59,9 @@ export function* reopenedFailures(history) {
       const found = (kind) => violation(kind, entry, op.body[0].id);
 
       const raisesAgain = op.kind === "rethrow" || op.kind === "finally";
-      if (raisesAgain && raise?.task === entry.task && branchLines.at(-1)?.type === "returned") {
-        const task = history.taskAfter(entry.task, entry);
-        if (history.isStrictAt(raise)) yield found("G16 a strict worker tried again after a possible rollback");
-        else if (task && !hasWarning(task, "step_after_failure"))
-          yield found("G15 a possible rollback was tried again without a warning");
+      if (op.reversesNothing && raise) continue;
+      if (raisesAgain && raise && branchLines.at(-1)?.type === "returned") {
+        yield found(`G16 ${raise.task === entry.task ? "another try" : "a plain retry"} followed a possible rollback`);
       } else if (op.only && raise && branchLines.length === 0) {
         yield found("G11 the copy of an error was not caught, and the failed step ran again");
       } else if (op.body[0].kind === "approach") {
@@ -85,14 +80,5 @@ export function* branches(history) {
       if (reaction && reaction.op !== entry.op)
         yield violation("G11 the copy of an error took another branch", entry, `${entry.op} after ${reaction.op}`);
     }
-  }
-}
-
-export function* stopsAfterCopies(history) {
-  for (const { task, snapshot } of history.firstSeen(isAfterCopy)) {
-    if (history.passesErrorOn(task)) continue;
-    const isLossy = ({ handler, error }) => handler === task.handler && error === LOSSY_SHAPE;
-    if (task.handler && !history.operations.some(isLossy))
-      yield violation("G11 an error that can be restored stopped its replay", snapshot, task.error.message);
   }
 }

@@ -1,24 +1,30 @@
 // Checks the log of a run against all guarantees.
 
+import * as approvals from "./approvals.mjs";
 import * as caughtErrors from "./caught-errors.mjs";
-import * as children from "./children.mjs";
 import * as cleanups from "./cleanups.mjs";
 import * as dealings from "./dealings.mjs";
 import * as delivery from "./delivery.mjs";
+import * as effects from "./effects.mjs";
 import { History } from "./history.mjs";
+import * as holds from "./holds.mjs";
 import * as money from "./money.mjs";
 import * as output from "./output.mjs";
 import * as ownership from "./ownership.mjs";
 import * as progress from "./progress.mjs";
 import * as replay from "./replay.mjs";
+import * as stops from "./stops.mjs";
+import * as trees from "./trees.mjs";
 import * as undos from "./undos.mjs";
 import * as warnings from "./warnings.mjs";
 import * as workers from "./workers.mjs";
 
-const GENERAL = [replay, delivery, dealings, progress, ownership, money, output, cleanups, workers];
-const CHECKS = [...GENERAL, caughtErrors, children, warnings, undos].flatMap(Object.values);
+const GENERAL = [effects, approvals, replay, delivery, dealings, progress, ownership, money, output, cleanups, workers];
+const CHECKS = [...GENERAL, caughtErrors, warnings, stops, holds, undos, trees].flatMap(Object.values);
+/** These checks report what is overdue. */
+const AWAITED = [cleanups.submissions, trees.openDescendants, holds.endsOfHolds];
 /** After any other violation the work is in a state that no guarantee describes, so later findings would be noise. */
-const LEAVES_WORK_INTACT = /^G[4678] /;
+const LEAVES_WORK_INTACT = /^G(4|6|7|8|15) /;
 
 /** @returns {import("./history.mjs").Violation[]} The first violation of each kind, the earliest first. */
 export function check(scenario, log) {
@@ -29,6 +35,13 @@ export function check(scenario, log) {
     if (!LEAVES_WORK_INTACT.test(found.kind)) break;
   }
   return [...byKind.values()];
+}
+
+/** Whether the snapshot at the end of a log lacks something that the server may still do. */
+export function awaitsServer(scenario, log) {
+  const history = new History(scenario, log);
+  const violations = AWAITED.flatMap((one) => [...one(history)]);
+  return violations.some(({ isOverdue, index }) => isOverdue && index === log.length - 1);
 }
 
 /** Whether running on could reveal nothing more. */

@@ -49,7 +49,7 @@ export function* messages(history) {
   // A message has the same id as the task that handles it.
   for (const { op, value: id } of resultsOf(history, "message")) {
     const status = history.all("message").findLast((message) => message.id === id)?.status;
-    const last = history.attemptBefore(id, end).at(-1);
+    const last = history.runBefore(id, end).at(-1);
     if (!last && status && !["acknowledged", "rejected"].includes(status) && hasMissedTime(history, end)) continue;
     if (!last) yield violation("G3 a message was never handled", end, op);
     else if (status !== (last.type === "returned" ? "acknowledged" : "rejected"))

@@ -1,9 +1,12 @@
 // G3 and G4: what was acknowledged arrives, and what came first wins.
 
-import { DAY_MS, isOpen } from "../lib/scenario.mjs";
+import { DAY_MS, isOpen, nameOf, QUESTIONS } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
 
 const NAMES = { receive: "an event", callback: "a callback", ask: "an answer", approve: "an approval" };
+
+/** A release that does not ask a question withdraws it, so the other release may have to ask it anew. */
+const mayBeWithdrawn = ({ kind, change }) => QUESTIONS.includes(kind) && ["add", "remove", "reword"].includes(change);
 
 /** The acknowledged event or answer that an operation of a task has a right to at the time of an entry. */
 function owed(history, op, task, { index }) {
@@ -23,13 +26,13 @@ function owed(history, op, task, { index }) {
 
 export function* eventsAndAnswers(history) {
   for (const snapshot of history.all("settled")) {
-    for (const task of snapshot.tasks.filter(isOpen)) {
+    for (const task of snapshot.tasks.filter((one) => isOpen(one) && !one.hold)) {
       for (const op of history.openOperations(task.id, snapshot).filter(({ kind }) => kind in NAMES)) {
         const isEvent = op.kind === "receive" || op.kind === "callback";
         const waits = isEvent
           ? task.waiting_for?.includes("event")
           : task.questions?.some(({ prompt }) => prompt === op.id);
-        const sent = waits && owed(history, op, task.id, snapshot);
+        const sent = waits && !mayBeWithdrawn(op) && owed(history, op, task.id, snapshot);
         if (!sent) continue;
         const retry = task.parent_task_id ? "a continued child" : "a retry";
         const lost = `G3 ${NAMES[op.kind]} did not reach ${sent.to.includes(task.id) ? "its task" : retry}`;
@@ -42,6 +45,9 @@ export function* eventsAndAnswers(history) {
     }
   }
   for (const sent of history.all("sent").filter(({ status }) => status >= 400)) {
+    // A reassignment that starts over revokes the task's earlier URLs.
+    const isIssued = ({ task, op, index }) => task === sent.to[0] && op === `${sent.op}/url` && index < sent.index;
+    if (!history.all("returned").some(isIssued)) continue;
     const next = history.all("settled").find(({ index }) => index > sent.index);
     if (next?.tasks.some((task) => task.id === sent.to[0] && isOpen(task))) {
       yield violation("G3 the callback URL of an open task was refused", sent, sent.op);
@@ -49,11 +55,36 @@ export function* eventsAndAnswers(history) {
   }
 }
 
+export function* obsoleteQuestions(history) {
+  for (const snapshot of history.all("settled")) {
+    for (const task of snapshot.tasks.filter(({ waiting_for, hold }) => waiting_for?.length > 0 && !hold)) {
+      const last = history.runBefore(task.id, snapshot).at(-1);
+      const asked = history.openOperations(task.id, snapshot).map((op) => nameOf(op, last.release));
+      for (const { prompt, task_id = task.id } of task.questions ?? []) {
+        const op = history.operation(prompt);
+        if (last && task_id === task.id && op && mayBeWithdrawn(op) && !asked.includes(prompt))
+          yield violation("G5 a question that the handler no longer asks stayed open", snapshot, prompt);
+      }
+    }
+  }
+}
+
+/** A task that starts over has no URL until its handler runs again, so no callback can end its earlier wait. */
+export function* callbacksAfterRestarts(history) {
+  for (const restart of history.all("retry").filter(({ isReassignment }) => isReassignment)) {
+    const callback = history.openOperations(restart.task, restart).find(({ kind }) => kind === "callback");
+    const snapshot = history.all("settled").find(({ index }) => index > restart.index);
+    const task = history.taskAfter(restart.created, restart);
+    if (callback && task?.waiting_for?.includes("event") && history.runBefore(task.id, snapshot).length === 0)
+      yield violation("G5 a reassigned task waits for a callback whose URL is revoked", snapshot, callback.id);
+  }
+}
+
 export function* filesAndPosts(history) {
   for (const entry of history.all("raised", "returned")) {
     const [kind, failed] = [history.kindOf(entry.op), entry.type === "raised"];
     const isPassedOn = () =>
-      history.attemptBefore(entry.task, entry).some(({ type, value }) => type === "raised" && value === entry.value);
+      history.runBefore(entry.task, entry).some(({ type, value }) => type === "raised" && value === entry.value);
     // Requests fail while their task is being cancelled, and the check of budgets covers those.
     if (failed && (history.tasks.get(entry.task)?.status === "cancelled" || /budget/.test(entry.value))) continue;
     if (kind === "file" && (failed ? !isPassedOn() : entry.value !== entry.op)) {
@@ -65,7 +96,7 @@ export function* filesAndPosts(history) {
 
 export function* laterTurns(history) {
   const [end] = history.all("finished");
-  if (!end || history.all("erased", "deleted").length > 0) return;
+  if (!end || history.all("erased", "deleted", "chat deleted").length > 0) return;
   const texts = [...history.tasks.values()].map(({ handler }) => handler);
   for (const { op } of history
     .all("returned")

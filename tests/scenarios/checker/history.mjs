@@ -1,13 +1,17 @@
 // Look-ups in the log of a run. The checker knows only what handlers and callers saw, and never reads step records.
 
-import { flatten } from "../lib/scenario.mjs";
+import { flatten, idIn, successorOf } from "../lib/scenario.mjs";
+import { splitAtRestarts } from "./restarts.mjs";
 
+/** A cleanup waits this long for the steps of its task, and a turn for the cleanups of the previous turn. */
+export const PATIENCE_MS = 60_000;
+/** The run and the nodes read the same clock, but round its readings differently. */
+export const ROUNDING_MS = 50;
 export const PARALLEL = new Set(["all", "race", "map"]);
 export const isInside = (op, id) => op.around.some((outer) => outer.id === id);
 /** Whether a caller asked for a retry without naming a retry point. */
 export const isPlainRequest = (retry) => Boolean(retry) && !retry.isContinued && (!retry.from || retry.isImplied);
-/** Whether a task was stopped because its handler took another path after the copy of an error. */
-export const isAfterCopy = ({ error }) => error?.type === "replay_diverged" && /copy of that error/.test(error.message);
+export const isUnsuccessful = (task) => ["failed", "cancelled"].includes(task?.status);
 export const hasWarning = (task, code) => Boolean(task?.warnings?.some((warning) => warning.code === code));
 
 /**
@@ -17,36 +21,83 @@ export const hasWarning = (task, code) => Boolean(task?.warnings?.some((warning)
  * @property {string} [task]
  * @property {number} [attempt]
  * @property {string} [worker] The name of the process that printed the line, or that was "signalled" or has "drained".
+ * @property {"old" | "new"} [release] The code of the process that printed the line.
+ * @property {string} [run] Names the run of the handler that printed the line. `History` adds it.
  * @property {string} [op]
  * @property {unknown} [value]
- * @property {object[]} [tasks] In "settled" and "stuck": all tasks except cleanups, as the REST API shows them.
+ * @property {object[]} [tasks] In "settled", "stuck" and "glimpse": all tasks except cleanups, as the REST API shows them.
  * @property {object[]} [cleanups] In the same entries: the cleanup tasks, each with its `op` and the task that it is `of`.
- * @property {object} [market] In the same entries: the `state` of the `Market`, if the scenario has a seller.
+ * @property {object} [market] In "settled" and "stuck": the `state` of the `Market`, if the scenario has a seller.
+ * @property {object[]} [workers] In the same entries: the `version`, `language` and `release` of the owner's running workers.
+ * @property {boolean} [isLimited] In the same entries: whether a rule may keep a task from running.
  *
- * @typedef {{ kind: string, index: number, detail: string }} Violation Its kind begins with its guarantee.
+ * @typedef {object} Violation
+ * @property {string} kind It begins with its guarantee.
+ * @property {number} index
+ * @property {string} detail
+ * @property {boolean} [isOverdue] The snapshot lacks something that the server may do in a later transaction.
  */
 
 /** @returns {Violation} */
 export const violation = (kind, { index }, detail) => ({ kind, index, detail });
+
+/** @returns {Violation} */
+export const overdue = (kind, snapshot, detail) => ({ ...violation(kind, snapshot, detail), isOverdue: true });
+
+/** A worker that has kept a parked task in memory continues the same run of its handler under a new attempt number. */
+function markRuns(entries) {
+  const runByAttempt = new Map();
+  const lastStarts = new Map();
+  for (const line of entries.filter(({ task, attempt }) => task && attempt)) {
+    const attempt = `${line.task} ${line.attempt}`;
+    if (!runByAttempt.has(attempt)) {
+      const isStart = line.type === "begun" && line.op.endsWith("/handler");
+      const lastStart = lastStarts.get(line.task);
+      const resumes = !isStart && lastStart && lastStart.worker === line.worker;
+      runByAttempt.set(attempt, resumes ? lastStart.run : attempt);
+      if (isStart) lastStarts.set(line.task, line);
+    }
+    line.run = runByAttempt.get(attempt);
+  }
+}
 
 export class History {
   #continuations = [];
 
   constructor(scenario, log) {
     this.scenario = scenario;
-    this.entries = log.map((entry, index) => ({ ...entry, index }));
+    this.entries = splitAtRestarts(log).map((entry, index) => ({ ...entry, index }));
+    markRuns(this.entries);
     this.operations = flatten(scenario.handler);
-    /** Each task as it was last seen. An expired conversation's tasks lose their warnings, and the input that names their handler. */
+    /**
+     * Each task as it was last seen. The tasks of an expired or deleted conversation lose their warnings, and the input
+     * that names their handler.
+     */
     this.tasks = new Map();
-    for (const task of log.flatMap(({ tasks = [] }) => tasks)) {
+    for (const task of this.entries.flatMap(({ tasks = [] }) => tasks)) {
       const earlier = this.tasks.get(task.id);
       const isEmptied = earlier?.handler !== undefined && task.handler === undefined;
       const kept = isEmptied ? { handler: earlier.handler, warnings: earlier.warnings, isEmptied } : {};
-      this.tasks.set(task.id, { ...task, ...kept });
+      // A retry loses its link when its original is deleted.
+      this.tasks.set(task.id, { ...task, retry_of: task.retry_of ?? earlier?.retry_of, ...kept });
     }
     /** Each cleanup task as it was last seen. Retention deletes cleanups, so no single snapshot has them all. */
     this.cleanups = this.cleanupsUpTo({ index: log.length });
     this.#addImpliedRetryPoints();
+  }
+
+  /** The operations of a task's handler that an undo has reversed: its own steps, and the calls of completed children. */
+  #undoneOperations(id) {
+    const reversedBy = ({ of, op }) => {
+      if (of === id) return op;
+      const ancestry = this.ancestry(of);
+      const child = this.tasks.get(ancestry[ancestry.indexOf(id) - 1]);
+      // The undos of a task that failed by itself may be from long before.
+      const isUndone = child?.status === "completed" && this.tasks.get(of).status !== "failed";
+      return isUndone ? child.handler : undefined;
+    };
+    const undone = this.cleanups.filter(({ op }) => op && this.operation(op).undo).map(reversedBy);
+    return this.operations.filter((op) => undone.includes(op.id));
   }
 
   /**
@@ -55,8 +106,9 @@ export class History {
    */
   #addImpliedRetryPoints() {
     for (const { id, retry_of } of this.tasks.values()) {
-      const isUndone = (op) => op.undo && this.cleanups.some((one) => one.of === retry_of && one.op === op.id);
-      const [earliest, request] = [this.operations.find(isUndone), this.retryThatMade(id)];
+      // A completed child runs again only because of its parent's retry point.
+      if (!retry_of || this.tasks.get(retry_of)?.status === "completed") continue;
+      const [[earliest], request] = [this.#undoneOperations(retry_of), this.retryThatMade(id)];
       if (!earliest || request?.from) continue;
       const first = this.entries.find(({ task, tasks }) => task === id || tasks?.some((one) => one.id === id));
       const point = { from: earliest.id, isImplied: true };
@@ -90,7 +142,7 @@ export class History {
 
   /** The operation with this id, or the one that an id such as "catch1/fallback" is a part of. */
   operation(id) {
-    return this.operations.find((op) => op.id === id.split("/")[0]);
+    return this.operations.find((op) => op.id === idIn(id));
   }
 
   kindOf(id) {
@@ -117,16 +169,47 @@ export class History {
     return this.all("retry").find(({ created }) => created === id);
   }
 
+  /** Whether a client has retried this task by itself, which takes a child out of its parent's hands. */
+  wasRequested(id) {
+    const retry = this.retryThatMade(id);
+    return Boolean(retry) && !retry.isContinued;
+  }
+
   /** Whether a retry of `handler` from `from` may run an operation again. What runs beside `from` may go either way. */
   mayRepeat(handler, from, id) {
     const op = this.operation(id);
     if (from === "start") return !this.operation(handler) || op.id === handler || isInside(op, handler);
+    // What only one release runs can have been recorded after operations that follow it in the handler.
+    if (op.handler === handler && ["add", "remove", "reword"].includes(op.change)) return true;
+
     const point = this.operation(from);
     const outermost = point.around.find(
       (outer) => PARALLEL.has(outer.kind) && this.operation(outer.id).handler === handler,
     );
-    const placeOf = (one) => this.operations.findIndex((other) => other.id === one.id);
-    return isInside(point, op.id) || placeOf(op) >= placeOf(outermost ?? point);
+    return isInside(point, op.id) || this.#placeOf(op) >= this.#placeOf(this.#swappedWith(outermost ?? point));
+  }
+
+  #placeOf(op) {
+    return this.operations.findIndex(({ id }) => id === op.id);
+  }
+
+  /** The operation that the new release swaps with this later one, or else the same operation. */
+  #swappedWith(op) {
+    const swaps = this.operations.filter(({ change }) => change === "swap");
+    return swaps.find((first) => successorOf(this.scenario.handler, first).id === op.id) ?? op;
+  }
+
+  /** The task's id, followed by those of the tasks whose records it may have kept. */
+  sinceStart(id) {
+    const lineage = this.lineage(id);
+    const start = lineage.findIndex((one) => this.retryThatMade(one)?.from === "start");
+    return start < 0 ? lineage : lineage.slice(0, start + 1);
+  }
+
+  /** Whether a client has given this task, or one that it retries, to a particular agent. */
+  wasReassigned(id) {
+    const isAccepted = ({ type, ok, isReassignment }) => (type === "reassign" ? ok : isReassignment);
+    return this.all("reassign", "retry").some((entry) => isAccepted(entry) && this.lineage(id).includes(entry.task));
   }
 
   /** The task's id, followed by those of the tasks from which it has kept the outcome of an operation. */
@@ -140,6 +223,13 @@ export class History {
     return place < 0 ? lineage : lineage.slice(0, place + 1);
   }
 
+  /** Whether a retry with `from` or a new message has ended a task's hold, which may leave the task with any error. */
+  wasEndedInHold(id) {
+    const wasHeldBefore = (entry) => this.snapshotBefore(entry)?.tasks.some((task) => task.id === id && task.hold);
+    const isRetried = this.all("retry").some(({ task, wasHeld, created }) => task === id && wasHeld && created);
+    return isRetried || this.all("said").some(wasHeldBefore);
+  }
+
   /** Whether a task has failed with the error of one of its children. */
   passesErrorOn({ id, error }) {
     // A retry replays the failures of the children of the tasks that it retries.
@@ -148,21 +238,25 @@ export class History {
     return [...this.tasks.values()].some(isSource);
   }
 
-  /** Whether the attempt that printed a line was strict by then, as every attempt is that has used an undo. */
-  isStrictAt(line) {
-    const hasUsedUndo = ({ type, op }) => type === "returned" && this.operation(op)?.undo;
-    return Boolean(this.scenario.setup.strict) || this.attemptBefore(line.task, line).some(hasUsedUndo);
+  /** What the latest run of a task's handler had printed before an entry. */
+  runBefore(task, { index }) {
+    const lines = this.entries.slice(0, index).filter((entry) => entry.task === task && entry.run);
+    return lines.filter(({ run }) => run === lines.at(-1).run);
   }
 
-  /** What a task's latest attempt had printed before an entry. */
-  attemptBefore(task, { index }) {
-    const lines = this.entries.slice(0, index).filter((entry) => entry.task === task && entry.attempt);
-    return lines.filter(({ attempt }) => attempt === lines.at(-1).attempt);
+  /** The last snapshot before an entry. */
+  snapshotBefore({ index }) {
+    return this.all("settled").findLast((snapshot) => snapshot.index < index);
+  }
+
+  /** Whether a worker was killed or drained before an entry. */
+  hasStopped(worker, { index }) {
+    return this.all("signalled").some((entry) => entry.worker === worker && entry.index < index);
   }
 
   /** The operations that a task had begun and not ended before an entry, without the losers of races. */
   openOperations(task, entry) {
-    const last = new Map(this.attemptBefore(task, entry).map(({ op, type }) => [op, type]));
+    const last = new Map(this.runBefore(task, entry).map(({ op, type }) => [op, type]));
     const hasEnded = ({ id }) => ["returned", "raised"].includes(last.get(id));
     return this.operations.filter((op) => last.has(op.id) && ![op, ...op.around].some(hasEnded));
   }

@@ -77,8 +77,9 @@ export function* paidBudgets(history) {
   let limit = micros(paid);
   for (const entry of history.all("settled", "sent", "budget raised")) {
     if (entry.type === "budget raised") break;
-    // The budget's question is the only one that no operation asks.
-    if (entry.type === "sent" && entry.ok && !history.operation(entry.op)) limit += micros(paid);
+    // A yes raises the limit on prices only if its question names the new limit.
+    const raised = entry.type === "sent" && entry.ok && /Raise the budget \(@paid ([\d.]+)\)/.exec(entry.op);
+    if (raised) limit = Math.max(limit, micros(raised[1]));
     if (entry.type !== "settled") continue;
     // What a task has paid still counts after retention has deleted it.
     for (const task of entry.tasks.filter((one) => !isOpen(one))) paidTasks.set(task.id, task);

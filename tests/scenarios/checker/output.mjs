@@ -1,8 +1,8 @@
 // G1, G3 and G12 for streams: a completed task shows each word once, also those of the children that it streams, and no
 // word of a step that failed.
 
-import { CATCHES, flatten, ROOT } from "../lib/scenario.mjs";
-import { hasWarning, PARALLEL, violation } from "./history.mjs";
+import { CATCHES, idIn, ROOT } from "../lib/scenario.mjs";
+import { violation } from "./history.mjs";
 
 const IN_SAME_TASK = ["group", "file", "hold", "all", "race", ...CATCHES];
 
@@ -34,7 +34,7 @@ export function* streamedText(history) {
     if (isEmptied && entry.text === "") continue;
     const body = handler === ROOT ? history.scenario.handler : (history.operation(handler)?.body ?? []);
     const expected = body.flatMap((op) => wordsOf(history, op));
-    const words = entry.text.split(" ").filter(Boolean);
+    const words = entry.text.split(" ").filter(Boolean).map(idIn);
     const places = words.map((word) => expected.findIndex((one) => one.word === word));
     const ordered = places.filter((place) => expected[place]?.isOrdered);
     const found = (kind) => violation(kind, entry, `${handler}: ${entry.text}`);
@@ -46,10 +46,17 @@ export function* streamedText(history) {
   }
 }
 
-/** Whether another operation may have made a failed step's output permanent before the handler caught the failure. */
-function hasNeighbours(step, caught) {
-  const others = flatten(caught.body).filter(({ id, body }) => id !== step.id && !body?.length);
-  return others.length > 0 || step.around.some(({ kind }) => PARALLEL.has(kind));
+/** A word with a reference differs between runs, and the last run's counts. */
+export function* varyingText(history) {
+  for (const entry of history.all("output")) {
+    const lineage = history.lineage(entry.task);
+    const isBelow = ({ task }) => history.ancestry(task).some((id) => lineage.includes(id));
+    const writes = history.all("returned").filter((line) => line.index < entry.index && isBelow(line));
+    for (const word of entry.text.split(" ").filter((one) => one.includes("/"))) {
+      const last = writes.findLast(({ op }) => op === idIn(word));
+      if (last?.value !== word) yield violation("G3 a task's text is not that of its last run", entry, word);
+    }
+  }
 }
 
 export function* partialOutput(history) {
@@ -60,9 +67,7 @@ export function* partialOutput(history) {
       if (!caught || history.all("returned").some(({ op }) => op === word)) continue;
       // The loser of a race did not fail, and keeps its output.
       if (step.around.some(({ kind }) => kind === "race")) continue;
-      const isReported = [...history.tasks.values()].some((task) => hasWarning(task, "output_not_taken_back"));
-      if (!isReported || !hasNeighbours(step, caught))
-        yield violation("G12 the partial output of a caught failure stayed", entry, word);
+      yield violation("G12 the partial output of a caught failure stayed", entry, word);
     }
   }
 }

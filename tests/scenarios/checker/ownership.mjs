@@ -2,6 +2,7 @@
 
 import { BUDGET_TOKENS, isOpen, PLANNED, ROOT, USER } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
+import { isLifeOf } from "./restarts.mjs";
 
 export function* inheritance(history) {
   const { sender, ifSpent } = history.scenario.setup;
@@ -51,6 +52,22 @@ export function* controls(history) {
   }
 }
 
+export function* deletions(history) {
+  for (const entry of history.all("deleted", "erased", "chat deleted").filter(({ before, after }) => after < before))
+    yield violation("G8 a deletion lowered the usage totals", entry, `${entry.before} became ${entry.after}`);
+
+  for (const entry of history.all("deletion refused")) {
+    const {
+      type,
+      tasks,
+      cleanups = [],
+    } = history.all("settled", "glimpse").findLast(({ index }) => index < entry.index);
+    const isAtRest = type === "settled";
+    if (isAtRest && !tasks.some(isOpen) && cleanups.every(({ status }) => status === "completed"))
+      yield violation("G6 a deletion was refused although all work had ended", entry, entry.refusal);
+  }
+}
+
 export function* busySchedules(history) {
   if (history.scenario.setup.entry !== "schedule") return;
   for (const { snapshot, previous } of history.firstSeen(({ handler, retry_of }) => handler === ROOT && !retry_of)) {
@@ -75,10 +92,11 @@ export function* pages(history) {
   }
 }
 
+/** A task that starts over keeps its usage. */
 function tokensOf(history, type, task, before = Infinity) {
   const lines = history
     .all(type)
-    .filter((line) => line.task === task && line.op.endsWith("/use") && line.index < before);
+    .filter((line) => isLifeOf(task, line.task) && line.op.endsWith("/use") && line.index < before);
   return lines.reduce((sum, { op }) => sum + history.operation(op).tokens, 0);
 }
 
@@ -102,15 +120,16 @@ export function* usage(history) {
 export function* budgets(history) {
   const { ifSpent, sender } = history.scenario.setup;
   for (const { task, snapshot } of history.firstSeen(({ error }) => error?.type === "budget_spent")) {
-    const last = history.attemptBefore(task.id, snapshot).findLast(({ type }) => type === "begun");
+    const last = history.runBefore(task.id, snapshot).findLast(({ type }) => type === "begun");
     if (ifSpent === "fail" && last && ["post", "title"].includes(history.kindOf(last.op))) {
       yield violation("G8 a spent budget stopped a post or title", snapshot, last.op);
     }
   }
   if (ifSpent !== "fail" || sender === "forwarded") return;
-  for (const effect of history.all("effect")) {
+  // A step with a wait inside it may have begun in an earlier attempt.
+  for (const effect of history.all("effect").filter(({ op }) => history.kindOf(op) !== "group")) {
     const begun = history
-      .attemptBefore(effect.task, effect)
+      .runBefore(effect.task, effect)
       .findLast(({ op, type }) => op === effect.op && type === "begun");
     const top = history.tasks.get(history.ancestry(effect.task).at(-1));
     if (top?.handler === ROOT && tokensOf(history, "returned", effect.task, begun.index) >= BUDGET_TOKENS) {

@@ -1,7 +1,14 @@
 // G5 and G10: work ends, and fails only for a reason that the scenario has given it.
 
-import { DAY_MS, DEFAULT_DEADLINE_DAYS, hasChangedInput, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
-import { hasWarning, isAfterCopy, violation } from "./history.mjs";
+import {
+  DAY_MS,
+  DEFAULT_DEADLINE_DAYS,
+  hasExpiredAgreement,
+  hasUsedAgreement,
+  isOpen,
+  PLANNED,
+} from "../lib/scenario.mjs";
+import { violation } from "./history.mjs";
 
 function badValueBefore(history, entry, task) {
   const line = history
@@ -60,11 +67,23 @@ function interruptedSleep(history, { task, snapshot, previous }) {
 function keptUsedDeal(history, { task, snapshot }) {
   const lineage = history.lineage(task.id);
   const namesStep = (id) => ![undefined, "start"].includes(history.retryThatMade(id)?.from);
-  const deals = history.attemptBefore(task.id, snapshot).filter(({ op, value }) => op.endsWith("/deal") && value);
+  const deals = history.runBefore(task.id, snapshot).filter(({ op, value }) => op.endsWith("/deal") && value);
   const usesDeal = (child) => deals.some(({ value }) => value.id === child.agreement_id);
   const users = [...history.tasks.values()].filter((child) => usesDeal(child) && child.parent_task_id !== task.id);
   const wasOpen = ({ id }) => snapshot.tasks.some((one) => one.id === id && isOpen(one));
   return lineage.some(namesStep) && users.some((child) => child.status === "completed" || wasOpen(child));
+}
+
+/** An agreement lasts a day, so it expires in any skip between the negotiation and the call. */
+function outlivedDeal(history, { task, snapshot }) {
+  const deal = history.runBefore(task.id, snapshot).findLast(({ op, value }) => op.endsWith("/deal") && value);
+  const agreed = deal && history.all("returned").find(({ value }) => value?.id === deal.value.id);
+  return Boolean(agreed) && history.actionsBetween(agreed, snapshot).includes("skip");
+}
+
+export function* deadlines(history) {
+  for (const { task, snapshot } of history.firstSeen((one) => isOpen(one) && !one.deadline_at))
+    yield violation("G5 an open task has no deadline", snapshot, task.handler);
 }
 
 export function* failures(history) {
@@ -82,25 +101,20 @@ export function* failures(history) {
         yield violation(`G5 a task expired during ${who} long wait`, snapshot, `${task.handler} during ${sleep.id}`);
       continue;
     }
-    // The checks in warnings.mjs and caught-errors.mjs decide whether these stops have a cause.
-    if (type === "strict_stop" || isAfterCopy(task)) continue;
-    // A replay that has to wait for a child with a new input cannot catch up with the earlier attempt's output.
-    const hasBoughtAgain = history
-      .lineage(task.id)
-      .some((id) => hasWarning(history.tasks.get(id), "child_input_changed"));
-    if (hasBoughtAgain && hasChangedInput(task)) continue;
+    // stops.mjs decides whether these have a cause.
+    if (type === "strict_stop" || type === "replay_diverged" || history.wasEndedInHold(task.id)) continue;
+    // On a slow machine, every try of a step with a short timeout can be too late.
+    const canTimeOut = ({ handler, fault }) => handler === task.handler && fault === "timeout";
+    if (/timed? ?out/i.test(text) && history.operations.some(canTimeOut)) continue;
     const isPassedOn = (child) => child.parent_task_id === task.id && ["failed", "cancelled"].includes(child.status);
     const hasLostItsTries = type === "tries_exhausted" && history.all("killed").length > 0;
     const namesAnotherRetry = task.retry_of && /\bfrom\b/.test(message);
     if (text.includes(PLANNED) || ["budget_spent", "input_expired"].includes(type)) continue;
     if (snapshot.tasks.some(isPassedOn) || hasLostItsTries || namesAnotherRetry) continue;
     if (hasUsedAgreement(task) && keptUsedDeal(history, seen)) continue;
+    if (hasExpiredAgreement(task) && outlivedDeal(history, seen)) continue;
     const bad = badValueBefore(history, snapshot, task.id);
-    // A library that refuses another language's records does not run the handler, so it prints no line.
-    const isPorted = ({ kind, language, index }) =>
-      kind === "deploy" && language && language !== history.scenario.language && index < snapshot.index;
-    const isRefused = type === "replay_diverged" && history.all("action").some(isPorted);
-    if (isRefused || history.changedLanguage(task.id, snapshot)) {
+    if (history.changedLanguage(task.id, snapshot)) {
       if (!/language|python|typescript|rust/i.test(text))
         yield violation("G9 another language failed without naming the cause", snapshot, text);
     } else if (bad)

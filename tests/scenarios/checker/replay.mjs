@@ -2,9 +2,11 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { isInside, isPlainRequest, PARALLEL, violation } from "./history.mjs";
+import { contradiction, subjectOf, withMemories } from "./memories.mjs";
 
 const WITH_STABLE_VALUE = new Set([
   "step",
+  "group",
   "call",
   "receive",
   "callback",
@@ -15,74 +17,18 @@ const WITH_STABLE_VALUE = new Set([
   "vote",
   "message",
 ]);
-/** A child with the date in its input may be bought again, on the terms that children.mjs checks. */
-const dependsOnDate = (op) => Boolean(op) && [op, ...op.around].some(({ reference }) => reference === "date");
-
-/** What each piece of work has seen. A task shares this memory with its children, and with retries without `from`. */
-class Memories {
-  #byTask = new Map();
-
-  constructor(history) {
-    this.history = history;
-  }
-
-  of(id) {
-    if (!this.#byTask.has(id)) {
-      const { parent_task_id, retry_of } = this.history.tasks.get(id);
-      const source = [parent_task_id, retry_of].find((other) => this.history.tasks.has(other));
-      this.#byTask.set(id, source ? this.of(source) : new Map());
-    }
-    return this.#byTask.get(id);
-  }
-
-  retry({ from, created }) {
-    const { history } = this;
-    // The server may continue a later retry of the task that the caller has named.
-    const task = history.tasks.get(created)?.retry_of;
-    if (!task || this.#byTask.has(created)) return;
-    const [memory, { handler, parent_task_id }] = [this.of(task), history.tasks.get(task)];
-    const repeats = ({ op }) => history.mayRepeat(handler, from, op);
-    // A further branch owes nothing to what the task's other retries have done.
-    const isOwn = (entry) => !history.ancestry(entry.task).some((id) => history.lineage(id).indexOf(task) > 0);
-    this.#byTask.set(
-      created,
-      from ? new Map([...memory].filter(([, entry]) => isOwn(entry) && !repeats(entry))) : memory,
-    );
-    // A later retry of the parent may continue either branch of this child.
-    if (from && parent_task_id) for (const [name, entry] of memory) if (repeats(entry)) memory.delete(name);
-  }
-}
 
 export function* recordedValues(history) {
-  const memories = new Memories(history);
-  for (const entry of history.all("retry", "effect", "returned")) {
-    if (entry.type === "retry") memories.retry(entry);
-    if (entry.type === "retry" || !history.tasks.has(entry.task)) continue;
-    const { op, task, value } = entry;
-    if (dependsOnDate(history.operation(op))) continue;
-    const memory = memories.of(task);
-    const [result, effect] = [memory.get(`returned ${op}`), memory.get(`effect ${op}`)];
-    const found = (kind) =>
-      violation(
-        history.ancestry(task).some((id) => history.changedLanguage(id, entry))
-          ? "G9 another language misread the records"
-          : kind,
-        entry,
-        op,
-      );
-    const wasDeleted = ({ task: id }) => history.all("deleted").some((one) => history.ancestry(id).includes(one.task));
-    if ([result, effect].some((earlier) => earlier && wasDeleted(earlier))) continue;
-    const where = (earlier) => (earlier.task === task ? "a replay" : "a retry");
+  for (const { entry, result } of withMemories(history)) {
+    if (!result) continue;
     if (entry.type === "effect") {
-      if (result) yield found(`G1 ${where(result)} repeated a recorded step`);
-      else if (effect && effect.key !== entry.key) yield found(`G1 ${where(effect)} changed an idempotency key`);
-    } else {
-      // A branch's value counts only once its race has been decided.
-      if (!WITH_STABLE_VALUE.has(history.kindOf(op)) || history.operation(op).around.at(-1)?.kind === "race") continue;
-      if (result && !isDeepStrictEqual(result.value, value))
-        yield found(`G2 ${where(result)} changed an earlier result`);
+      yield contradiction(history, "G1", "repeated a recorded step", entry, result);
+      continue;
     }
-    memory.set(`${entry.type} ${op}`, entry);
+    // A branch's value counts only once its race has been decided.
+    const isBranch = history.operation(entry.op).around.at(-1)?.kind === "race";
+    if (WITH_STABLE_VALUE.has(history.kindOf(entry.op)) && !isBranch && !isDeepStrictEqual(result.value, entry.value))
+      yield contradiction(history, "G2", "changed an earlier result", entry, result);
   }
 }
 
@@ -95,12 +41,14 @@ export function* consistentPast(history) {
         return false;
       const op = history.operation(id);
       const isBeside = (outer) => history.operation(outer.id).handler === op.handler && isInside(op, outer.id);
-      // A `finally` step is kept although the failed step before it runs again, which caught-errors.mjs checks.
-      const isBeforeFinally = entry.op.startsWith("finally") && isInside(op, history.operation(entry.op).id);
-      return op.around.at(-1)?.kind !== "race" && !beside.some(isBeside) && !isBeforeFinally && !dependsOnDate(op);
+      // A `finally` step that reverses nothing is kept although the failed step before it runs again.
+      const kept = history.operation(entry.op);
+      const isBeforeFinally = kept.kind === "finally" && kept.reversesNothing && isInside(op, kept.id);
+      return op.around.at(-1)?.kind !== "race" && !beside.some(isBeside) && !isBeforeFinally;
     };
-    const lines = history.attemptBefore(entry.task, entry).filter(isComparable);
-    return new Map(lines.map(({ op, type, value }) => [op, type === "raised" ? type : JSON.stringify(value)]));
+    const lines = history.runBefore(entry.task, entry).filter(isComparable);
+    const outcomeOf = ({ type, value }) => (type === "raised" ? type : JSON.stringify(value));
+    return new Map(lines.map((line) => [subjectOf(history, line), outcomeOf(line)]));
   };
   for (const entry of history.all("returned")) {
     const effect = history.all("effect").find(({ value }) => value === entry.value);
@@ -140,21 +88,6 @@ export function* singleLineOfWork(history) {
   }
   for (const retry of history.all("retry").filter(({ created, matches }) => created && matches > 1)) {
     yield violation("G1 an ambiguous retry point was accepted", retry, retry.from);
-  }
-  if (history.all("retry").some(({ from }) => from)) return;
-  const originals = (handler) => tasks.filter((task) => task.handler === handler && !task.retry_of);
-  for (const op of history.operations.filter(({ kind }) => ["call", "start", "item", "post"].includes(kind))) {
-    // children.mjs checks the children whose input varies.
-    if (op.kind === "item" ? op.around.at(-1).reference : op.reference) continue;
-    const surplus = originals(op.id)[originals(op.handler).length];
-    const begun = history.all("begun").find(({ task }) => task === surplus?.id);
-    if (!begun || history.all("deleted").length > 0) continue;
-    const isMisread = tasks.some(({ id }) => history.changedLanguage(id, begun));
-    yield violation(
-      isMisread ? "G9 another language misread the records" : "G1 a child or post was created twice",
-      begun,
-      op.id,
-    );
   }
 }
 

@@ -1,13 +1,8 @@
 // G17 and G18: an undo knows its step, a retry repeats what was undone, and steps, cleanups and retries keep their order.
 // cleanups.mjs checks that each undo is submitted once, and that undos run in reverse order.
 
-import { isOpen } from "../lib/scenario.mjs";
-import { hasWarning, PARALLEL, violation } from "./history.mjs";
-
-/** A cleanup waits this long for the steps of its task. */
-const PATIENCE_MS = 60_000;
-/** The run and the nodes read the same clock, but round its readings differently. */
-const ROUNDING_MS = 50;
+import { isOpen, isTurn, ROOT } from "../lib/scenario.mjs";
+import { hasWarning, PARALLEL, PATIENCE_MS, ROUNDING_MS, violation } from "./history.mjs";
 
 const undosIn = (history) => history.cleanups.filter(({ op }) => history.operation(op).undo);
 const linesOf = (history, type, task, op) => history.all(type).filter((line) => line.task === task && line.op === op);
@@ -107,6 +102,25 @@ export function* retriesAfterCleanups(history) {
       const awaited = (snapshot.cleanups ?? []).filter(({ of }) => retried.includes(of));
       if (awaited.some(isOpen) && !awaited.some(({ id }) => id === task.waiting_for_cleanup?.task_id))
         yield violation("G18 a retry does not name the cleanup that it waits for", snapshot, task.handler);
+    }
+  }
+}
+
+export function* turnsAfterCleanups(history) {
+  const turns = [...history.tasks.values()].filter(isTurn);
+  // A regenerated first turn has no previous turn.
+  for (const { id, handler } of turns.filter((turn) => turn.handler !== ROOT && !turn.retry_of)) {
+    const begun = firstLineOf(history, id);
+    const ended = turns.filter(({ completed_at }) => Date.parse(completed_at) <= begun?.at);
+    const previous = ended.toSorted((a, b) => a.completed_at.localeCompare(b.completed_at)).at(-1);
+    if (!previous || begun.at - Date.parse(previous.completed_at) > PATIENCE_MS - ROUNDING_MS) continue;
+    for (const { op, completed_at } of history.cleanups.filter(({ of }) => of === previous.id)) {
+      if (Date.parse(completed_at) > begun.at + ROUNDING_MS)
+        yield violation(
+          "G18 a turn began before the previous turn's cleanup had ended",
+          begun,
+          `${handler} before ${op}`,
+        );
     }
   }
 }

@@ -1,55 +1,54 @@
-// G15 and G16: a warning is stored and has a cause, and exactly the strict runs stop because of it.
+// G15: a warning is only a diagnostic. No other check accepts one as an excuse.
 
 import { hasWarning, violation } from "./history.mjs";
 
-/** The operations whose body runs inside a step. */
-const STEPS = ["group", "race"];
+const DIAGNOSTICS = new Set([
+  "agent_not_found",
+  "answer_truncated",
+  "background_error",
+  "child_blocked",
+  "cleanup_failed",
+  "cleanup_repeated",
+  "cleanup_skipped",
+  "cleanup_started_early",
+  "event_unread",
+  "history_shortened",
+  "message_unhandled",
+  "message_unread",
+  "no_progress",
+  "option_ignored",
+  "step_input_changed",
+  "summary_unusable",
+  "tool_repeated",
+  "usage_missing",
+]);
 
-const hasDate = ({ reference }) => reference === "date";
-/** For each warning that stops a strict worker: whether an operation can cause it. */
-const CAUSES = {
-  step_after_failure: ({ kind }) => kind === "rethrow" || kind === "finally",
-  child_input_changed: hasDate,
-  // A child with an earlier date is never replayed again.
-  step_not_replayed: hasDate,
-  // A step's function runs again after every wait, so it can defer a cleanup that it has withdrawn.
-  cleanup_withdrawn: ({ kind, around }) => kind === "hold" && around.some((outer) => STEPS.includes(outer.kind)),
-};
-
-const operationsOf = (history, task) => history.operations.filter(({ handler }) => handler === task.handler);
+function isDiagnostic(code, { status }) {
+  return DIAGNOSTICS.has(code) || code.startsWith("no_worker") || (code === "undo_not_run" && status === "completed");
+}
 
 export function* storedWarnings(history) {
-  for (const { task, snapshot } of history.firstSeen(({ warnings }) => warnings?.some(isIncomplete)))
-    yield violation("G15 a warning lacks its code, sentence or remedy", snapshot, JSON.stringify(task.warnings));
-
-  for (const [code, canCause] of Object.entries(CAUSES)) {
-    for (const { task, snapshot } of history.firstSeen((one) => one.handler && hasWarning(one, code))) {
-      const { message } = task.warnings.find((warning) => warning.code === code);
-      if (!operationsOf(history, task).some(canCause))
-        yield violation(
-          `G15 the warning ${code} has no cause in its scenario`,
-          snapshot,
-          `${task.handler}: ${message}`,
-        );
+  for (const snapshot of history.all("settled")) {
+    for (const task of [...snapshot.tasks, ...(snapshot.cleanups ?? [])]) {
+      for (const warning of task.warnings ?? []) {
+        const { code, message, remedy } = warning;
+        if (!code || !message || !remedy)
+          yield violation("G15 a warning lacks its code, sentence or remedy", snapshot, JSON.stringify(warning));
+        else if (!isDiagnostic(code, task)) yield violation(`G15 a task has the warning ${code}`, snapshot, message);
+      }
     }
-    if (!history.scenario.setup.strict) continue;
-    for (const { task, snapshot } of history.firstSeen((one) => one.status === "completed" && hasWarning(one, code)))
-      yield violation("G16 a strict worker went on after a warning", snapshot, `${task.handler}: ${code}`);
   }
 }
 
-function isIncomplete({ code, message, remedy }) {
-  return !code || !message || !remedy;
-}
-
-export function* strictStops(history) {
-  for (const { task, snapshot } of history.firstSeen(
-    ({ error, handler }) => handler && error?.type === "strict_stop",
-  )) {
-    if (history.passesErrorOn(task)) continue;
-    const found = (kind) => violation(kind, snapshot, `${task.handler}: ${task.error.message}`);
-    if (!hasWarning(task, task.error.details?.warning)) yield found("G15 the warning of a strict stop was not stored");
-    if (!history.scenario.setup.strict && !operationsOf(history, task).some(({ undo }) => undo))
-      yield found("G16 a worker that is not strict stopped a task");
+export function* changedArguments(history) {
+  // In Rust, a step has no arguments.
+  const takesTime = ({ op, language }) =>
+    history.kindOf(op) === "step" && history.operation(op).reference === "time" && language !== "rust";
+  const results = history.all("returned").filter(takesTime);
+  for (const { task, snapshot } of history.firstSeen(({ status, handler }) => status === "completed" && handler)) {
+    const own = results.filter((line) => line.task === task.id);
+    const replayed = own.find((line) => own.find(({ value }) => value === line.value) !== line);
+    if (replayed && !hasWarning(task, "step_input_changed"))
+      yield violation("G15 a step's new arguments were ignored without a warning", snapshot, replayed.op);
   }
 }

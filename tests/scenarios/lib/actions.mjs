@@ -1,28 +1,36 @@
 // What users and operators do to a scenario's work. An action whose target does not exist does nothing.
 
 import { writeFile } from "node:fs/promises";
-import { sleep } from "../../harness/server.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 import { CHAT, decline, sendFirstMessage, TAGS, tokenFor } from "./page.mjs";
 import {
   BUDGET_TOKENS,
+  dependsOnClock,
+  differsByRelease,
   FUNDS,
+  failedToMatch,
   flatten,
-  hasChangedInput,
+  hasExpiredAgreement,
   hasUsedAgreement,
+  idIn,
   isChat,
   isOpen,
   isOverPaidBudget,
   isTurn,
+  languageNamedBy,
+  nameOf,
   PLANNED,
   ROOT,
   SCHEDULE_MS,
+  STEP_TIMEOUT_MS,
   USER,
 } from "./scenario.mjs";
+import { GIVE_UP_MS } from "./world.mjs";
 
 const FOR_USER = `?external_client=${USER}`;
 const ROUNDS_MAX = 40;
 const REACH_ROUNDS_MAX = 6;
-/** A slow step goes on for this long after its cancellation, which gives a cleanup the time to overtake it. */
+/** A slow step goes on for this long after its cancellation or timeout, so that a cleanup or its next try can overtake it. */
 const SLOW_STEP_MS = 1_000;
 /** Rules with the same name replace each other. */
 const RULES = {
@@ -36,6 +44,7 @@ const RULES = {
 const tasksOf = (run, handler) => run.tasks.filter((task) => task.handler === handler);
 const canBeRetried = ({ status }) => status === "failed" || status === "cancelled";
 const parentOf = (run, task) => run.tasks.find(({ id }) => id === task.parent_task_id);
+const isInTree = (run, top, task) => task === top || (task !== undefined && isInTree(run, top, parentOf(run, task)));
 const hasRetry = (run, task) => run.tasks.some(({ retry_of }) => retry_of === task.id);
 const openTurn = (run) => run.tasks.find((task) => isOpen(task) && isTurn(task));
 export const asClientOf = (run, task) => ({ ...run.owner, agent: task.client_agent_id });
@@ -68,7 +77,9 @@ async function findStep(run, task, op, byName) {
   const reader = task.capability === run.market?.name ? run.market.seller : run.owner;
   const steps = await run.ok(`GET /tasks/${task.id}/steps?limit=100`, undefined, reader);
   const isChild = (id) => op.startsWith("call") && tasksOf(run, op).some((child) => child.id === id);
-  const step = steps.find(({ name, child_task_id }) => name === op || isChild(child_task_id));
+  const operation = run.operations.find(({ id }) => id === op);
+  const names = operation ? [op, nameOf(operation, "new")] : [];
+  const step = steps.find(({ name, child_task_id }) => names.includes(name) || isChild(child_task_id));
   return byName ? [step?.name, steps.filter(({ name }) => name === step?.name).length] : [step?.number];
 }
 
@@ -76,6 +87,7 @@ async function retry(run, task, { from: point, byName, byOperator } = {}) {
   const [from, matches] = point && point !== "start" ? await findStep(run, task, point, byName) : [point];
   // The entry comes first, because the retry may run before the response arrives.
   const entry = run.note("retry", { task: task.id, from: from === undefined ? undefined : point, matches });
+  if (task.hold) entry.wasHeld = true;
   const { ok, data, error } = byOperator
     ? await run.request(`POST /admin/tasks/${task.id}/retry`, { from }, { token: run.world.node.adminToken })
     : await post(run, task, "retry", { from });
@@ -96,26 +108,45 @@ async function retrySomehow(run, task, options) {
   run.note("dead end", { task: task.id });
 }
 
-/** Cancels the task of a slow step, or the topmost open task above it, and lets the step finish afterwards. */
-export async function interrupt(run, { id, cancelsAll, next }, taskId, killWorker) {
-  run.note("action", { kind: "interrupt", op: id });
+/** Cancels the task of a slow step, or the topmost open task above it. */
+async function cancelDuringStep(run, { cancelsAll, next }, taskId, killWorker) {
   let task = (await run.readTasks()).find((one) => one.id === taskId);
   while (task && cancelsAll && parentOf(run, task) && isOpen(parentOf(run, task))) task = parentOf(run, task);
+  if (!task) return;
 
-  if (task) {
-    const entry = run.note("cancel", { task: task.id });
-    entry.ok = (await post(run, task, "cancel", {})).ok;
-    if (next === "kill") await killWorker();
-    if (next === "retry" && entry.ok && !(await retry(run, task))) await retry(run, task, { from: "start" });
-    await sleep(SLOW_STEP_MS);
-  }
-  run.note("released", { op: id });
-  await writeFile(run.project.home.file(`gate-${id}`), "");
+  const entry = run.note("cancel", { task: task.id });
+  entry.ok = (await post(run, task, "cancel", {})).ok;
+  if (next === "kill") await killWorker();
+  if (next === "retry" && entry.ok && !(await retry(run, task))) await retry(run, task, { from: "start" });
+}
+
+/** Cancels a slow step or lets it time out, and lets the step's function finish afterwards. */
+export async function interrupt(run, op, taskId, killWorker) {
+  run.note("action", { kind: "interrupt", op: op.id });
+  await (op.fault === "timeout" ? sleep(STEP_TIMEOUT_MS) : cancelDuringStep(run, op, taskId, killWorker));
+  await sleep(SLOW_STEP_MS);
+  run.note("released", { op: op.id });
+  await writeFile(run.project.home.file(`gate-${op.id}`), "");
+}
+
+/** Sends a deletion, and notes its outcome with the owner's usage totals before and after it. */
+async function sendDeletion(run, type, route, credential, fields) {
+  const readTokens = async () => Number((await run.ok("GET /usage", undefined, run.owner))[0]?.amounts.tokens ?? 0);
+  const before = await readTokens();
+  const hasEnded = async () => {
+    const response = await run.request(route, undefined, credential);
+    return response.status !== 202 && response;
+  };
+  const { status, error } = await until(route, hasEnded, GIVE_UP_MS);
+  if (status === 200) run.note(type, { ...fields, before, after: await readTokens() });
+  if (status === 409) run.note("deletion refused", { ...fields, refusal: error.message });
 }
 
 async function answer(run, task, { id, kind, prompt }) {
   const value = kind === "approval" ? true : `answer${run.log.length}`;
-  const entry = run.note("sent", { op: prompt, to: [task.id], value });
+  const textVaries = run.operations.some((op) => op.kind === "write" && op.reference);
+  const seen = textVaries ? await run.textOf(task) : undefined;
+  const entry = run.note("sent", { op: prompt, to: [task.id], value, seen });
   entry.ok = (await post(run, task, "answers", { answers: [{ question: id, value }] })).ok;
 }
 
@@ -186,7 +217,7 @@ export const ACTIONS = {
     const op = flatten(run.scenario.handler).find((one) => one.id === id);
     const task = op && tasksOf(run, op.handler).at(-1);
     if (!task) return;
-    const question = ownQuestions(task).find(({ prompt }) => prompt === id);
+    const question = ownQuestions(task).find(({ prompt }) => idIn(prompt) === id);
     if (question) await answer(run, task, question);
     else if (op.kind === "receive" || op.kind === "callback") await sendEvent(run, task, op, byTags);
   },
@@ -194,7 +225,7 @@ export const ACTIONS = {
   skip: (run) => run.world.skip(),
   async retry(run, { task: handler, original, ...options }) {
     const task = tasksOf(run, handler)
-      .filter(canBeRetried)
+      .filter((one) => canBeRetried(one) || one.hold)
       .at(original ? 0 : -1);
     if (task) await retrySomehow(run, task, options);
   },
@@ -211,10 +242,20 @@ export const ACTIONS = {
   away: (run, { seller }) => (seller ? run.market?.worker.stop() : run.stopWorkers()),
   back: (run, { seller }) => (seller ? run.market?.worker.start() : run.startWorkers()),
   /** Version 2 continues version 1, so a deploy of version 1 is a rollback. */
-  async deploy(run, { version, language = run.scenario.language }) {
-    if (version !== run.code.version || language !== run.code.language) await run.stopWorkers();
-    run.code = { version, language };
-    await run.startWorkers();
+  deploy: (run, { version, language = run.scenario.language }) => run.deploy({ version, language }),
+  /** Deploys the release with the scenario's changes. The version stays the same, as if nobody had noticed the risk. */
+  change: (run, { beside }) => (beside ? run.deployBeside("new") : run.deploy({ release: "new" })),
+  rollback: (run, { beside }) => (beside ? run.deployBeside("old") : run.deploy({ release: "old" })),
+  async reassign(run, { task: handler, from, toFirstAgent }) {
+    const task = tasksOf(run, handler).findLast(isOpen);
+    if (!task) return;
+    const firstAgent = async () => (await run.ok("GET /agents/me", undefined, { key: run.project.env.MUSTER_KEY })).id;
+    const provider_agent_id = await (toFirstAgent ? firstAgent() : run.colleague.register());
+    const entry = run.note("reassign", { task: task.id, from });
+    const { ok, data, error } = await post(run, task, "reassign", { provider_agent_id, from });
+    Object.assign(entry, { ok, lastAttempt: data?.attempt, refusal: error?.message });
+    if (ok && !toFirstAgent) run.colleague.hasWork = true;
+    if (run.hasWorker) await run.startWorkers();
   },
   async rule(run, { rule }) {
     const [name, limits] = RULES[rule];
@@ -224,30 +265,25 @@ export const ACTIONS = {
     run.rules.set(name, rule);
     run.note("rule", { name, rule, before, after: await used() });
   },
-  async delete(run, { task: handler }) {
-    const [task] = tasksOf(run, handler);
-    if (task && (await run.request(`DELETE /tasks/${task.id}`, undefined, run.owner)).status === 200) {
-      run.note("deleted", { task: task.id });
-    }
+  async delete(run, { task: handler, newest }) {
+    const task = tasksOf(run, handler).at(newest ? -1 : 0);
+    if (task) await sendDeletion(run, "deleted", `DELETE /tasks/${task.id}`, run.owner, { task: task.id });
   },
-  async erase(run) {
-    if ((await run.request(`DELETE /external-clients/${USER}`)).status === 200) run.note("erased");
-  },
+  erase: (run) => sendDeletion(run, "erased", `DELETE /external-clients/${USER}`),
+  deleteChat: (run) => sendDeletion(run, "chat deleted", `DELETE /conversations/${CHAT}${FOR_USER}`),
   async say(run, { ifBusy, times = 1 }) {
     if (!isChat(run.scenario.setup)) return;
     const token = await tokenFor(run, "say");
     for (let sent = 0; sent < times; sent += 1) {
-      await run.request(
-        `POST /conversations/${CHAT}/turns`,
-        { capability: "script", message: "say", if_busy: ifBusy },
-        { token },
-      );
+      const turn = { capability: "script", message: "say", if_busy: ifBusy };
+      const entry = run.note("said");
+      entry.ok = (await run.request(`POST /conversations/${CHAT}/turns`, turn, { token })).ok;
     }
   },
   async steer(run) {
     const task = openTurn(run);
-    // While the turn asks for input, a message is the answer.
-    if (!task || task.questions?.some(({ kind }) => kind === "input")) return;
+    // While the turn asks for input, a message is the answer. A held turn has no handler to steer.
+    if (!task || task.hold || task.questions?.some(({ kind }) => kind === "input")) return;
     const entry = run.note("steered", { task: task.id, value: `steer${run.log.length}.` });
     const token = await tokenFor(run, "steer");
     entry.ok = (await run.request(`POST /tasks/${task.id}/messages`, { content: entry.value }, { token })).ok;
@@ -286,10 +322,10 @@ function cannotPay(run, task) {
 
 /** Whether a task and the tasks below it have used a whole budget themselves. */
 function hasUsedWholeBudget(run, task) {
-  const isInTree = (one) => one === task || (one && isInTree(parentOf(run, one)));
   let tokens = 0;
   for (const usage of run.log.filter(({ type }) => type === "usage")) {
-    if (isInTree(run.tasks.find(({ id }) => id === usage.task))) tokens += usage.tokens;
+    const user = run.tasks.find(({ id }) => id === usage.task);
+    if (isInTree(run, task, user)) tokens += usage.tokens;
   }
   return tokens >= BUDGET_TOKENS;
 }
@@ -300,32 +336,38 @@ function hasUsedWholeBudget(run, task) {
  */
 function cannotFinishInOneRun(run, task) {
   const endedWithIt = (one) => one === task || (one && canBeRetried(one) && endedWithIt(parentOf(run, one)));
+  const isOfTask = ({ of, outcome }) => {
+    const owner = run.tasks.find(({ id }) => id === of);
+    // The undos of completed children run too.
+    return outcome?.undoing ? isInTree(run, task, owner) : endedWithIt(owner);
+  };
   // Retention can delete a cleanup before its task, so the log is the only complete list of cleanups.
   const cleanups = run.log.flatMap((entry) => entry.cleanups ?? []);
   const followsUndo = task.retry_of && cleanups.some(({ outcome }) => outcome?.undoing);
   const chain = [...(task.earlier_task_ids ?? []), task.id];
   const hasStartedOver =
     followsUndo || run.log.some(({ created, from }) => chain.includes(created) && from === "start");
-  const wasCleanedUp = cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
+  const wasCleanedUp = cleanups.some(isOfTask);
   const hasExpired = task.error?.type === "deadline_exceeded";
   const hasSpentBudget = task.error?.type === "budget_spent" && hasUsedWholeBudget(run, task);
   return (hasExpired || hasSpentBudget) && hasStartedOver && wasCleanedUp;
 }
 
-/** A handler with the date in a child's input can be stopped after every skip, also in a new start. */
-function cannotKeepItsInput(run, task) {
-  const stopped = run.log.flatMap(({ tasks = [] }) => tasks).filter(hasChangedInput);
-  return hasChangedInput(task) && stopped.some(({ id, handler }) => handler === ROOT && id !== task.id);
+/** Whether a task, or one below it, has ended while it could not be replayed. A plain retry would meet the same records. */
+function endedInMismatch(run, top) {
+  const sightings = run.log.flatMap(({ tasks = [] }) => tasks).filter(isOpen);
+  const wasHeld = (task) => canBeRetried(task) && sightings.findLast(({ id }) => id === task.id)?.hold;
+  // `finish` returns to the language that an error names.
+  const hasFailedToMatch = (task) => failedToMatch(task) && !languageNamedBy(task);
+  return run.tasks.some((task) => isInTree(run, top, task) && (wasHeld(task) || hasFailedToMatch(task)));
 }
 
-/** A strict worker stops each run of a step that defers a cleanup, withdraws it and then waits. */
-const defersAfterWithdrawing = ({ error }) => /an earlier try of this step withdrew it/.test(error?.message);
+/** A handler that puts the clock into an input or a text can be stopped in every replay, also in a new start. */
+const cannotBeReplayed = (run, task) =>
+  Boolean(task.retry_of) && endedInMismatch(run, task) && run.operations.some(dependsOnClock);
 
 const isHopeless = (run, task) =>
-  cannotPay(run, task) ||
-  cannotFinishInOneRun(run, task) ||
-  cannotKeepItsInput(run, task) ||
-  defersAfterWithdrawing(task);
+  cannotPay(run, task) || cannotFinishInOneRun(run, task) || cannotBeReplayed(run, task);
 
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
@@ -342,19 +384,28 @@ async function advance(run) {
     // the handler has caught before it raised an error of its own.
     const sinceRetry = run.log.slice(run.log.findIndex(({ created }) => created === last.id));
     const isHandlersError = JSON.stringify(last.error).includes(PLANNED);
-    const hasOnlyReplayed = last.retry_of && isHandlersError && !sinceRetry.some(({ type }) => type === "effect");
-    const startsOver = hasOnlyReplayed || hasUsedAgreement(last) || /\bfrom\b/.test(last.error?.message);
+    const isNewWork = ({ type, op }) => type === "effect" && !op.startsWith("group");
+    const hasOnlyReplayed = last.retry_of && isHandlersError && !sinceRetry.some(isNewWork);
+    // After a possible rollback, the user tries a plain retry first, which the server has to reject.
+    const advisesPoint = /\bfrom\b/.test(last.error?.message) && last.error.details?.warning !== "step_after_failure";
+    const needsNewDeal = hasUsedAgreement(last) || hasExpiredAgreement(last);
+    const startsOver = hasOnlyReplayed || needsNewDeal || advisesPoint || endedInMismatch(run, last);
     await retrySomehow(run, last, startsOver ? { from: "start" } : {});
   } else if (await hasReminder(run)) await run.act({ kind: "skip" });
   else return false;
   return true;
 }
 
-/** A task that a library has refused to replay can only continue in the language that its error names. */
+/** A task that a library has refused to replay can only continue in the language that its error or its hold names. */
 function languageToReturnTo({ tasks }) {
   const lastTries = tasks.filter(({ id }) => !tasks.some(({ retry_of }) => retry_of === id));
-  const named = lastTries.map(({ error }) => /another language \((\w+)\)/.exec(error?.message ?? "")?.[1]);
-  return named.findLast(Boolean)?.toLowerCase();
+  return lastTries.map(languageNamedBy).findLast(Boolean);
+}
+
+/** Runs the other release too, which continues a task that it can match. Any other hold lasts until its task's deadline. */
+function endHolds(run) {
+  if (run.releaseBeside || !run.operations.some(differsByRelease)) return run.act({ kind: "skip" });
+  return run.act({ kind: run.code.release === "new" ? "rollback" : "change", beside: true });
 }
 
 /** Removes every obstacle, and then answers, retries and skips time until all work has ended. */
@@ -366,12 +417,19 @@ export async function finish(run) {
   run.rules.clear();
   await run.market?.worker.start();
   const version = Math.max(run.code.version, ...run.tasks.map((task) => task.version ?? 1));
-  await ACTIONS.deploy(run, { ...run.code, version });
+  await run.deploy({ version });
   for (let round = 0; round < ROUNDS_MAX; round += 1) {
     await run.settle();
     const language = languageToReturnTo(run);
-    if (language) await ACTIONS.deploy(run, { version, language });
+    if (language && language !== run.code.language) {
+      await run.deploy({ language });
+      continue;
+    }
     if (await advance(run)) continue;
+    if (run.tasks.some(({ hold }) => hold)) {
+      await endHolds(run);
+      continue;
+    }
     if (!run.tasks.some(isOpen)) return;
     const state = JSON.stringify(run.tasks);
     await run.settle((task) => isOpen(task) && JSON.stringify(run.tasks) === state);

@@ -25,9 +25,17 @@ function patternsOf({ pick, maybe, some }, make) {
     },
     rollback() {
       const body = [inside(["group", "call"], failing())];
-      return [make(pick(["cleanup", "rethrow", "rethrow", "finally"]), { fault: fallbackFault(), body })];
+      const kind = pick(["cleanup", "rethrow", "rethrow", "finally", "finally"]);
+      const reversesNothing = kind === "cleanup" ? undefined : maybe(0.5, true);
+      return [make(kind, { fault: fallbackFault(), reversesNothing, body }), ...some(0, 1, stop)];
     },
     saga: () => [...some(1, 2, undoable), pick([stop, stop, () => undoable({ fault: "fatal" })])()],
+    childSaga() {
+      const child = make(pick(["call", "call", "start"]), { body: [inside(["call"], undoable())] });
+      const covered = () => make("group", { undo: true, body: [child] });
+      return [pick([() => child, () => child, covered])(), stop()];
+    },
+    timeout: () => [make("step", { fault: "timeout", retries: maybe(0.5, 1) })],
     rejection() {
       const body = [make("approach", { how: pick(["call", "call", "start", "send"]) })];
       return [make("catch", { fault: fallbackFault(), body }), stop()];
@@ -69,7 +77,9 @@ export function addErrorHandling(dice, plain) {
   let count = operations.length;
   const make = (kind, fields) => ({ id: `${kind}${(count += 1)}`, kind, ...fields });
   const patterns = patternsOf(dice, make);
-  const names = [...new Set(dice.some(2, 2, () => dice.pick([...Object.keys(patterns), "branch", "saga"])))];
+  const names = [
+    ...new Set(dice.some(2, 2, () => dice.pick([...Object.keys(patterns), "branch", "saga", "rollback"]))),
+  ];
 
   const own = new Set(operations.filter((op) => !runsAtSeller(op)).map(({ id }) => id));
   decorate(dice, handler, names, own);

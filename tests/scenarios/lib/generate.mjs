@@ -1,19 +1,19 @@
 // Builds a scenario from a seed. Each seed draws a few features and uses only those, so that they meet often.
 
 import { random } from "../../chaos/scenario.mjs";
+import { addDifferences } from "./generate-changes.mjs";
 import { addErrorHandling } from "./generate-errors.mjs";
 import { addLongRunning } from "./generate-long-running.mjs";
 import { addDealings, marketSetup } from "./generate-market.mjs";
-import { DEFERS, flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
+import { DEFERS, differsByRelease, flatten, isChat, LANGUAGES, ROOT, WAITS } from "./scenario.mjs";
 
 const DEPTH_MAX = 2;
 const OPERATIONS_MAX = 9;
-const WAITS = ["receive", "callback", "ask", "approve", "sleep"];
 const NESTED = ["group", "catch", "cleanup", "all", "race", "call", "start", "map", "file", "remind"];
 const RETRY_POINTS = ["step", "group", "call", "receive", "callback", "ask", "approve"];
 const STOPS_MEAN = 3;
-/** Caught errors, undos and slow steps disturb the work by themselves. */
-const STOPS_MEAN_WITH_ERRORS = 2;
+/** Caught errors, undos, slow steps and replays that differ disturb the work by themselves. */
+const STOPS_MEAN_WITH_PATTERNS = 2;
 const IN_CHATS = ["post", "title", "messages"];
 /** None is a multiple of a skip, so no timer ends close to an action. The last is beyond the default deadline. */
 const DAYS = [1, 2, 5, 9];
@@ -54,7 +54,8 @@ function generateHandler({ pick, maybe, some, between }, setup, isShort) {
       acquires: maybe(0.1, true),
       retries: maybe(0.15, 1),
     }),
-    ...Object.fromEntries(["group", "call", "start", "item", "file", "post", "remind"].map((kind) => [kind, nested])),
+    ...Object.fromEntries(["call", "start", "item", "file", "post", "remind"].map((kind) => [kind, nested])),
+    group: (depth) => ({ repeatable: maybe(0.3, true), ...nested(depth) }),
     catch: (depth) => ({ body: [make(pick(["step", "call"]), depth + 1)] }),
     cleanup: (depth) => fields.catch(depth),
     all: (depth) => ({ body: some(2, 2, () => make(pick(["step", "call", "receive", "ask", "group"]), depth + 1)) }),
@@ -77,7 +78,7 @@ function generateHandler({ pick, maybe, some, between }, setup, isShort) {
 }
 
 /** The disturbances at an operation where the work stops. Each gives a list of actions. */
-function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
+function disturbancesAt({ pick, maybe, some, between }, setup, operations, stop) {
   const inputs = operations.filter(({ kind }) => kind !== "sleep" && WAITS.includes(kind));
   const nearby = inputs.filter(({ around }) => around.at(-1) === stop.around.at(-1));
   const anyTask = () => pick([ROOT, ROOT, stop.handler, pick(operations).handler]);
@@ -90,8 +91,22 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
   /** Some disturbances last for a while, and matter only if something happens before they end. */
   const span = (first, last) => [first, ...some(1, 3, progress), last].flat();
   const deploy = (version) => one("deploy", { version, language: maybe(0.2, pick(LANGUAGES)) });
+  /** The action comes while the work is at rest, while it runs, or while an ended task's cleanups and retry wait for a worker. */
+  const atAnyMoment = (kind, fields) => {
+    const atRest = () => one(kind, fields);
+    const inMotion = () => [
+      ...pick([progress, all.cancel])(),
+      ...one(kind, { ...fields, rush: true, linesFirst: maybe(0.7, between(1, 12)) }),
+    ];
+    const withoutWorker = () => [one("away"), pick([progress, all.cancel])(), atRest(), one("back")].flat();
+    // The check of the seller's earnings needs the last state of every task, which a rushed deletion could hide.
+    return pick(setup.seller ? [atRest, withoutWorker] : [atRest, inMotion, inMotion, withoutWorker])();
+  };
+  /** What people do about a task that the new release may have held. */
+  const reaction = () =>
+    pick([progress, progress, () => all.retry(stop.handler), all.cancel, isChat(setup) ? all.say : all.skip])();
   const all = {
-    ...Object.fromEntries(["advance", "erase", "regenerate", "click", "stop"].map((kind) => [kind, () => one(kind)])),
+    ...Object.fromEntries(["advance", "regenerate", "click", "stop"].map((kind) => [kind, () => one(kind)])),
     skip: () => some(1, 2, () => one("skip")).flat(),
     send: () =>
       inputs.length ? one("send", { op: pick([...inputs, ...nearby]).id, byTags: maybe(0.4, true), rush: rush() }) : [],
@@ -125,7 +140,17 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
     ) {
       return span(one("rule", { rule: pick(rules) }), one("rule", { rule: pick(rules) }));
     },
-    delete: () => one("delete", { task: anyTask() }),
+    change: () => [
+      ...one("change", { beside: maybe(0.25, true) }),
+      ...(stop.around.at(-1)?.kind === "all" ? all.send() : one("advance")),
+      ...some(0, 2, reaction).flat(),
+      ...(maybe(0.7, one("rollback", { beside: maybe(0.25, true) })) ?? []),
+    ],
+    reassign: () =>
+      atAnyMoment("reassign", { task: anyTask(), from: maybe(0.5, "start"), toFirstAgent: maybe(0.25, true) }),
+    delete: () => atAnyMoment("delete", { task: anyTask(), newest: maybe(0.3, true) }),
+    erase: () => atAnyMoment("erase"),
+    deleteChat: () => atAnyMoment("deleteChat"),
     say: () => one("say", { ifBusy: maybe(0.3, "interrupt"), times: maybe(0.4, 12), rush: rush() }),
     steer: () => one("steer"),
   };
@@ -136,13 +161,18 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
 function generateActions(dice, setup, handler, stopsMean) {
   const { pick, maybe, some, between } = dice;
   const operations = flatten(handler);
+  const deletion = () => pick(["delete", "delete", "erase", ...(isChat(setup) ? ["deleteChat", "deleteChat"] : [])]);
+  // Only the first agent has the money and the signing key that dealings with a seller need.
+  const reassignment = setup.seller ? "cancel" : "reassign";
+  const changed = operations.filter(differsByRelease);
   const features = [
     ...some(1, 2, () =>
-      pick(["cancel", "kill", "deploy", "deploy", "rule", "late", "skip", pick(["delete", "erase"])]),
+      pick(["cancel", "kill", "deploy", "deploy", "rule", "late", "skip", deletion(), deletion(), reassignment]),
     ),
+    ...(changed.length > 0 ? ["change"] : []),
     ...(setup.rule ? ["rule"] : []),
     ...(operations.some(({ kind }) => DEFERS.includes(kind)) ? ["cancel", "drain"] : []),
-    ...(operations.some(({ undo }) => undo) ? ["cancel", "cancel"] : []),
+    ...(operations.some(({ undo }) => undo) ? ["cancel", "cancel", pick([deletion(), reassignment])] : []),
     // Only a replay in another process has to rebuild an error's class.
     ...(operations.some(({ only }) => only) ? ["late", "late", "deploy"] : []),
     ...(setup.seller ? ["cancel", pick(["kill", "lateSeller"])] : []),
@@ -155,24 +185,31 @@ function generateActions(dice, setup, handler, stopsMean) {
       0.4,
       operations.find(({ kind, pay }) => kind === "vote" || pay),
     );
-  const stops = operations.filter(
-    (op) => WAITS.includes(op.kind) || ["fatal", "later"].includes(op.fault) || op.abstains || op === unanswered,
-  );
+  const isStop = (op) =>
+    WAITS.includes(op.kind) || ["fatal", "later"].includes(op.fault) || op.abstains || op === unanswered;
+  const stops = operations.filter((op) => isStop(op) && op.change !== "add");
+  // The new release comes at one of the first two stops after a change, so that the old release has recorded that place.
+  const stopsFrom = (op) => stops.filter((stop) => operations.indexOf(stop) >= operations.indexOf(op));
+  const changeStops = changed.map((op) => maybe(0.3, stopsFrom(op)[1]) ?? stopsFrom(op)[0] ?? stops.at(-1));
   const disturb = (stop) => {
     const fitting = [
       ...(stop.fault === "fatal" ? ["retry", "retry", "retry", "send"] : ["send", "skip"]),
       ...(stop.days || stop.around.at(-1)?.kind === "race" ? ["late", "late"] : []),
       ...(stop.kind === "approve" && isChat(setup) ? ["click", "click"] : []),
     ];
-    const disturbances = disturbancesAt(dice, operations, stop);
+    const disturbances = disturbancesAt(dice, setup, operations, stop);
+    const disturbance = () => disturbances[pick([...features, ...fitting])]();
+    const chosen = changeStops.includes(stop)
+      ? [disturbances.change(), ...some(0, 1, disturbance)]
+      : some(1, 2, disturbance);
     return [
       { kind: "reach", op: stop.id },
-      ...some(1, 2, () => disturbances[pick([...features, ...fitting])]()).flat(),
+      ...chosen.flat(),
       ...(stop === unanswered ? [{ kind: "back", seller: true }] : []),
     ];
   };
   const chosen = (stops.length > 0 ? stops : operations.slice(0, 1)).filter(
-    (stop) => stop === unanswered || maybe(stopsMean / stops.length, true),
+    (stop) => stop === unanswered || changeStops.includes(stop) || maybe(stopsMean / stops.length, true),
   );
   const first = [
     ...(unanswered ? [{ kind: "away", seller: true, early: true }] : []),
@@ -187,15 +224,20 @@ export const hasSeller = (seed) => seed % 4 === 1;
 export const isLongRunning = (seed) => seed % 7 >= 5;
 /** Whether a seed's scenario branches on errors, undoes steps or varies its children's inputs. */
 export const handlesErrors = (seed) => seed % 5 < 2;
-const isStrict = (seed) => seed % 8 >= 4;
+/** Whether a seed's scenario deploys a release whose code differs. */
+export const changesCode = (seed) => seed % 13 < 4;
+/** Whether a seed's scenario has values that differ in each run of its handler. */
+export const varies = (seed) => seed % 13 >= 11;
+const isStrict = (seed) => seed % 11 === 4;
 
 /** @returns {import("./scenario.mjs").Scenario} */
 export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
   const dice = diceOf(seed);
   const setup = { ...generateSetup(dice), ...(hasSeller(seed) && marketSetup(dice)) };
   if (isStrict(seed)) setup.strict = true;
-  // A handler that gains error handling begins shorter, so that its scenario costs about as much as any other.
-  let handler = generateHandler(dice, setup, handlesErrors(seed));
+  // A handler that gains patterns begins shorter, so that its scenario costs about as much as any other.
+  const hasPatterns = handlesErrors(seed) || changesCode(seed) || varies(seed);
+  let handler = generateHandler(dice, setup, hasPatterns);
   if (setup.seller) handler = addDealings(dice, setup, handler);
   if (isLongRunning(seed)) {
     setup.sticky = dice.maybe(0.5, true);
@@ -206,7 +248,9 @@ export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
     // Only another worker can begin a cleanup that the slow step's own worker would hold back.
     if (flatten(handler).some(({ fault }) => fault === "slow")) setup.replicas = dice.maybe(0.6, true);
   }
-  const actions = generateActions(dice, setup, handler, handlesErrors(seed) ? STOPS_MEAN_WITH_ERRORS : STOPS_MEAN);
+  if (changesCode(seed)) handler = addDifferences(dice, setup, handler, "changes");
+  if (varies(seed)) handler = addDifferences(dice, setup, handler, "variations");
+  const actions = generateActions(dice, setup, handler, hasPatterns ? STOPS_MEAN_WITH_PATTERNS : STOPS_MEAN);
   // JSON drops the fields that are undefined.
   return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions }));
 }

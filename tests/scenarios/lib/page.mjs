@@ -7,8 +7,12 @@ export const CHAT = "chat";
 export const TAGS = { org: "acme" };
 
 /** Each token has the text of its request in its claims, which lets the checker tell whose claims a task has. */
-export function tokenFor(run, cause) {
-  return run.project.client.userToken(USER, { targets: ["script"], tags: TAGS, claims: { cause } });
+export async function tokenFor(run, cause) {
+  // Today's client library would refuse the server of an earlier release.
+  const body = { peerId: USER, targets: ["script"], metadata: { cause }, tags: TAGS, expiresInSec: 3_600 };
+  const { ok, text } = await run.send("POST", "/v1/tokens", { token: run.project.env.MUSTER_CLIENT_KEY, body });
+  if (!ok) throw new Error(`POST /v1/tokens: ${text}`);
+  return JSON.parse(text).token;
 }
 
 /** Returns once the response has begun. The rest is added to its entry in the log as it comes. */

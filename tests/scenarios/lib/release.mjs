@@ -15,6 +15,8 @@ export const FEATURES = {
   strict: (name) => name === "strict",
   undo: (name) => name === "undo",
   "work-id": (name, value) => name === "reference" && value === "stable",
+  repeatable: (name) => name === "repeatable",
+  "reverses-nothing": (name) => name === "reversesNothing",
 };
 
 /** @param {(keyof FEATURES)[]} features */

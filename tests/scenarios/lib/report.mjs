@@ -21,9 +21,16 @@ function showTask(task) {
   const { id, handler, status, waiting_for, held_by, error, retry_of, parent_task_id, price, charged } = task;
   const links = [retry_of && `retry of ${retry_of}`, parent_task_id && `child of ${parent_task_id}`];
   const money = [price && `price ${price}`, charged && `charged ${charged}`];
-  const waits = [waiting_for?.join(), held_by, task.waiting_for_cleanup && "after a cleanup"];
+  const waits = [
+    waiting_for?.join(),
+    held_by,
+    task.hold && `held at ${task.hold.step}`,
+    task.waiting_for_cleanup && "after a cleanup",
+  ];
   const warnings = (task.warnings ?? []).map(({ code }) => `[${code}]`);
-  return [id, handler, status, ...waits, error?.type, ...warnings, ...money, ...links].filter(Boolean).join(" ");
+  return [id, handler, status, ...waits, error?.type, error?.details?.warning, ...warnings, ...money, ...links]
+    .filter(Boolean)
+    .join(" ");
 }
 
 const showCleanup = ({ id, op, of, status }) => `${id} ${op} ${status} cleanup of ${of}`;

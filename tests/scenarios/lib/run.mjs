@@ -1,13 +1,17 @@
 // Runs one scenario with its own owner and worker process, and writes down everything that can be observed.
 
 import { randomUUID } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
 import { sleep, until } from "../../harness/server.mjs";
 import { Project } from "../../libraries/lib/project.mjs";
+import { awaitsServer } from "../checker/check.mjs";
 import { History } from "../checker/history.mjs";
 import { ACTIONS, asClientOf, finish, interrupt, submit } from "./actions.mjs";
+import { Colleague } from "./colleague.mjs";
 import { Latecomer } from "./latecomer.mjs";
 import { Market } from "./market.mjs";
-import { flatten, handlerOf, handlersOf, isOpen, isTurn, undosOf } from "./scenario.mjs";
+import { tokenFor } from "./page.mjs";
+import { flatten, handlerOf, handlersOf, idIn, isOpen, isTurn, undosOf } from "./scenario.mjs";
 import { Worker } from "./worker.mjs";
 import { GIVE_UP_MS } from "./world.mjs";
 
@@ -15,6 +19,8 @@ import { GIVE_UP_MS } from "./world.mjs";
 const PROBES_MAX = 35;
 const CHILD_POLL_MS_MAX = 15_000;
 const LINES_MAX = 5_000;
+/** A rushed action waits this long for the lines that it is meant to follow, because the work may print no more. */
+const LINES_WAIT_MS_MAX = 1_000;
 /** No scenario takes this long, so a task that waits for an absent worker counts as stuck. */
 const STICKY_MS = 3_600_000;
 
@@ -35,8 +41,13 @@ export class Run {
   pages = new AbortController();
   linesUntilKill = Infinity;
   linesUntilDrain = Infinity;
-  /** The workers of the scenario's own agent. They always have the same code, and are away together. */
-  #ownWorkers;
+  /** The release of a further worker that runs beside the others, if there is one. */
+  releaseBeside;
+  /** These run `code`. */
+  #mainWorkers;
+  #workerBeside;
+  /** @type {Colleague} */
+  colleague;
   /** @type {Market | undefined} */
   market;
   #latecomer = new Latecomer(this);
@@ -46,7 +57,8 @@ export class Run {
 
   /** The run ends early once `isDecided(log)` is true. */
   constructor(world, scenario, isDecided) {
-    Object.assign(this, { world, scenario, isDecided, code: { version: 1, language: scenario.language } });
+    Object.assign(this, { world, scenario, isDecided });
+    this.code = { version: 1, language: scenario.language, release: "old" };
     this.operations = flatten(scenario.handler);
     const { sticky, replicas } = scenario.setup;
     const settings = () => ({
@@ -56,7 +68,9 @@ export class Run {
       undos: undosOf(scenario),
       env: this.market?.buyerEnvironment,
     });
-    this.#ownWorkers = Array.from({ length: sticky || replicas ? 2 : 1 }, () => new Worker(this, settings));
+    this.#mainWorkers = Array.from({ length: sticky || replicas ? 2 : 1 }, () => new Worker(this, settings));
+    this.#workerBeside = new Worker(this, () => ({ ...settings(), release: this.releaseBeside }));
+    this.colleague = new Colleague(this, settings);
   }
 
   async play() {
@@ -69,7 +83,7 @@ export class Run {
       for (const action of this.scenario.actions.filter(({ early }) => early)) await this.act(action);
       await submit(this);
       for (const action of this.scenario.actions.filter(({ early }) => !early)) {
-        await (action.rush ? this.readTasks() : this.settle());
+        await (action.rush ? this.#glimpse(action) : this.settle());
         await this.act(action);
       }
       await finish(this);
@@ -85,14 +99,22 @@ export class Run {
     return this.log;
   }
 
+  /** Reads the tasks while they may be running. The entry keeps what a deletion would otherwise hide from the checker. */
+  async #glimpse({ linesFirst = 0 }) {
+    const length = this.log.length + linesFirst;
+    const end = Date.now() + LINES_WAIT_MS_MAX;
+    while (this.log.length < length && Date.now() < end) await sleep(2);
+    this.note("glimpse", { tasks: await this.readTasks(), cleanups: this.cleanups });
+  }
+
   async act({ id, ...action }) {
     this.note("action", action);
     await ACTIONS[action.kind](this, action);
   }
 
-  /** Cancels the task of a slow step that has begun for the first time. This happens beside the scenario's actions. */
+  /** Interrupts a slow step that has begun for the first time. This happens beside the scenario's actions. */
   interruptIfSlow(effect, killWorker) {
-    const op = this.operations.find(({ id, fault }) => id === effect.op && fault === "slow");
+    const op = this.operations.find(({ id, fault }) => id === effect.op && ["slow", "timeout"].includes(fault));
     if (!op || this.#interruptions.has(op.id)) return;
     this.#interruptions.set(op.id, true);
     interrupt(this, op, effect.task, killWorker)
@@ -135,8 +157,34 @@ export class Run {
     return [...this.#ownWorkers, this.#latecomer.worker, ...(this.market ? [this.market.worker] : [])];
   }
 
-  get #hasWorker() {
-    return this.#ownWorkers[0].isPresent;
+  /** The workers of the scenario's own owner, which are away together. */
+  get #ownWorkers() {
+    return [
+      ...this.#mainWorkers,
+      ...(this.releaseBeside ? [this.#workerBeside] : []),
+      ...(this.colleague.hasWork ? [this.colleague.worker] : []),
+    ];
+  }
+
+  get hasWorker() {
+    return this.#mainWorkers[0].isPresent;
+  }
+
+  /** Replaces the workers that run other code. */
+  async deploy(changes) {
+    const code = { ...this.code, ...changes };
+    await this.#workerBeside.stop();
+    this.releaseBeside = undefined;
+    if (!isDeepStrictEqual(code, this.code)) await this.stopWorkers();
+    this.code = code;
+    await this.startWorkers();
+  }
+
+  /** Starts a worker with this release, and leaves the main workers running. */
+  async deployBeside(release) {
+    if (release !== this.releaseBeside) await this.#workerBeside.stop();
+    this.releaseBeside = release;
+    await this.startWorkers();
   }
 
   startWorkers() {
@@ -174,11 +222,10 @@ export class Run {
     const tasks = [...(await read("script")), ...(this.market ? await read(this.market.name) : [])];
     this.cleanups = tasks
       .filter(({ outcome }) => outcome)
-      .map(({ input, ...task }) => ({
-        ...task,
-        op: task.outcome.undoing?.step ?? handlerOf({ input })?.split("/")[0],
-        of: task.outcome.task_id,
-      }));
+      .map(({ input, ...task }) => {
+        const name = task.outcome.undoing?.step ?? handlerOf({ input });
+        return { ...task, op: name && idIn(name), of: task.outcome.task_id };
+      });
     this.tasks = tasks
       .filter(({ outcome }) => !outcome)
       .map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
@@ -195,7 +242,7 @@ export class Run {
   /** Whether the event of a negotiation or a vote is on its way to a task. */
   #awaitsNews({ id }) {
     const [history, now] = [new History(this.scenario, this.log), { index: this.log.length }];
-    const lines = history.attemptBefore(id, now);
+    const lines = history.runBefore(id, now);
     const negotiates = (op) => lines.findLast((line) => line.op === `${op.id}/deal`)?.type === "begun";
     return history
       .openOperations(id, now)
@@ -210,17 +257,31 @@ export class Run {
     const open = this.cleanups.filter(isOpen);
     const isKill = ({ type, signal }) => type === "signalled" && signal === "SIGKILL";
     const mayLackReport = this.world.isCluster || this.log.some(isKill);
-    return this.#hasWorker && mayLackReport && open.length > 0 && open.every(({ attempt }) => attempt === 0);
+    return this.hasWorker && mayLackReport && open.length > 0 && open.every(({ attempt }) => attempt === 0);
   }
 
-  /** Whether a task should change without a further action. */
-  #isBusy(task) {
+  /** Whether a rule may keep a task from running while no other task runs. */
+  get #isLimited() {
+    return [...this.rules.values()].some((rule) => ["pause", "day", "month"].includes(rule));
+  }
+
+  /**
+   * A step that has had its effect waits for a rule or a budget on its worker, whose slot other tasks may need. `finish`
+   * removes both limits, so a step that hangs for another reason is found then.
+   */
+  get #mayWaitOnWorker() {
+    const isSpent = this.tasks.some(({ waiting_for }) => waiting_for?.includes("budget"));
+    return (this.#isLimited || isSpent) && this.tasks.some(({ status }) => status === "in_progress");
+  }
+
+  /** Whether a task should change without a further action. `probes` have passed since anything last changed. */
+  #isBusy(task, probes) {
     const isSold = Boolean(task.price ?? task.up_to);
+    if (probes > 0 && this.#mayWaitOnWorker) return false;
     // A task that names its provider stays in progress when it loses its worker, even while a rule holds it.
     if (!isOpen(task) || (task.status !== "pending" && !(isSold && task.held_by))) return isOpen(task);
-    // The end of a parent only marks its children, and a later transaction cancels them.
-    const parent = this.tasks.find(({ id }) => id === task.parent_task_id);
-    if (["failed", "cancelled"].includes(parent?.status) && !task.retry_of) return true;
+    // The checker says whether a held task should continue, in `awaitsServer`.
+    if (task.hold) return false;
     if (task.waiting_for_cleanup) return !this.cleanups.some(isOpen);
     const waits = task.waiting_for ?? [];
     const others = this.tasks.filter((other) => other !== task && isOpen(other));
@@ -233,15 +294,15 @@ export class Run {
       completed_at > task.updated_at;
     // A conversation runs one turn at a time, and a person's message may pass an instruction.
     const isAhead = (other) => isTurn(other) && (other.attempt > 0 || other.held_by || other.id < task.id);
-    if (isTurn(task) && task.attempt === 0 && others.some(isAhead)) return false;
+    if (isTurn(task) && task.attempt === 0 && (others.some(isAhead) || this.cleanups.some(isOpen))) return false;
     if (waits.includes("tasks") && this.tasks.some(wakesIt)) return true;
     if (waits.includes("time") && !waits.includes("tasks") && this.#pollsForChild(task)) return true;
     if (this.market && waits.includes("event") && !waits.includes("budget") && this.#awaitsNews(task)) return true;
     if (waits.join() === "tasks") return !others.some((other) => other.parent_task_id === task.id);
-    if (task.held_by && ["pause", "day", "month"].some((rule) => [...this.rules.values()].includes(rule))) return false;
+    if (task.held_by && this.#isLimited) return false;
     if (waits.length > 0 && !task.held_by) return false;
     if (isSold) return this.market.worker.isPresent;
-    return this.#hasWorker && (task.version ?? 0) <= this.code.version;
+    return this.hasWorker && (task.version ?? 0) <= this.code.version;
   }
 
   /** Sends a task through the same node and each worker. Counting these measures time in the machine's own speed. */
@@ -255,8 +316,23 @@ export class Run {
     }
   }
 
+  get #snapshot() {
+    const workers = this.#ownWorkers.filter(({ isPresent }) => isPresent).map(({ program }) => program.runs);
+    return {
+      tasks: this.tasks,
+      cleanups: this.cleanups,
+      market: this.market?.state,
+      workers,
+      isLimited: this.#isLimited,
+    };
+  }
+
+  #awaitsServer() {
+    return awaitsServer(this.scenario, [...this.log, { type: "settled", ...this.#snapshot, at: this.world.now() }]);
+  }
+
   /** Waits until nothing more happens without an action. `isBusy` says which tasks still have to change. */
-  async settle(isBusy = (task) => this.#isBusy(task)) {
+  async settle(isBusy = (task, probes) => this.#isBusy(task, probes)) {
     const begun = Date.now();
     for (let [last, unchanged, probes] = ["", 0, 0]; ;) {
       await this.#replaceEndedWorkers();
@@ -264,44 +340,59 @@ export class Run {
       const state = JSON.stringify(observed, withoutCheckTimes);
       [last, unchanged, probes] = state === last ? [last, unchanged + 1, probes] : [state, 0, 0];
       await this.#latecomer.serveIfAsked();
-      const busy = this.tasks.filter(isBusy);
+      const busy = this.tasks.filter((task) => isBusy(task, probes));
       // A cleanup that a probe has overtaken is waiting for something other than a worker.
       const isHeld = this.awaitsKilledWorker && probes > 0;
-      const isCleaningUp = this.#hasWorker && this.cleanups.some(isOpen) && !isHeld;
+      const isCleaningUp = this.hasWorker && this.cleanups.some(isOpen) && !isHeld;
       const isInterrupting = [...this.#interruptions.values()].includes(true);
       const isAtRest = busy.length === 0 && !isCleaningUp && !isInterrupting && !this.market?.isBusy;
-      if (unchanged > 0 && isAtRest) break;
+      // After the last probe, the snapshot shows the checker what the server has not done.
+      if (unchanged > 0 && isAtRest && (probes === PROBES_MAX || !this.#awaitsServer())) break;
       if (probes === PROBES_MAX || this.log.length > LINES_MAX) {
-        this.note("stuck", {
-          tasks: this.tasks,
-          cleanups: this.cleanups,
-          market: this.market?.state,
-          task: (busy.find(({ status }) => status !== "pending") ?? busy.at(-1))?.id,
-        });
+        const task = busy.find(({ status }) => status !== "pending") ?? busy.at(-1);
+        this.note("stuck", { ...this.#snapshot, task: task?.id });
         throw new Ended();
       }
       if (Date.now() - begun > GIVE_UP_MS) throw new Error("the scenario did not come to rest");
-      if (unchanged < 10) await sleep(isAtRest ? 60 : 150 + 50 * unchanged);
+      if (unchanged < 10) await sleep(isAtRest && unchanged === 0 ? 60 : 150 + 50 * unchanged);
       else await this.#probe().then(() => (probes += 1));
     }
-    this.note("settled", { tasks: this.tasks, cleanups: this.cleanups, market: this.market?.state });
+    this.note("settled", this.#snapshot);
     await this.#readUsage();
     await this.market?.noteDeliveries();
     await this.#readOutput();
     await this.#readFailedCleanups();
+    await this.#readHolds();
     await this.#latecomer.registerIfMissed();
     if (this.isDecided(this.log)) throw new Ended();
   }
 
-  /** Notes the text that a reader of each completed task gets. */
+  /** The text that a reader of a task gets. It is undefined if the task has been deleted. */
+  async textOf({ id, output }) {
+    const { ok, status, data, text } = await this.request(`GET /tasks/${id}/history?last=0`, undefined, this.owner);
+    if (status === 404) return undefined;
+    if (!ok) throw new Error(`the history of ${id}: ${text}`);
+    // The history of a task that has written nothing shows its result instead.
+    const isWritten = (part) => part.type === "text" && !part.parent && part.text !== output;
+    const written = data.at(-1).parts.filter(isWritten);
+    return written.map((part) => part.text).join("");
+  }
+
+  /** Notes the text of each completed task. */
   async #readOutput() {
-    if (!this.market && !this.operations.some(({ writes }) => writes)) return;
-    for (const { id, output } of this.tasks.filter(({ status }) => status === "completed")) {
-      if (this.log.some(({ type, task }) => type === "output" && task === id)) continue;
-      const { parts } = (await this.ok(`GET /tasks/${id}/history?last=0`, undefined, this.owner)).at(-1);
-      // The history of a task that has written nothing shows its result instead.
-      const written = parts.filter(({ type, text, parent }) => type === "text" && !parent && text !== output);
-      this.note("output", { task: id, text: written.map(({ text }) => text).join("") });
+    if (!this.operations.some(({ kind, writes }) => writes || kind === "write")) return;
+    for (const task of this.tasks.filter(({ status }) => status === "completed")) {
+      if (this.log.some((entry) => entry.type === "output" && entry.task === task.id)) continue;
+      const text = await this.textOf(task);
+      if (text !== undefined) this.note("output", { task: task.id, text });
+    }
+  }
+
+  /** Notes what the end user is told about each held turn. */
+  async #readHolds() {
+    for (const { id } of this.tasks.filter((task) => task.hold && isTurn(task))) {
+      const { ok, data } = await this.request(`GET /tasks/${id}`, undefined, { token: await tokenFor(this, "read") });
+      if (ok && data.hold) this.note("hold shown", { task: id, value: data.hold });
     }
   }
 

@@ -5,6 +5,8 @@
  * @property {string} id Unique in its scenario. It also names the operation's step, event, question or child.
  * @property {string} kind A key of `SCRIPTS`, whose entry shows the operation's other fields.
  * @property {Operation[]} [body]
+ * @property {string} [change] A key of `CHANGES`, which says how the operation differs between the old and the new release.
+ * @property {string} [reference] A value in the operation's input, arguments or text, such as the time or the release.
  *
  * @typedef {object} Action
  * @property {string} id
@@ -49,6 +51,9 @@ export const TEAM = "desk";
 export const BALLOT = "yes";
 export const CHANNEL = "progress";
 export const WITH_SELLER = ["message", "publish", "vote"];
+export const QUESTIONS = ["ask", "approve"];
+export const WAITS = ["receive", "callback", ...QUESTIONS, "sleep"];
+export const STEP_TIMEOUT_MS = 1_000;
 export const DEFERS = ["defer", "hold"];
 /** The operations that run a fallback step after a failure in their body. */
 export const CATCHES = ["catch", "cleanup", "rethrow", "finally"];
@@ -69,6 +74,29 @@ export function flatten(operations, around = [], handler = ROOT) {
 
 export const runsAtSeller = (op) => [op, ...op.around].some(({ kind, pay }) => pay || kind === "message");
 
+/** The operations around `op` that run in the same task. */
+export const enclosing = ({ around }) => around.slice(around.findLastIndex(({ kind }) => STARTS_TASK.has(kind)) + 1);
+export const isInStep = (op) => enclosing(op).some(({ kind }) => kind === "group");
+
+/** The operation that follows `op` in its list. */
+export function successorOf(handler, op) {
+  const siblings = op.around.at(-1)?.body ?? handler;
+  return siblings[siblings.findIndex(({ id }) => id === op.id) + 1];
+}
+
+export const differsByRelease = ({ change, reference }) => Boolean(change) || reference === "release";
+/** Whether the clock goes into something that a replay compares. The arguments of a finished step may differ. */
+export const dependsOnClock = ({ kind, reference }) => kind !== "step" && ["time", "date"].includes(reference);
+export const hasDefault = ({ change }) => change === "timeout" || change === "default";
+
+/** The name of a step, or the prompt of a question, in the release "old" or "new". */
+export function nameOf({ id, change }, release) {
+  return release === "new" && (change === "rename" || change === "reword") ? `${id}/new` : id;
+}
+
+/** The operation's id in a name such as "step1/new", "catch1/fallback" or "write1/old". */
+export const idIn = (name) => name.split("/")[0];
+
 /** The lists of operations that the scenario's own agent runs one after another. */
 export function sequencesOf(handler, kinds = SEQUENCES) {
   const nested = flatten(handler).filter((op) => kinds.includes(op.kind) && !runsAtSeller(op));
@@ -81,8 +109,20 @@ export const isOpen = ({ status }) => status === "pending" || status === "in_pro
 export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
 export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
 export const isOverPaidBudget = ({ error }) => /a price of .* would exceed the budget/.test(error?.message);
-export const hasChangedInput = ({ error }) => /with a new input|the replay did not reach/.test(error?.message);
 export const hasUsedAgreement = ({ error }) => /agreement_used/i.test(JSON.stringify(error));
+export const hasExpiredAgreement = ({ error }) => /agreement_expired/i.test(JSON.stringify(error));
+
+/** Whether a task has failed because its replay did not match its records. */
+export function failedToMatch({ error }) {
+  if (error?.type === "strict_stop")
+    return ["step_not_replayed", "child_input_changed"].includes(error.details?.warning);
+  return error?.type === "replay_diverged";
+}
+
+/** The language that wrote a task's records, if a library has refused to replay them. */
+export function languageNamedBy({ hold, error }) {
+  return /another language \((\w+)\)/.exec((hold ?? error)?.message ?? "")?.[1].toLowerCase();
+}
 
 /** The open negotiations and votes whose handler has no open task. */
 export function orphansIn({ negotiations, votes }, tasks, operations) {
@@ -107,16 +147,31 @@ function failsOnce(name, fault, error) {
   return [["once", name.replace("/", "-"), [error ? ["decline", error, PLANNED] : FAULTS[fault]]]];
 }
 
-function step({ id, fault, error, tokens, acquires, retries, writes, undo }) {
-  const options = { name: id, ...(retries && { retries, backoffMs: 1 }), ...(undo && { undo: "script" }) };
-  // The run cancels the task when it sees this step's effect, and opens the gate afterwards.
-  if (fault === "slow") return ["slowStep", options, id];
+function stepOptionsOf({ id, name = id, retries, undo, repeatable, reversesNothing }) {
+  return {
+    name,
+    ...(retries && { retries, backoffMs: 1 }),
+    ...(undo && { undo: "script" }),
+    ...(repeatable && { repeatable }),
+    ...(reversesNothing && { reversesNothing }),
+  };
+}
 
-  const usage = tokens ? [["watch", `${id}/use`, [[acquires ? "acquire" : "use", { tokens }]]]] : [];
+function step(op) {
+  const { id, fault, error, tokens, acquires, writes, reference } = op;
+  const options = stepOptionsOf(op);
+  // When the run sees this step's effect, it cancels the task or waits for the timeout. It opens the gate afterwards.
+  if (fault === "slow") return ["slowStep", options, id];
+  if (fault === "timeout") return ["slowStep", { ...options, timeoutMs: STEP_TIMEOUT_MS }, id];
+
+  const usage = tokens ? [reportUsage(id, tokens, acquires)] : [];
   // The pause lets the word reach its readers, so that a failure has to take it back.
   const output = writes ? [["write", `${id} `], ...(fault ? [["pause", 200]] : [])] : [];
-  return ["stepWith", options, [["effect", id], ...usage, ...output, ...failsOnce(id, fault, error)]];
+  const work = [["effect", id], ...usage, ...output, ...failsOnce(id, fault, error)];
+  return reference ? ["stepGiven", options, reference, work] : ["stepWith", options, work];
 }
+
+const reportUsage = (id, tokens, acquires) => ["watch", `${id}/use`, [[acquires ? "acquire" : "use", { tokens }]]];
 
 /** The terms of a call for the instruction "hire". */
 function termsOf({ pay, discovers, offer, atMost, stream = false }) {
@@ -127,9 +182,35 @@ function termsOf({ pay, discovers, offer, atMost, stream = false }) {
   return { ...target, ...payment, ...(pay === "upTo" && { capability: "script" }), stream };
 }
 
-const script = (operations) => operations.map((op) => ["watch", op.id, SCRIPTS[op.kind](op)]);
+const watched = (op) => ["watch", op.id, SCRIPTS[op.kind](op)];
+const renaming = (op) => [[op], [{ ...op, name: nameOf(op, "new") }]];
+/** For each change: the operations that take the place of `op` in the old release, and those in the new one. */
+const CHANGES = {
+  rename: renaming,
+  reword: renaming,
+  add: (op) => [[], [op]],
+  remove: (op) => [[op], []],
+  swap: (op, next) => [
+    [op, next],
+    [next, op],
+  ],
+  timeout: (op) => [[{ ...op, defaultAfterDays: 9 }], [{ ...op, defaultAfterDays: 5 }]],
+  default: (op) => [[op], [{ ...op, defaultAfterDays: 5 }]],
+};
+
+/** Both releases get the same script and choose their part of it, so a change to a child's handler keeps the child's input. */
+function script(operations) {
+  return operations.flatMap((op, place) => {
+    if (operations[place - 1]?.change === "swap") return [];
+    if (!op.change) return [watched(op)];
+    const releases = CHANGES[op.change](op, operations[place + 1]);
+    return [["byRelease", ...releases.map((release) => release.map(watched))]];
+  });
+}
+
 const handlerScript = ({ id, body = [] }) => [["watch", `${id}/handler`, script(body)], ["taskId"]];
-const fallback = ({ id, fault }, name = "fallback") => script([{ id: `${id}/${name}`, kind: "step", fault }]);
+const fallback = ({ id, fault, reversesNothing }, name = "fallback") =>
+  script([{ id: `${id}/${name}`, kind: "step", fault, reversesNothing }]);
 const cleanupScript = ({ id, cleanupFault }, report) => [
   ["watch", `${id}/${report}`, [[report], ...failsOnce(`${id}/${report}`, cleanupFault)]],
 ];
@@ -144,18 +225,37 @@ function calling(op) {
   return op.reference ? ["refer", "call", op.reference, handlerScript(op)] : ["call", "script", handlerScript(op)];
 }
 
+function deferring(op) {
+  const cleanup = cleanupScript(op, "outcome");
+  return op.reference ? ["refer", "defer", op.reference, cleanup] : ["defer", cleanup, op.when ?? null];
+}
+
+function holding({ id, when = null, failsAgain, body }) {
+  // The first try of the step around the operation withdraws the cleanup, and the second fails before it does so.
+  const failure = failsAgain ? [["first", [], failsOnce(id, "fatal")]] : [];
+  const work = ["watch", `${id}/body`, [...script(body), ...failure]];
+  return ["deferWhile", cleanupScript({ id }, "outcome"), when, [work]];
+}
+
+function receiving({ id, days, raced }) {
+  const receive = days ? ["receive", id, days * DAY_MS, "timeout"] : ["receive", id];
+  if (!raced) return [receive];
+  // A branch takes the event and then loses its race, so the event is left for the second `receive`.
+  const taker = [`${id}/taker`, [receive, ["sleep", 5 * DAY_MS]]];
+  const timer = [`${id}/timer`, [["sleep", DAY_MS]]];
+  return [["race", taker, timer], receive];
+}
+
 const SCRIPTS = {
   step: (op) => [step(op)],
-  group: ({ id, body }) => [["step", id, script(body)]],
+  group: (op) => [["stepWith", stepOptionsOf(op), [["effect", op.id], ...script(op.body)]]],
   catch: (op) => [catching(op)],
   cleanup: (op) => [["catch", script(op.body), [...fallback(op), FAULTS.fatal]]],
   rethrow: (op) => [["rethrow", script(op.body), fallback(op)]],
   finally: (op) => [["always", script(op.body), fallback(op)]],
   approach: (op) => [["approach", op.how, LATECOMER, handlerScript(op)]],
-  defer: (op) => [["defer", cleanupScript(op, "outcome"), op.when ?? null]],
-  hold: ({ id, when = null, body }) => [
-    ["deferWhile", cleanupScript({ id }, "outcome"), when, [["watch", `${id}/body`, script(body)]]],
-  ],
+  defer: (op) => [deferring(op)],
+  hold: (op) => [holding(op)],
   moved: () => [["moved"]],
   all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
   race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
@@ -164,13 +264,13 @@ const SCRIPTS = {
   map: ({ body, limit = 1, reference }) => [
     reference ? ["refer", "map", reference, handlerScript(body[0])] : ["map", body.map(handlerScript), limit],
   ],
-  receive: ({ id, days }) => [days ? ["receive", id, days * DAY_MS, "timeout"] : ["receive", id]],
+  receive: receiving,
   callback: ({ id }) => [
     ["watch", `${id}/url`, [["urlOf", id]]],
     ["receive", id],
   ],
-  ask: ({ id }) => [["ask", id]],
-  approve: ({ id }) => [["approve", id, id]],
+  ask: ({ id, name = id, defaultAfterDays: days }) => [days ? ["ask", name, "default", days * DAY_MS] : ["ask", name]],
+  approve: ({ id, name = id, defaultAfterDays: days }) => [["approve", name, id, ...(days ? [days * DAY_MS] : [])]],
   sleep: ({ days }) => [["sleep", days * DAY_MS]],
   file: ({ id, body }) => [["withFile", id, script(body)]],
   post: ({ id }) => [["post", id, []]],
@@ -178,7 +278,8 @@ const SCRIPTS = {
   title: ({ id }) => [["setTitle", id]],
   messages: () => [["pending"]],
   bad: ({ id, place, value }) => [["catch", [["bad", id, place, value]], fallback({ id })]],
-  write: ({ id }) => [["write", `${id} `]],
+  write: ({ id, reference }) => [reference ? ["writeWith", id, reference] : ["write", `${id} `]],
+  use: ({ id, tokens }) => [reportUsage(id, tokens)],
   // A charge that would pass the maximum is refused, and the handler goes on without it.
   charge: ({ id, amount }) => [["catch", [["watch", `${id}/paid`, [["charge", amount]]]], []]],
   message: ({ id }) => [["send", SELLER_DID, "note", id]],
@@ -206,7 +307,8 @@ export function handlersOf({ handler }) {
 /** The scripts of the undos, by the names of their steps. */
 export function undosOf({ handler }) {
   const steps = flatten(handler).filter(({ undo }) => undo);
-  return Object.fromEntries(steps.map((op) => [op.id, cleanupScript(op, "undoing")]));
+  const entriesIn = (release) => steps.map((op) => [nameOf(op, release), cleanupScript(op, "undoing")]);
+  return Object.fromEntries([...entriesIn("old"), ...entriesIn("new")]);
 }
 
 const fieldsOf = (fields) =>

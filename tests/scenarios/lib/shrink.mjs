@@ -1,6 +1,7 @@
 // Makes a failing scenario smaller. A run mostly waits, so each round tries many candidates at once.
 
-import { CATCHES, flatten, WITH_SELLER } from "./scenario.mjs";
+import { needsHandler } from "./generate-changes.mjs";
+import { CATCHES, flatten, isInStep, successorOf, WITH_SELLER } from "./scenario.mjs";
 
 const OPTIONAL = [
   "fault",
@@ -31,6 +32,15 @@ const OPTIONAL = [
   "cancelsAll",
   "next",
   "reference",
+  "change",
+  "beside",
+  "repeatable",
+  "reversesNothing",
+  "raced",
+  "failsAgain",
+  "linesFirst",
+  "newest",
+  "toFirstAgent",
 ];
 const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, rethrow: 1, finally: 1, message: 1 };
 export const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));
@@ -65,11 +75,22 @@ function simplifications({ setup, handler, actions }) {
   ];
 }
 
+/** The checker expects text, failures and cleanups in the order of the old release. */
+function canBeSwapped(op) {
+  const isPlain = ({ kind, change, fault, undo, writes }) =>
+    ["step", "call", "receive", "ask", "approve"].includes(kind) && !change && !fault && !undo && !writes;
+  return op !== undefined && flatten([op]).every(isPlain);
+}
+
 /** Whether a scenario keeps the rules that the generator keeps, on which the checker relies. */
 export function isWellFormed({ setup, handler }) {
   if (setup.paid && !setup.ifSpent) return false;
-  return flatten(handler).every(({ kind, pay, body = [], around }) => {
+  return flatten(handler).every((op) => {
+    const { kind, pay, body = [], around } = op;
     const outer = around.at(-1);
+    if (op.change === "swap" && !canBeSwapped(successorOf(handler, op))) return false;
+    if ((needsHandler(op) && isInStep(op)) || (op.failsAgain && !isInStep(op))) return false;
+    if (kind === "use" && !op.tokens) return false;
     if ((pay || WITH_SELLER.includes(kind)) && !setup.seller) return false;
     if (kind === "charge") return outer?.pay === "upTo";
     if (body.length < (BODY_LENGTH_MIN[kind] ?? 0) || (kind === "item") !== (outer?.kind === "map")) return false;

@@ -34,7 +34,7 @@ export class Worker {
   async start() {
     if (this.program) return;
     const { run } = this;
-    const { version, language, env, ...settings } = this.settings();
+    const { version, language, release, env, ...settings } = this.settings();
     const name = `worker${run.project.programs.length + 1}`;
     const program = run.world.startWorker(run.project, {
       ...settings,
@@ -46,15 +46,15 @@ export class Worker {
       continues: version === 2 ? [1] : [],
       slots: run.scenario.setup.slots ?? 1,
       probe: true,
-      env: { ...run.world.environment, MUSTER_URL: run.world.workerUrl, ...env },
+      env: { ...run.world.environment, MUSTER_URL: run.world.workerUrl, RELEASE: release ?? "old", ...env },
     });
-    this.program = Object.assign(program, { name });
+    this.program = Object.assign(program, { name, runs: { version, language, release } });
     programs.add(program);
     createInterface({ input: program.process.stdout }).on("line", (line) => {
       // A kill can cut the last line short.
       if (!line.endsWith("}")) return;
       const { type, ...fields } = JSON.parse(line);
-      const entry = run.note(type, { ...fields, version, language, worker: name });
+      const entry = run.note(type, { ...fields, ...program.runs, worker: name });
       if (type === "effect") {
         run.world.killNode();
         run.interruptIfSlow(entry, () => this.#signal(program, "SIGKILL"));
