@@ -9,8 +9,9 @@ use crate::{dealings, map, run, step_of, text};
 
 const DAY_SECONDS: u64 = 86_400;
 
-fn release() -> String {
-    std::env::var("RELEASE").unwrap_or_else(|_| "old".to_owned())
+fn release() -> &'static str {
+    let is_new = std::env::var_os("RELEASE").is_some_and(|release| release == "new");
+    if is_new { "new" } else { "old" }
 }
 
 #[allow(
@@ -24,7 +25,7 @@ fn reference_of(task: &Task, name: &str) -> String {
         "text" => format!("order {} of today", task.id()),
         "stable" => task.work_id().to_owned(),
         "time" => now.as_nanos().to_string(),
-        "release" => release(),
+        "release" => release().to_owned(),
         _ => (now.as_secs() / DAY_SECONDS).to_string(),
     }
 }
