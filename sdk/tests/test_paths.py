@@ -26,7 +26,7 @@ class PathsTest(unittest.TestCase):
             with self.subTest(title):
                 stored = [with_defaults(index, *record) for index, record in enumerate(case["records"])]
                 records = Records(stored, {})
-                path = RecordedPath("", records.children_of(""), records.first_gap)
+                path = RecordedPath("", records)
                 for action in case["actions"]:
                     self.act(records, path, action)
 

@@ -60,6 +60,15 @@ export const REPLAY_CASES = {
     }
   },
 
+  async "a failed step can be replaced, unless that would repeat the steps inside it"(projects) {
+    const project = await projects.withWorker();
+    const replaced = (...inner) => [["first", [step("old", ...inner, ["retry", 0])], [step("new", ...inner)]]];
+    await (await project.submit(replaced())).result();
+    const task = await project.submit(replaced(noting("charge")));
+    await assertStopped(task, "step_not_replayed");
+    assert.deepEqual(project.notes(task), ["charge"]);
+  },
+
   async "a step that waits runs once, although its task is parked and gives its slot back"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     const body = [["write", "Wait. "], ["call", "script", [["value", 1]]], ["sleep", 10], WAIT, ["write", "Done."]];

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
-from .records import STARTED_PREFIX, Record, is_finished, is_open, state_of
+from .records import STARTED_PREFIX, Record, Records, is_finished, is_open, state_of
 
 NEXT_WRITE = "write"
 NEXT_RETURN = "return"
@@ -65,7 +65,7 @@ def _has_child(record: Record) -> bool:
     return record["status"] != "withdrawn" and "rejected" not in state_of(record)
 
 
-def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[Record]:
+def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Record]:
     """Yields the records that a replay of unchanged code is certain to reach.
 
     An operation that runs again may end differently. Whatever began before its new outcome belongs to an
@@ -73,14 +73,17 @@ def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[R
     """
     horizon: float = 0
     for record in records:
-        follows_gap = not record.get("attempt") and record["number"] > first_gap
+        follows_gap = not record.get("attempt") and record["number"] > stored.first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
         is_current = record.get("began", 0) >= horizon and not follows_gap and not follows_error
-        if is_current and (is_finished(record) or is_open(record)):
+        runs_again = record["status"] in ("failed", "pending")
+        # Changed code may replace a failed step, unless that would repeat the work inside it.
+        has_work = runs_again and stored.has_completed_work(record["key"])
+        if is_current and (is_finished(record) or is_open(record) or has_work):
             yield record
 
-        if record["status"] in ("failed", "pending"):
+        if runs_again:
             horizon = math.inf
         elif record.get("tries", 1) > 1:
             horizon = max(horizon, record.get("order", math.inf))
@@ -89,13 +92,12 @@ def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[R
 class RecordedPath:
     """The records that existed when one try of a scope began, and how far the try has followed them."""
 
-    def __init__(self, scope_key: str, children: Sequence[Record], first_gap: float) -> None:
-        """`children` must be sorted by number. `first_gap` is the lowest number that no record of the task has."""
+    def __init__(self, scope_key: str, stored: Records) -> None:
         # A replay need not reach a steering message, or a record that an earlier replay skipped. The record
         # of a started child belongs to no operation.
         records = [
             record
-            for record in children
+            for record in stored.children_of(scope_key)
             if record["kind"] != "message"
             and not record.get("left_behind")
             and not record["key"].startswith(STARTED_PREFIX)
@@ -108,7 +110,7 @@ class RecordedPath:
         self._name_start = len(scope_key) + 1
         self._names = {(record["kind"], record["name"]) for record in records}
         # The records that the try must still reach, by key.
-        self._expected = {record["key"]: record for record in _expected_records(records, first_gap)}
+        self._expected = {record["key"]: record for record in _expected_records(records, stored)}
         self._initially_expected = set(self._expected)
         self._steps_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         for key, record in self._expected.items():

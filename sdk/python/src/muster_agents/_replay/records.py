@@ -237,6 +237,14 @@ class Records:
         """Returns the records whose direct parent has this key."""
         return [self._by_key[inner] for inner in self._by_parent.get(key, ())]
 
+    def has_completed_work(self, key: str) -> bool:
+        """Returns whether a step or a call has completed inside the operation with this key."""
+        return any(
+            (inner["status"] == "completed" and inner["kind"] in ("step", "call"))
+            or self.has_completed_work(inner["key"])
+            for inner in self.children_of(key)
+        )
+
     def with_stem(self, stem: str) -> list[Record]:
         return [self._by_key[key] for key in self._by_stem.get(stem, ())]
 

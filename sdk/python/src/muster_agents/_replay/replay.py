@@ -201,8 +201,7 @@ class Replay:
 
     def recorded_path_of(self, scope: Scope) -> RecordedPath:
         if not scope.recorded_path:
-            children = self.records.children_of(scope.key)
-            scope.recorded_path = RecordedPath(scope.key, children, self.records.first_gap)
+            scope.recorded_path = RecordedPath(scope.key, self.records)
         return scope.recorded_path
 
     def has_reached(self, key: str) -> bool:
