@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { until } from "../harness/server.mjs";
 import { BEGAN, begin, ONE_SLOT, openGate, step } from "./lib/long-running.mjs";
-import { failureOf, onNode, textOf, warningsOf } from "./lib/project.mjs";
+import { failureOf, onNode, textOf } from "./lib/project.mjs";
 
 const onThread = (...script) => ["onThread", script];
 
@@ -31,34 +31,21 @@ describe("threads in a Rust worker", { concurrency: 3 }, () => {
     assert.match((await failureOf(panicking)).details.last_error.message, /the tool gave up/);
   });
 
-  test("an undo waits and warns if its step's request has timed out, but not after another error", async (t) => {
-    const project = await withWorker(t, { undos: { charge: [] } });
-    async function warningsAfter(message) {
-      const task = await project.submit([["stepWith", { name: "charge", undo: "script" }, [["fatal", message]]]]);
-      await failureOf(task);
-      await until("the undo has ended", async () => {
-        const { cleanups } = await project.get(`/tasks/${task.id}/cleanups`);
-        return cleanups[0].task_status === "completed";
-      });
-      return warningsOf(task);
-    }
-
-    assert.deepEqual(await warningsAfter("the card was declined"), []);
-    assert.deepEqual(await warningsAfter("error sending request: operation timed out"), ["cleanup_started_early"]);
-  });
-
-  test("a thread that runs on after the timeout of its step or handler is reported", async (t) => {
-    const project = await withWorker(t, { timeoutMs: 3_000 });
-    const stuck = onThread(["blockUntil", "never"]);
-    const timed = (...script) => ["stepWith", { name: "print", timeoutMs: 300 }, script];
-    async function warningsFor(script) {
-      const task = await project.submit(script, { tries_max: 1 });
-      await failureOf(task);
-      return warningsOf(task);
-    }
-
-    const scripts = [[timed(stuck)], [step("print", stuck)], [timed(["gate", "never"])]];
-    assert.deepEqual(await Promise.all(scripts.map(warningsFor)), [["step_still_running"], ["step_still_running"], []]);
+  test("the next try of a step waits for a thread that runs on after the step's timeout", async (t) => {
+    const project = await withWorker(t);
+    const stuck = ["onStop", [onThread(BEGAN, ["blockUntil", "thread"], ["note", "returned"])]];
+    const body = [
+      ["note", "try"],
+      ["once", "print", [stuck]],
+    ];
+    const options = { name: "print", timeoutMs: 300, retries: 1, backoffMs: 1 };
+    const task = await begin(project, [["stepWith", options, body]]);
+    await until("the step has timed out", () => project.notes(task).some((note) => note.startsWith("stopped")));
+    await (await project.submit([step("other work")])).result();
+    await openGate(project, "thread");
+    await task.result();
+    const notes = project.notes(task).filter((note) => !note.startsWith("stopped"));
+    assert.deepEqual(notes, ["try", "began", "returned", "try"]);
   });
 
   test("a thread that outlives its step cannot write into the answer", async (t) => {
@@ -102,6 +89,23 @@ describe("threads in a Rust worker", { concurrency: 3 }, () => {
     blocked.kill("SIGTERM");
     await running.result();
     for (const task of [running, unbegun]) assert.equal((await project.record(task)).tries, 0);
+  });
+
+  test("a parent replaces its copy of a child's stream that starts over, without repeating a step", async (t) => {
+    const project = await withWorker(t);
+    const greeting = ["first", [["write", "Hi. "]], [["write", "Hello. "]]];
+    const child = [greeting, step("sign"), ["gate", "copied"], ["first", [["retry", 0]]], ["write", "Bye. "]];
+    const call = ["hire", "child", { to: "script", stream: true }, child];
+    const scripts = [[step("tool", BEGAN), call], [step("tool", BEGAN, call)]];
+    const tasks = await Promise.all(scripts.map((script) => project.submit([...script, ["write", "Done."]])));
+    for (const task of tasks) {
+      for await (const part of task.parts()) if (part.text === "Hi. ") break;
+    }
+
+    await openGate(project, "copied");
+    for (const task of tasks) {
+      assert.deepEqual([await textOf(task), project.notes(task)], ["Hello. Bye. Done.", ["began"]]);
+    }
   });
 
   test("an invalid setting ends the worker with a sentence that names it", async (t) => {

@@ -188,6 +188,15 @@ test("typed calls in Rust", async (t) => {
   assert.equal(misspelt.code, "invalid_input");
   assert.match(misspelt.message, /Euros.*euros/);
 
+  // A replay gets the same default, and an undo gets its step's result.
+  const purchase = await project.client.submit("purchase", {});
+  assert.match((await failureOf(purchase)).message, /purchase 1 is sold out/);
+  const undoId = await until("the undo has completed", async () => {
+    const [undo] = (await project.get(`/tasks/${purchase.id}/cleanups`)).cleanups;
+    return undo.task_status === "completed" && undo.task_id;
+  });
+  assert.deepEqual((await project.get(`/tasks/${undoId}`, project.env.MUSTER_KEY)).output, { paid: 1 });
+
   const key = project.env.MUSTER_CLIENT_KEY;
   assert.match(
     (await project.server.request("GET", "/a2a/refund/.well-known/agent-card.json", { key })).text,

@@ -21,15 +21,8 @@ pub(crate) const GENERIC_FAILURE_MESSAGE: &str = "The agent's code failed";
 pub(crate) const ERROR_BYTES_MAX: usize = 16 * 1024;
 /// An error keeps at most this many of its sources, because a chain of sources can be circular.
 const CAUSES_MAX: usize = 32;
-const STRICT_STOP: &str = "strict_stop";
-/// How the standard library, Tokio and common HTTP and gRPC clients describe a timeout.
-const TIMEOUT_PHRASES: [&str; 5] = [
-    "timed out",
-    "timedout",
-    "timeout",
-    "deadline has elapsed",
-    "deadline exceeded",
-];
+pub(crate) const STRICT_STOP: &str = "strict_stop";
+pub(crate) const REPLAY_DIVERGED: &str = "replay_diverged";
 
 /// The fields of [`Error::details`] that the library itself acts on.
 #[derive(Default, Deserialize)]
@@ -179,8 +172,7 @@ impl Error {
     /// Runs the step or handler again after a delay, without counting toward the retry limit. For
     /// example, use this error when a model provider reports a rate limit.
     ///
-    /// The delay extends the task's default deadline. Only a deadline that the client has set limits
-    /// the repetitions.
+    /// The delay extends the task's default deadline, unless the task has finished no step for a week.
     #[must_use]
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {
@@ -280,20 +272,20 @@ impl Error {
         }
     }
 
-    /// Creates the error for a replay that cannot match an operation to its record.
-    pub(crate) fn diverged(message: String) -> Self {
-        Self::coded("replay_diverged", message).into_fatal()
+    /// Creates the error for a replay that does not match the task's records at this operation.
+    pub(crate) fn diverged(step: Option<&str>, message: String) -> Self {
+        let details = step.map_or(json!({}), |step| json!({ "step": step }));
+        Self::stop(REPLAY_DIVERGED, message).with_details(details)
     }
 
-    /// Creates the error with which a strict worker fails a task. The task's error includes
-    /// `details`.
-    pub(crate) fn strict_stop(message: String, details: Value) -> Self {
-        Self {
-            location: None,
-            ..Self::fatal(message)
-                .with_code(STRICT_STOP)
-                .with_details(details)
-        }
+    /// Creates an error with which the library stops a task. The task's error includes the details.
+    pub(crate) fn stop(code: &str, message: String) -> Self {
+        Self::coded(code, message).about_own_task().into_fatal()
+    }
+
+    /// Returns the code, unless it comes from the server or from another task.
+    pub(crate) fn own_code(&self) -> Option<&str> {
+        self.code().filter(|_| self.has_own_code)
     }
 
     pub(crate) fn timed_out(message: String) -> Self {
@@ -314,18 +306,6 @@ impl Error {
     /// Returns whether this error is `original`, or wraps `original` as one of its causes.
     pub(crate) fn stems_from(&self, original: &Self) -> bool {
         self == original || self.causes.contains(&original.message)
-    }
-
-    /// Returns whether a client seems to have given up waiting for a response. Only the messages of
-    /// an error's causes are kept, and each client has its own wording.
-    pub(crate) fn is_client_timeout(&self) -> bool {
-        // Such an error comes from Muster or from another task, and not from the handler's request.
-        if self.code.is_some() && !self.has_own_code {
-            return false;
-        }
-
-        let text = format!("{} {self:#}", self.code().unwrap_or_default()).to_lowercase();
-        TIMEOUT_PHRASES.iter().any(|phrase| text.contains(phrase))
     }
 
     pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {
@@ -410,7 +390,9 @@ impl Error {
         let traceback = self.location.map(|location| format!("at {location}"));
         let known = self.known_details();
         let mut details = json!({});
-        if self.has_own_code && self.code() == Some(STRICT_STOP) && self.details.is_object() {
+        if matches!(self.own_code(), Some(STRICT_STOP | REPLAY_DIVERGED))
+            && self.details.is_object()
+        {
             details = Value::clone(&self.details);
         }
         details["traceback"] = json!(traceback);

@@ -20,7 +20,7 @@
 //! | Submit tasks, chat, and read results | The [`client`] module |
 //! | Find, message, hire and pay other agents | [`worker::Task::discover`], [`worker::Task::negotiate`] and [`Worker::on`] |
 //! | Declare input and output types | [`TaskType`] |
-//! | Undo work after a failure | [`worker::Step::undo`] and [`Worker::strict`] |
+//! | Undo work after a failure | [`worker::Step::undo`] |
 //! | Inspect errors, or control how a task fails | [`Error`] |
 //! | Write handlers with `anyhow` | [`adapt_errors`] |
 //!

@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::client::{Client, Conversation, Scheduling, Submission};
 use crate::error::{Error, Result};
@@ -93,18 +94,39 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
     }
 }
 
-fn input_of<Input: DeserializeOwned>(task: &Task) -> Result<Input> {
-    let (input, mismatch) = decode_input(task.input()).map_err(Error::about_own_task)?;
-    // A task that has records has already run with this input, so it must be able to go on.
-    if !task.0.has_records() {
-        mismatch.check().map_err(Error::about_own_task)?;
+fn input_of<Input: Serialize + DeserializeOwned>(task: &Task) -> Result<Input> {
+    if let Some(undoing) = task.undoing() {
+        // A type such as `()` says that the undo does not need the result.
+        let result = undoing.result.filter(|_| size_of::<Input>() > 0);
+        let input = decode_input(result.unwrap_or(&Value::Null));
+        return Ok(input.map_err(Error::about_own_task)?.value);
     }
-    Ok(input)
+
+    let attempt = &task.0;
+    let input = decode_input::<Input>(task.input());
+    if !attempt.has_records() {
+        let input = input.map_err(Error::about_own_task)?;
+        input.mismatch.check().map_err(Error::about_own_task)?;
+        let defaults = input.defaults();
+        attempt.state.lock().replay.records.input_defaults = defaults;
+        return Ok(input.value);
+    }
+
+    let input = input.map_err(|error| {
+        let message = format!("the input was valid in an earlier attempt, but now {error}");
+        attempt.fail_with(Error::diverged(None, message))
+    })?;
+    let defaults = attempt.state.lock().replay.records.input_defaults.clone();
+    Ok(input.with_defaults(&defaults).unwrap_or(input.value))
 }
 
 impl Worker {
     /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with
     /// an invalid input fails without retrying.
+    ///
+    /// The defaults that serde fills in are stored with the task, so that a replay gets the same
+    /// values. The input of an [undo](crate::worker::Step::undo) is its step's result. Declare it as
+    /// an `Option`, because the step may not have finished.
     pub fn typed_task<Input, Output, F>(
         self,
         task_type: TaskType<Input, Output>,
@@ -112,7 +134,7 @@ impl Worker {
         handler: impl Fn(Task, Input) -> F + Send + Sync + 'static,
     ) -> Self
     where
-        Input: DeserializeOwned,
+        Input: Serialize + DeserializeOwned,
         Output: Serialize,
         F: Future<Output = Result<Output>> + Send + 'static,
     {

@@ -4,12 +4,16 @@
 //! message. Decoding accepts all three. Encoding wraps a value if it would otherwise be mistaken
 //! for another format.
 
+pub mod defaults;
 mod fields;
 
-use serde::Deserialize;
+use std::collections::HashMap;
+
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::defaults::{FilledDefault, fill_default, filled_defaults};
 use self::fields::FieldMismatch;
 use crate::error::{Error, Result};
 use crate::json::{into_record, object_or_default, or_default, view};
@@ -153,12 +157,58 @@ pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Re
     Ok(input)
 }
 
+/// A task's input as a `T`.
+pub struct DecodedInput<T> {
+    pub value: T,
+    pub mismatch: FieldMismatch,
+    /// The JSON from which `value` was read.
+    sent: Value,
+}
+
+impl<T: Serialize + DeserializeOwned> DecodedInput<T> {
+    /// Returns the fields that the client has not sent, with the values that they have got.
+    pub fn defaults(&self) -> Vec<FilledDefault> {
+        // A serializer's error must not fail a task whose input is valid.
+        let written = serde_json::to_value(&self.value).unwrap_or_default();
+        let mut defaults = filled_defaults(&self.sent, &written);
+        // A field may only seem to be missing, because the client has used its alias.
+        if self.with_defaults(&defaults).is_none() {
+            let mut is_readable = HashMap::new();
+            defaults.retain(|default| {
+                let names = default.0.iter().filter_map(Value::as_str);
+                let field: Vec<_> = names.map(str::to_owned).collect();
+                let alone = std::slice::from_ref(default);
+                *is_readable
+                    .entry(field)
+                    .or_insert_with(|| self.with_defaults(alone).is_some())
+            });
+        }
+        defaults
+    }
+
+    /// Reads the input again with the defaults of an earlier attempt, if they fit.
+    pub fn with_defaults(&self, defaults: &[FilledDefault]) -> Option<T> {
+        if defaults.is_empty() {
+            return None;
+        }
+
+        let mut sent = self.sent.clone();
+        for default in defaults {
+            fill_default(&mut sent, default)?;
+        }
+        T::deserialize(sent).ok()
+    }
+}
+
 /// Deserializes a task's input. If the input is a chat message, the value is read from its first
 /// `data` part. Without such a part, the value is read from the message's text.
-pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<(T, FieldMismatch)> {
-    let decode = |value: &Value| -> Result<(T, FieldMismatch)> {
-        let decoded = decode::<T>("invalid_input", "the input", value)?;
-        Ok((decoded, FieldMismatch::find::<T>(value)))
+pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<DecodedInput<T>> {
+    let decode = |sent: &Value| -> Result<DecodedInput<T>> {
+        Ok(DecodedInput {
+            value: decode("invalid_input", "the input", sent)?,
+            mismatch: FieldMismatch::find::<T>(sent),
+            sent: sent.clone(),
+        })
     };
     let is_message = is_message(input);
     if is_message {
@@ -166,9 +216,9 @@ pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<(T, FieldMisma
         let parts = chat.message.parts.into_iter();
         let mut data_parts = parts.filter(|part| PartView::new(part).kind == "data");
         if let Some(part) = data_parts.next() {
-            let (decoded, mut mismatch) = decode(&into_record::<DataPart>(part).data)?;
-            mismatch.has_more_data_parts = data_parts.next().is_some();
-            return Ok((decoded, mismatch));
+            let mut decoded = decode(&into_record::<DataPart>(part).data)?;
+            decoded.mismatch.has_more_data_parts = data_parts.next().is_some();
+            return Ok(decoded);
         }
     } else if !is_text(input) {
         return decode(input);

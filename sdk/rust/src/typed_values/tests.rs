@@ -22,7 +22,7 @@ struct Note {
 }
 
 fn found<T: DeserializeOwned + Serialize>(given: &Value) -> Result<Value> {
-    decode_input::<T>(given).map(|(input, _)| json!(input))
+    decode_input::<T>(given).map(|input| json!(input.value))
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_field_that_differs_only_in_case_or_separators_is_rejected() {
     }
 
     let rejected_field = |input: Value| {
-        let (_, mismatch) = decode_input::<Basket>(&input).unwrap();
+        let mismatch = decode_input::<Basket>(&input).unwrap().mismatch;
         mismatch
             .check()
             .err()
@@ -92,10 +92,28 @@ fn a_field_that_differs_only_in_case_or_separators_is_rejected() {
 fn a_second_data_part_is_rejected() {
     let part = json!({ "type": "data", "data": { "text": "a" } });
     let has_more = |parts: Value| {
-        let (_, mismatch) =
-            decode_input::<Note>(&json!({ "message": { "parts": parts } })).unwrap();
-        mismatch.check().is_err()
+        let input = decode_input::<Note>(&json!({ "message": { "parts": parts } })).unwrap();
+        input.mismatch.check().is_err()
     };
     assert!(has_more(json!([part, part])));
     assert!(!has_more(json!([{ "type": "text", "text": "b" }, part])));
+}
+
+#[test]
+fn a_replay_gets_the_random_defaults_of_the_first_attempt() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Line {
+        #[serde(alias = "amount")]
+        count: u32,
+        #[serde(default = "rand::random")]
+        reference: u64,
+    }
+
+    let sent = json!([{ "count": 1, "reference": 5 }, { "count": 2 }, { "amount": 3 }]);
+    let first = decode_input::<Vec<Line>>(&sent).unwrap();
+    let defaults = first.defaults();
+    assert_eq!(defaults.len(), 2);
+
+    let replay = decode_input::<Vec<Line>>(&sent).unwrap();
+    assert_eq!(replay.with_defaults(&defaults), Some(first.value));
 }

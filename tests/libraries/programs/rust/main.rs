@@ -98,6 +98,8 @@ fn step_of(options: &Value) -> Step {
             "backoffMs" => step.backoff(ms(value)),
             "timeoutMs" => step.timeout(ms(value)),
             "undo" => step.undo(text(value)),
+            "repeatable" if value == true => step.repeatable(),
+            "reversesNothing" if value == true => step.reverses_nothing(),
             _ => step,
         })
 }

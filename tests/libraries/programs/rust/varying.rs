@@ -10,7 +10,8 @@ use crate::{dealings, map, run, step_of, text};
 const DAY_SECONDS: u64 = 86_400;
 
 fn release() -> String {
-    std::env::var("RELEASE").unwrap_or_else(|_| "old".to_owned())
+    let release = std::env::var_os("RELEASE").unwrap_or_else(|| "old".into());
+    release.into_string().unwrap()
 }
 
 #[allow(

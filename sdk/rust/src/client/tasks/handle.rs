@@ -89,8 +89,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// Waits for the task to end, and returns the handler's result. If the task fails, the error
     /// code is the `type` of the task's error.
     ///
-    /// If no connected worker may take the task, the client logs the reason and keeps waiting. The
-    /// same applies while you read the task's stream.
+    /// If the task is held, or no connected worker may take it, the client logs the reason and keeps
+    /// waiting. The same applies while you read the task's stream.
     pub async fn result(&self) -> Result<Output> {
         let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
         let mut queue_watch = self.queue_watch();
@@ -227,17 +227,13 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     }
 }
 
-/// Waits for the next event, and meanwhile checks why the task has not started.
+/// Waits for the next event, and meanwhile checks why the task does not run.
 async fn next_event(events: &mut EventStream, queue_watch: &mut QueueWatch) -> Result<Event> {
-    let event = tokio::select! {
+    tokio::select! {
         biased;
-        event = events.next() => event?,
+        event = events.next() => event,
         never = queue_watch.run() => never,
-    };
-    if event.name == "stream.chunk" {
-        queue_watch.stop();
     }
-    Ok(event)
 }
 
 /// A stream of a task's output parts. Each part has a sequence number, `seq`.

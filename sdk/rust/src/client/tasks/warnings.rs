@@ -1,4 +1,4 @@
-//! Reads a task's warnings, and tells a waiting caller why no worker takes its task.
+//! Reads a task's warnings, and tells a waiting caller why its task is held or no worker takes it.
 
 use std::collections::HashSet;
 use std::future::pending;
@@ -22,13 +22,13 @@ const LATER_CHECKS_AFTER: Duration = Duration::from_secs(60);
 /// no more than one.
 const CLIENT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Something about a task that may be wrong, although Muster cannot be sure. See
+/// Something about a task that may need attention. See
 /// [`TaskHandle::warnings`](crate::client::TaskHandle::warnings).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct TaskWarning {
-    /// A stable code, such as `child_input_changed` or `no_worker`.
+    /// A stable code, such as `step_input_changed` or `no_worker`.
     pub code: String,
     /// What happened.
     pub message: String,
@@ -43,15 +43,39 @@ pub struct TaskWarning {
 #[serde(default)]
 pub(crate) struct TaskCondition {
     #[serde(deserialize_with = "or_default")]
-    status: String,
+    hold: Option<TaskHold>,
     #[serde(deserialize_with = "objects_or_default")]
     pub warnings: Vec<TaskWarning>,
+}
+
+/// Says why an open task does not run. Another owner gets none of these fields.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TaskHold {
+    reason: String,
+    step: Option<String>,
+    message: String,
+}
+
+impl TaskHold {
+    fn describe(&self) -> String {
+        let message = &self.message;
+        if self.reason != "replay_diverged" {
+            return format!("The task is held. {message}").trim_end().to_owned();
+        }
+
+        let place = self.step.as_ref().map(|step| format!(" at '{step}'"));
+        format!(
+            "The task is held{}, because its code has changed or is not deterministic: {message}",
+            place.unwrap_or_default()
+        )
+    }
 }
 
 /// The lines that have been logged for one handle.
 pub(crate) type LoggedWarnings = Arc<Mutex<HashSet<String>>>;
 
-/// Checks on a task while a caller waits for it, until the task has started.
+/// Checks on a task while a caller waits for it.
 pub(crate) struct QueueWatch {
     api: Arc<Api>,
     task_id: String,
@@ -72,7 +96,7 @@ impl QueueWatch {
         }
     }
 
-    pub fn stop(&mut self) {
+    fn stop(&mut self) {
         self.next_check = None;
     }
 
@@ -122,24 +146,28 @@ impl QueueWatch {
         }
     }
 
-    /// Returns a line for each reason why the task is queued, unless that line has been logged.
-    fn new_lines(&mut self, task: &Value) -> Vec<String> {
+    /// Returns a line for each reason why the task is held or queued, unless it has been logged.
+    fn new_lines(&self, task: &Value) -> Vec<String> {
         let condition: TaskCondition = view(task);
-        if condition.status != "pending" {
-            self.stop();
+        let mut reasons = Vec::new();
+        if let Some(hold) = condition.hold {
+            reasons.push(format!("{} [held]", hold.describe()));
         }
-
-        let mut lines = Vec::new();
         for warning in condition.warnings {
-            let line = format!(
-                "task {}: {} {} [{}]",
-                self.task_id, warning.message, warning.remedy, warning.code
-            );
-            if warning.code.starts_with("no_worker") && self.logged.lock().insert(line.clone()) {
-                lines.push(line);
+            if warning.code.starts_with("no_worker") {
+                reasons.push(format!(
+                    "{} {} [{}]",
+                    warning.message, warning.remedy, warning.code
+                ));
             }
         }
+
+        let lines = reasons
+            .iter()
+            .map(|reason| format!("task {}: {reason}", self.task_id));
         lines
+            .filter(|line| self.logged.lock().insert(line.clone()))
+            .collect()
     }
 }
 
@@ -155,23 +183,25 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_for_a_queued_task_is_logged_once() {
+    fn each_reason_for_a_queued_or_held_task_is_logged_once() {
         let warnings = json!([
-            { "code": "possible_loss", "message": "Lost.", "remedy": "Check." },
+            { "code": "no_progress", "message": "Silent.", "remedy": "Check." },
             { "code": "no_worker_price", "message": "Too cheap.", "remedy": "Pay more." },
         ]);
         let task = json!({ "status": "pending", "warnings": warnings });
 
-        let mut watch = watch();
+        let watch = watch();
         assert_eq!(
             watch.new_lines(&task),
             ["task t: Too cheap. Pay more. [no_worker_price]"]
         );
         assert!(watch.new_lines(&task).is_empty());
-        assert!(watch.next_check.is_some());
 
-        watch.new_lines(&json!({ "status": "in_progress" }));
-        assert!(watch.next_check.is_none());
+        let hold = json!({ "reason": "replay_diverged", "step": "pay", "message": "Roll back." });
+        let lines = watch.new_lines(&json!({ "hold": hold }));
+        assert!(lines[0].starts_with("task t: The task is held at 'pay', because"));
+        let lines = watch.new_lines(&json!({ "hold": { "since": "2026-01-01T00:00:00.000Z" } }));
+        assert_eq!(lines, ["task t: The task is held. [held]"]);
     }
 
     #[tokio::test]

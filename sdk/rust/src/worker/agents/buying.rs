@@ -21,7 +21,7 @@ use crate::json::{or_default, view};
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
-use crate::worker::task::request_step::{request_step, warn_if_timeout_delayed};
+use crate::worker::task::request_step::{remaining_ms, request_step};
 
 /// When a task ends, the server also ends the negotiations that the task opened, and gives this
 /// reason.
@@ -133,7 +133,7 @@ impl Negotiate {
         // The first step opens the negotiation. The step is identified by a hash of the seller, the
         // offer and the limit, so that a replay can find the step's saved result.
         let opening = || Step::new(&format!("negotiate with {}", seller.name));
-        let open = |step| request_step(task, step, self.open(offer, limit));
+        let open = |step| request_step(task, step, || self.open(offer, limit));
         let mut progress =
             open(opening().with_arguments(digest(json!([seller.key(), offer, limit])))).await?;
 
@@ -142,7 +142,7 @@ impl Negotiate {
                 NegotiationProgress::Open { id, opener } => {
                     task.receive(&deal_event(&id)).await?;
                     let step = Step::new("answer the seller").id(&id);
-                    request_step(task, step, self.advance(&id, limit, &opener)).await?
+                    request_step(task, step, || self.advance(&id, limit, &opener)).await?
                 }
                 NegotiationProgress::Withdrawn(id) => open(opening().id(id)).await?,
                 NegotiationProgress::Deal(deal) => return Ok(deal),
@@ -185,7 +185,6 @@ impl Negotiate {
         }
 
         let opened = self.send_offer(&id, offer).await;
-        warn_if_timeout_delayed(task, &opened)?;
         let negotiation = match opened {
             // An earlier attempt has opened the negotiation, and the seller's price has changed since.
             Err(error) if error.code() == Some("already_exists") => {
@@ -240,7 +239,7 @@ impl Negotiate {
             "terms": terms,
             "signature": signer.offer(id, 1, offer, &terms)?,
             "waiting_task_id": task.id(),
-            "timeout_ms": self.timeout_ms,
+            "timeout_ms": self.timeout_ms.map(|ms| remaining_ms(task, ms)).transpose()?,
         });
         api.post("/api/v1/negotiations", &request).await
     }

@@ -36,7 +36,7 @@ impl Task {
 
         let operation = Operation::begin(&self.0, identity).await?;
         if operation.is_finished() {
-            warn_if_effect_changed(&operation, &[])?;
+            warn_if_effect_changed(&operation, &[]);
             let paid = replay_outcome(&operation).await.map(drop);
             return operation.end(paid).await;
         }

@@ -14,9 +14,9 @@ use crate::client::channels::events::Peer;
 use crate::client::channels::requests;
 use crate::client::tasks::targets::Target;
 use crate::error::{Error, Result};
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::stops;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
@@ -103,10 +103,10 @@ impl Task {
     /// as a step, so a replay returns the same list.
     pub fn discover(&self, capability: &str) -> Discovery {
         let task = self.clone();
-        let step = Step::new(&format!("discover {capability}"));
+        let step = Step::new(&format!("discover {capability}")).reverses_nothing();
         Discovery::new(capability, async move |search| {
             let step = step.with_arguments(digest(json!(search)));
-            request_step(&task, step, search.run(&task.0.api)).await
+            request_step(&task, step, || search.run(&task.0.api)).await
         })
     }
 
@@ -122,14 +122,14 @@ impl Task {
         let payload = to_json(payload)?;
         let step =
             Step::new(&format!("send {kind} to {agent}")).with_effect(&self.0, payload.clone());
-        let sending = async {
+        let sending = || async {
             let key = self.idempotency_key().await?;
             send_message(
                 &self.0.api,
                 &self.0.agent.signing_key,
                 &agent,
                 kind,
-                payload,
+                payload.clone(),
                 &key,
                 Some(&self.0.task.id),
             )
@@ -141,17 +141,18 @@ impl Task {
     /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns
     /// the channel.
     ///
-    /// If the channel does not store history, a worker crash or a lost response can cause the data to
-    /// be published twice. The task then gets the warning `message_repeated`.
+    /// A channel that stores its history gets the data exactly once. With any other channel, a worker
+    /// crash or a lost response leaves it unknown whether the data has arrived, and the task then fails.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("publish to {channel}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
-        let warn = |_| self.0.warn(&Warning::message_repeated(&name));
-        let publishing = async {
+        let stop = || Err(self.0.fail_with(stops::message_repeated(&name)));
+        let on_doubt = |_| stop();
+        let publishing = || async {
             let is_repeat = self.was_step_interrupted()?;
             let key = self.idempotency_key().await?;
-            match requests::publish(&self.0.api, channel, &data, &key, &warn, is_repeat).await {
+            match requests::publish(&self.0.api, channel, &data, &key, &on_doubt, is_repeat).await {
                 // An interrupted try of this step has published, and the data has changed since.
                 Err(error) if error.code() == Some("idempotency_mismatch") => Ok(()),
                 published => published.map(drop),
@@ -163,19 +164,20 @@ impl Task {
     /// Sends a direct message to a peer of the realtime channels, such as [`Self::peer`]. The error
     /// has the code `peer_not_found` if the peer is not connected.
     ///
-    /// After a worker crash or a lost response, a connected peer can receive the data twice. The task
-    /// then gets the warning `message_repeated`.
+    /// A worker crash or a lost response leaves it unknown whether the data has arrived, and the task
+    /// then fails.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("send to peer {peer}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
-        let warn = |_| self.0.warn(&Warning::message_repeated(&name));
-        let sending = async {
+        let stop = || Err(self.0.fail_with(stops::message_repeated(&name)));
+        let on_doubt = |_| stop();
+        let sending = || async {
             if self.was_step_interrupted()? {
-                self.0.warn(&Warning::message_repeated(&name))?;
+                return stop();
             }
             let key = self.idempotency_key().await?;
-            requests::send_to_peer(&self.0.api, peer, &data, &key, &warn, Some(self.id())).await
+            requests::send_to_peer(&self.0.api, peer, &data, &key, &on_doubt, Some(self.id())).await
         };
         request_step(self, step, sending).await
     }
@@ -192,6 +194,9 @@ impl Task {
     /// step, so a replay returns the same list.
     pub async fn peers(&self, channel: &str) -> Result<Vec<Peer>> {
         let step = Step::new(&format!("peers of {channel}")).with_arguments(digest(json!(channel)));
-        request_step(self, step, requests::peers(&self.0.api, channel)).await
+        request_step(self, step.reverses_nothing(), || {
+            requests::peers(&self.0.api, channel)
+        })
+        .await
     }
 }

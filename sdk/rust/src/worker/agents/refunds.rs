@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::client::agents::refunds::{self, Dispute, Refund};
 use crate::error::Result;
-use crate::worker::attempt::warnings::Warning;
+use crate::worker::attempt::warnings::WarningCode;
 use crate::worker::operations::steps::Step;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
@@ -26,7 +26,7 @@ impl Task {
         key: Option<&str>,
     ) -> Result<Refund> {
         let amount = refunds::checked_amount(amount)?;
-        let refunding = async {
+        let refunding = || async {
             let key = match key {
                 Some(key) => Some(key.to_owned()),
                 None if amount.is_some() => Some(self.idempotency_key().await?),
@@ -41,7 +41,7 @@ impl Task {
         let refund = request_step(self, step, refunding).await?;
         if amount.is_some_and(|amount| amount != refund.amount) {
             let name = format!("refund {task_id}");
-            self.0.warn(&Warning::step_input_changed(&name))?;
+            self.0.warn(WarningCode::StepInputChanged, Some(&name));
         }
         Ok(refund)
     }
@@ -49,14 +49,14 @@ impl Task {
     /// Accepts the result of a task that this agent has bought, which pays the seller before the
     /// review period is over.
     pub async fn accept(&self, task_id: &str) -> Result {
-        let accepting = refunds::accept(&self.0.api, task_id);
+        let accepting = || refunds::accept(&self.0.api, task_id);
         request_step(self, payment_step(self, "accept", task_id, None), accepting).await
     }
 
     /// Disputes the result of a task that this agent has bought. See
     /// [`Client::dispute`](crate::Client::dispute).
     pub async fn dispute(&self, task_id: &str, reason: &str) -> Result<Dispute> {
-        let disputing = async {
+        let disputing = || async {
             let key = self.idempotency_key().await?;
             refunds::open_dispute(&self.0.api, task_id, reason, &key).await
         };
@@ -71,6 +71,9 @@ impl Task {
     /// Withdraws the dispute of a task, which pays the seller immediately.
     pub async fn withdraw_dispute(&self, task_id: &str) -> Result<Dispute> {
         let step = payment_step(self, "withdraw dispute", task_id, None);
-        request_step(self, step, refunds::withdraw_dispute(&self.0.api, task_id)).await
+        request_step(self, step, || {
+            refunds::withdraw_dispute(&self.0.api, task_id)
+        })
+        .await
     }
 }

@@ -52,13 +52,13 @@ async fn unanswered(task: &Task) -> Result<Option<Negotiation>> {
 
 async fn answer(
     task: &Task,
-    choose: impl FnOnce(&NegotiationState) -> NegotiationMove + Send,
+    choose: impl Fn(&NegotiationState) -> NegotiationMove + Send + Sync,
 ) -> Result<bool> {
-    let answering = async {
+    let answering = || async {
         let Some(negotiation) = unanswered(task).await? else {
             return Ok(false);
         };
-        negotiation.answer(&task.0, choose).await
+        negotiation.answer(&task.0, &choose).await
     };
     request_step(task, Step::new("answer the offer"), answering).await
 }
@@ -104,7 +104,7 @@ pub async fn insist_on_price(task: Task) -> Result<Value> {
         },
     };
 
-    let choose = |position: &NegotiationState| match price {
+    let choose = |position: &NegotiationState| match price.clone() {
         Ok(price) => position.fixed_price_move(price),
         Err(reason) => NegotiationMove::Reject(reason),
     };
@@ -113,12 +113,13 @@ pub async fn insist_on_price(task: Task) -> Result<Value> {
 
 /// Runs the user's handler for offers, and makes the move that it returns.
 pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
-    let reading = async {
+    let reading = || async {
         Ok(unanswered(&task)
             .await?
             .and_then(|open| Some(open.position()?.price())))
     };
-    let Some(price) = request_step(&task, Step::new("read the offer"), reading).await? else {
+    let step = Step::new("read the offer").reverses_nothing();
+    let Some(price) = request_step(&task, step, reading).await? else {
         return Ok(Value::Null);
     };
 
@@ -134,7 +135,7 @@ pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
         amount => NegotiationMove::Counter(Amount::parse("a counteroffer", &as_text(amount))?),
     };
 
-    let choose = |position: &NegotiationState| match chosen {
+    let choose = |position: &NegotiationState| match chosen.clone() {
         // An unsigned offer cannot be accepted. Make a counteroffer at the resulting price instead,
         // which the buyer can accept with a signature.
         NegotiationMove::Accept if !position.is_signed => {

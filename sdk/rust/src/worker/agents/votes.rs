@@ -17,7 +17,7 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::{Handler, Task};
-use crate::worker::task::request_step::{request_step, warn_if_timeout_delayed};
+use crate::worker::task::request_step::{remaining_ms, request_step};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -97,7 +97,7 @@ impl Vote {
         let mut step =
             opening().with_arguments(digest(json!([self.team, self.question, self.options])));
         loop {
-            let vote = request_step(&self.task, step, self.open()).await?;
+            let vote = request_step(&self.task, step, || self.open()).await?;
             // The server closes the vote on time, so the timeout below is not expected to expire.
             // It is set for a side effect: a wait with a timeout extends the task's deadline.
             // Adding a day ensures that the task does not reach its deadline before the vote ends.
@@ -149,14 +149,13 @@ impl Vote {
         let request = json!({
             "question": self.question,
             "options": self.options,
-            "period_s": milliseconds(self.timeout).div_ceil(1_000),
+            "period_s": remaining_ms(&self.task, milliseconds(self.timeout))?.div_ceil(1_000),
             "quorum": self.quorum,
             "key": self.task.idempotency_key().await?,
             "waiting_task_id": self.task.id(),
         });
-        let response = api.post(&path, &request).await;
-        warn_if_timeout_delayed(&self.task, &response)?;
-        let opened: OpenedVote = parse_response("a vote", response?)?;
+        let response = api.post(&path, &request).await?;
+        let opened: OpenedVote = parse_response("a vote", response)?;
         Ok(opened.vote_id)
     }
 }
@@ -207,7 +206,7 @@ pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
 
     let BallotInput { team_id, vote_id } = parse_response("a vote", task.input().clone())?;
     let path = format!("/api/v1/teams/{team_id}/votes/{vote_id}/ballot");
-    let casting = async {
+    let casting = || async {
         match task.0.api.post(&path, &json!({ "option": option })).await {
             // The vote has already closed. An earlier attempt may have cast this same ballot.
             Err(error) if error.code() == Some("not_found") => {

@@ -49,6 +49,12 @@ pub struct AttemptOptions {
     /// The attempt's number, starting at 1.
     #[serde(deserialize_with = "or_default")]
     pub attempt: Option<u64>,
+    /// The value from which the steps' idempotency keys are derived.
+    #[serde(deserialize_with = "or_default")]
+    pub key_seed: Option<String>,
+    /// True if this process has kept the task, and no other process has had it since.
+    #[serde(deserialize_with = "or_default")]
+    pub is_kept: bool,
     /// The name of the task's conversation.
     #[serde(deserialize_with = "or_default")]
     pub conversation: Option<String>,

@@ -110,6 +110,20 @@ impl ChildTracker {
         !self.queue.is_empty() && self.capacity == Some(0)
     }
 
+    /// Puts the children whose price exceeded the budget back into the queue.
+    pub fn requeue_over_budget(&mut self) {
+        for (creation, _) in self.over_budget.drain(..).rev() {
+            self.queue.push_front(creation);
+        }
+    }
+
+    /// Forgets what the server has said about blocked children and about its limits.
+    pub fn ask_again(&mut self) {
+        self.blocked.clear();
+        self.capacity = None;
+        self.requeue_over_budget();
+    }
+
     pub fn record_end(&mut self) {
         self.ended_count += 1;
         self.release_capacity();

@@ -201,30 +201,25 @@ impl EventInboxes {
     /// Puts back the events that the losing branches of the race `key` received, so that other
     /// operations can receive them. Returns the keys of the waiting operations to wake.
     ///
-    /// If a branch received an event and then began another operation, the branch may have acted on
-    /// the event. Such an event is not put back.
-    ///
     /// The events are looked up in the saved records, because in a replay the losing branches may
     /// not have started running.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
-        let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
-        let mut woken = Vec::new();
-        for loser in losers {
-            let last_began = records.inside(&loser).map(|record| record.began).max();
-            // Find the events that the branch received after it began its last operation. The
-            // branch cannot have acted on those. Operations are numbered as they end (`order`), and
-            // `last_began` is how far that numbering had reached when the last operation began.
-            let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
-            let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
-            for record in unused {
-                let inbox = self.inbox(&record.name);
-                inbox.give_back(&record.key, StoredEvent::new(record.result), records);
-                woken.extend(inbox.receivers.iter().cloned());
+        let mut unvisited: Vec<&Record> = losers.collect();
+        let mut receipts = Vec::new();
+        while let Some(record) = unvisited.pop() {
+            unvisited.extend(records.inside(&record.key));
+            if record.event.is_some() {
+                receipts.push(record.clone());
             }
-            woken.extend(self.withdraw_inside(&loser, records));
         }
 
+        let mut woken = Vec::new();
+        for record in receipts {
+            let inbox = self.inbox(&record.name);
+            inbox.give_back(&record.key, StoredEvent::new(record.result), records);
+            woken.extend(inbox.receivers.iter().cloned());
+        }
         woken
     }
 
@@ -242,18 +237,26 @@ impl EventInboxes {
     }
 }
 
-/// Returns the names of the events that the losing branches of a race have consumed, at any depth.
-pub fn consumed_by_losers(race: &str, records: &Records) -> Vec<String> {
-    let losers = records
-        .inside(race)
-        .filter(|record| record.status.is_open());
-    let mut unvisited: Vec<&Record> = losers.collect();
-    let mut names = Vec::new();
-    while let Some(record) = unvisited.pop() {
-        if record.event.is_some() {
-            names.push(record.name.clone());
-        }
-        unvisited.extend(records.inside(&record.key));
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_losing_branch_gives_its_event_back_although_it_has_gone_on() {
+        let stored = json!([
+            { "number": 1, "key": "/race#1", "status": "running" },
+            { "number": 2, "key": "/race#1/branch:a#1", "parent": 1, "status": "running" },
+            { "number": 3, "key": "/race#1/branch:a#1/event:paid#1", "parent": 2, "name": "paid",
+              "status": "completed", "order": 1, "event": 7, "result": { "number": 7 } },
+            { "number": 4, "key": "/race#1/branch:a#1/sleep#1", "parent": 2, "status": "waiting", "began": 1 },
+        ]);
+        let mut records = Records::new(serde_json::from_value(stored).unwrap(), HashMap::new());
+        let mut events = EventInboxes::default();
+        events.inbox("paid").receivers.push("/next".into());
+
+        assert_eq!(events.withdraw_inside("/race#1", &mut records), ["/next"]);
+        assert_eq!(events.inbox("paid").take("/next").unwrap().number, 7);
     }
-    names
 }

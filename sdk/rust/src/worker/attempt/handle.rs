@@ -5,12 +5,14 @@
 //! each other and to send requests.
 //!
 //! An attempt may end by *parking* the task. Parking frees the worker during a long wait, and a
-//! worker replays the handler when the wait is over.
+//! worker replays the handler when the wait is over. If the worker keeps the parked task instead, the
+//! attempt is *frozen* until it continues under the next claim.
 //!
 //! Many methods take a `key`, such as `/step:pay#1`. A key identifies a *scope*, which is either
 //! the handler itself (`ROOT`) or one of its running operations, such as a step or a sleep.
 
 use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -27,9 +29,9 @@ use tokio_util::task::TaskTracker;
 use super::assignment::{AssignedTask, AttemptOptions, RecordPage, SavedProgress};
 use super::readable_records::check_readable;
 use super::signing::WorkerAgent;
-use super::state::AttemptState;
+use super::state::{AttemptState, Keeping};
 use super::stop_reason::StopReason;
-use super::warnings::Warning;
+use super::warnings::WarningCode;
 use crate::Log;
 use crate::client::files::transfers::HANDLER_TASK_ID;
 use crate::client::transport::api::{Api, task_path};
@@ -44,6 +46,7 @@ use crate::worker::replay::outbox::Part;
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
 use crate::worker::replay::scope::Wait;
+use crate::worker::replay::testimony::Testimony;
 
 /// The smallest difference between the worker's and the server's clocks that the worker corrects
 /// for. The worker can only estimate the difference, from the task's `updated_at`, so a smaller one
@@ -82,7 +85,8 @@ pub struct WorkerServices {
     pub log: Log,
     pub drain: CancellationToken,
     pub step_wrapper: Option<StepWrapper>,
-    pub is_strict: bool,
+    /// How far this machine's clock is known to be ahead of the server's.
+    pub clock_lead_ms: u64,
 }
 
 pub struct Attempt {
@@ -99,7 +103,10 @@ pub struct Attempt {
     /// it instead of the original input.
     pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
-    pub number: u64,
+    /// The value from which the steps' idempotency keys are derived.
+    pub key_seed: String,
+    /// The number of the latest claim.
+    number: AtomicU64,
     /// Whether another worker ran the previous attempt, or the conversation's previous task.
     pub has_moved: bool,
     pub has_earlier_output: bool,
@@ -107,7 +114,7 @@ pub struct Attempt {
     /// not list.
     pub has_untrusted_user: bool,
     /// Whether each step must check the budget with the server before it begins.
-    pub has_budget: bool,
+    has_budget: AtomicBool,
     /// Until this time, the budget check can be skipped. See [`BUDGET_CHECK_VALID_FOR`].
     pub within_budget_until: Option<Instant>,
     pub state: Mutex<AttemptState>,
@@ -129,8 +136,11 @@ pub struct Attempt {
     /// Locked while an operation in a `task.race` asks the server whether the waits of the other
     /// branches have ended.
     pub checking: tokio::sync::Mutex<()>,
-    /// How far this machine's clock is behind the server's clock.
-    behind_ms: u64,
+    /// Notified when the time at which a step times out may have changed.
+    pub timeouts_changed: Notify,
+    /// What must be added to this machine's clock to get the server's time.
+    clock_offset_ms: AtomicI64,
+    thawed: Notify,
     channel: Arc<Channel>,
     changed: Notify,
 }
@@ -145,11 +155,8 @@ impl Attempt {
     ) -> Self {
         let lost = CancellationToken::new();
         let number = options.attempt.unwrap_or(1);
-        let assigned_ms = parse_timestamp_ms(&task.updated_at).unwrap_or(0);
-        let skew_ms = assigned_ms.saturating_sub(now_ms());
-        let behind_ms = if skew_ms >= SKEW_MS_MIN { skew_ms } else { 0 };
-        let mut state = AttemptState::new(number, behind_ms);
-        state.is_strict = worker.is_strict;
+        let clock_offset_ms = clock_offset_ms(&task, worker.clock_lead_ms);
+        let mut state = AttemptState::new(number, clock_offset_ms);
         state.replay.task_ids = task.earlier_task_ids.clone();
         state.replay.task_ids.push(task.id.clone());
 
@@ -158,15 +165,16 @@ impl Attempt {
             agent: worker.agent,
             drain: worker.drain,
             step_wrapper: worker.step_wrapper,
+            key_seed: options.key_seed.unwrap_or_else(|| task.id.clone()),
             task,
             task_json,
             extended_input: OnceLock::new(),
             conversation: options.conversation,
-            number,
+            number: number.into(),
             has_moved: options.moved,
             has_earlier_output: options.last_seq != Some(0),
             has_untrusted_user: options.has_untrusted_user,
-            has_budget: options.check_budget,
+            has_budget: options.check_budget.into(),
             within_budget_until: options
                 .is_within_budget
                 .then(|| Instant::now() + BUDGET_CHECK_VALID_FOR),
@@ -179,7 +187,9 @@ impl Attempt {
             stop_reason: OnceLock::new(),
             log: worker.log,
             checking: tokio::sync::Mutex::default(),
-            behind_ms,
+            timeouts_changed: Notify::new(),
+            clock_offset_ms: clock_offset_ms.into(),
+            thawed: Notify::new(),
             channel: worker.channel,
             changed: Notify::new(),
         }
@@ -189,18 +199,98 @@ impl Attempt {
         &self.task.id
     }
 
+    pub fn number(&self) -> u64 {
+        self.number.load(Ordering::Relaxed)
+    }
+
+    pub fn has_budget(&self) -> bool {
+        self.has_budget.load(Ordering::Relaxed)
+    }
+
     /// Returns the task's end user, unless the worker must not rely on that name.
     pub fn trusted_user(&self) -> Option<&str> {
         let user = self.task.external_client.as_deref();
         user.filter(|_| !self.has_untrusted_user)
     }
 
-    /// Returns the current time, adjusted if this machine's clock is behind the server's clock. The
-    /// worker computes when a wait times out, but the server records when an event arrives. Without
-    /// the adjustment, the timeout would be too early by the server's clock, and an event that
-    /// arrived in time would seem late.
+    /// Returns the server's time. The worker computes when a wait times out, but the server records
+    /// when an event arrives. If the two clocks differed, an event could lose a race although it came
+    /// in time.
     pub fn now_ms(&self) -> u64 {
-        now_ms() + self.behind_ms
+        now_ms().saturating_add_signed(self.clock_offset_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the task is parked, or about to be, and the handler stays in memory.
+    pub fn needs_claim(&self) -> bool {
+        let is_kept = matches!(
+            self.state.lock().keeping,
+            Keeping::Releasing | Keeping::Kept
+        );
+        is_kept && !self.lost.is_cancelled()
+    }
+
+    /// Gives a kept attempt its next claim.
+    pub fn take_claim(&self, task: &AssignedTask, options: &AttemptOptions, clock_lead_ms: u64) {
+        let number = options.attempt.unwrap_or(1);
+        let clock_offset_ms = clock_offset_ms(task, clock_lead_ms);
+        self.change(|state| {
+            self.number.store(number, Ordering::Relaxed);
+            self.has_budget
+                .store(options.check_budget, Ordering::Relaxed);
+            self.clock_offset_ms
+                .store(clock_offset_ms, Ordering::Relaxed);
+            state.replay.clock_offset_ms = clock_offset_ms;
+            state.replay.begin_claim(number);
+            state.seen = Testimony::default();
+            state.keeping = Keeping::Claimed;
+        });
+    }
+
+    pub async fn until_keeping(&self, stages: &[Keeping]) {
+        self.until(|state| stages.contains(&state.keeping).then_some(()))
+            .await;
+    }
+
+    /// Lets a kept handler go on.
+    pub fn thaw(&self) {
+        self.change(|state| {
+            state.keeping = Keeping::No;
+            state.recheck_waits();
+        });
+        self.thawed.notify_waiters();
+        self.timeouts_changed.notify_waiters();
+    }
+
+    pub fn next_thaw(&self) -> Notified<'_> {
+        self.thawed.notified()
+    }
+
+    /// Call this before anything that needs the claim, unless a working operation prevents parking.
+    pub async fn until_thawed(&self) -> Result {
+        self.when_thawed(|_| ()).await
+    }
+
+    /// Like [`Self::change`], but waits while the attempt is frozen.
+    pub async fn change_when_thawed<T>(
+        &self,
+        change: impl FnOnce(&mut AttemptState) -> T,
+    ) -> Result<T> {
+        let result = self.when_thawed(change).await;
+        self.changed.notify_waiters();
+        result
+    }
+
+    async fn when_thawed<T>(&self, act: impl FnOnce(&mut AttemptState) -> T) -> Result<T> {
+        loop {
+            let thawed = self.next_thaw();
+            {
+                let state = &mut *self.state.lock();
+                if !state.is_frozen() {
+                    return Ok(act(state));
+                }
+            }
+            Box::pin(self.unless_ended(thawed)).await?;
+        }
     }
 
     /// Restores the progress of earlier attempts, including the records that did not fit into the
@@ -213,9 +303,7 @@ impl Attempt {
             self.read_records(page, "").await?
         };
 
-        self.state
-            .lock()
-            .restore(records, &saved.checkpoint, self.number);
+        self.change(|state| state.restore(records, &saved.checkpoint, self.number()));
         Ok(())
     }
 
@@ -348,24 +436,19 @@ impl Attempt {
         error
     }
 
-    /// Logs a warning, and queues it to be stored with the task. If the warning stops a strict
-    /// attempt, this also fails the task, even if the handler catches the returned error.
-    pub fn warn(&self, warning: &Warning) -> Result {
-        let (is_new, is_strict) = self.change(|state| {
-            let is_new = state.warnings.add(warning);
-            if is_new {
-                state.replay.outbox.add_warning(json!(warning));
-            }
-            (is_new, state.is_strict)
-        });
-        if is_new {
-            (self.log)(&format!("task {}: {warning}", self.id()));
+    /// Stores a warning with the task. `subject` names what the warning concerns, such as a step.
+    pub fn warn(&self, code: WarningCode, subject: Option<&str>) {
+        if !self.state.lock().warnings.add(code, subject) {
+            return;
         }
 
-        if warning.stops && is_strict {
-            return Err(self.fail_with(warning.to_error()));
-        }
-        Ok(())
+        let code = code.as_str();
+        let warning = json!({ "code": code, "subject": subject });
+        self.change(|state| state.replay.outbox.add_warning(warning));
+        (self.log)(&format!(
+            "task {} has the warning {code}. `muster task show` explains it.",
+            self.id()
+        ));
     }
 
     pub fn has_records(&self) -> bool {
@@ -420,28 +503,35 @@ impl Attempt {
         wait: Wait,
         end: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let set = |wait| {
-            self.change(|state| {
-                state.replay.set_wait(key, wait);
-                state.progress += 1;
-            });
+        let set = |state: &mut AttemptState, wait| {
+            state.replay.set_wait(key, wait);
+            state.progress += 1;
         };
-        set(Some(wait));
+        self.change(|state| set(state, Some(wait)));
         let ended = end.await?;
-        set(None);
+        self.change_when_thawed(|state| set(state, None)).await?;
         Ok(ended)
+    }
+
+    /// Waits until the task has been parked. This returns only if the worker keeps the task.
+    pub async fn wait_for_new_claim(&self, key: &str, until: u64) -> Result {
+        let wait = Wait::Backoff {
+            until,
+            needs_new_claim: true,
+        };
+        Box::pin(self.wait_in(key, wait, self.unless_ended(self.next_thaw()))).await
+    }
+
+    /// Waits until the attempt has ended, so that the operation `key` goes on in a replay.
+    pub async fn wait_for_replay(&self, key: &str) -> Result {
+        Box::pin(self.wait_in(key, Wait::Replay, self.unless_ended(pending()))).await
     }
 
     /// Returns the key of the scope (the handler or a step) in which the caller runs.
     pub fn scope(&self) -> Result<String> {
         self.check_running()?;
-        let key = CURRENT_SCOPE
-            .try_with(|(_, key)| key.clone())
-            .unwrap_or_else(|_| ROOT.into());
-        if let Some(step_try) = &mut self.state.lock().replay.scope_mut(&key).step_try {
-            step_try.has_used_task = true;
-        }
-        Ok(key)
+        let key = CURRENT_SCOPE.try_with(|(_, key)| key.clone());
+        Ok(key.unwrap_or_else(|_| ROOT.into()))
     }
 
     /// Runs the handler, or one try of a step's function.
@@ -511,41 +601,12 @@ impl Attempt {
         .await
     }
 
-    /// Warns if this replay skipped any operations that an earlier attempt recorded in the scope.
-    pub fn report_left_behind(&self, scope: &str) -> Result {
-        let Some(skipped) = self.state.lock().replay.skipped_operations(scope) else {
-            return Ok(());
-        };
-
-        // A strict attempt stops before it flags the records. The flags would let a retry pass the
-        // same check.
-        if !skipped.expected_names.is_empty() {
-            let warning = Warning::step_not_replayed(&skipped.expected_names, skipped.has_effects);
-            self.warn(&warning)?;
-        }
-        self.change(|state| {
-            state.replay.leave_behind(scope);
-            state.replay.save();
-        });
-        Ok(())
-    }
-
-    /// Warns about the failed operations whose text stays in the stream although a scope goes on.
-    pub fn report_permanent_failures(&self, going_on: &GoingOn) -> Result {
-        for name in &going_on.permanent_failures {
-            self.warn(&Warning::output_not_taken_back(name))?;
-        }
-        Ok(())
-    }
-
-    /// Lets a scope go on after the failures that it has caught. If the stream has partial output
-    /// of such a failure, this instead ends the attempt without using a try. The next attempt
-    /// discards that output, and replays the failure.
+    /// Lets a scope go on. If readers must first discard output, the task is parked for a moment,
+    /// without using a try.
     ///
     /// `key` is the scope, or the operation with which the scope goes on.
     pub async fn go_on(&self, key: &str, going_on: GoingOn) -> Result {
-        self.report_permanent_failures(&going_on)?;
-        if !going_on.needs_new_attempt {
+        if going_on == GoingOn::AtOnce {
             return Ok(());
         }
         if !self.state.lock().replay.is_open(key) {
@@ -562,17 +623,18 @@ impl Attempt {
                 operation.backoff = Some(StepBackoff { at, until, since });
             }
         });
-        let wait = Wait::Backoff {
-            until,
-            needs_new_attempt: true,
-        };
-        Box::pin(self.wait_in(key, wait, self.unless_ended(pending()))).await
+        self.wait_for_new_claim(key, until).await?;
+
+        if let Some(operation) = self.state.lock().replay.races.get_mut(key) {
+            operation.backoff = None;
+        }
+        Ok(())
     }
 
     /// Adds the fields that identify this attempt to a request.
     pub fn with_claim(&self, mut fields: Value) -> Value {
         fields["task_id"] = self.id().into();
-        fields["attempt"] = self.number.into();
+        fields["attempt"] = self.number().into();
         fields
     }
 
@@ -594,6 +656,23 @@ impl Attempt {
         };
         self.lose(reason);
         Ok(T::default())
+    }
+}
+
+/// Returns what must be added to this machine's clock to get the server's time. Call this as soon as
+/// the task has arrived.
+fn clock_offset_ms(task: &AssignedTask, lead_ms: u64) -> i64 {
+    let Some(assigned_ms) = parse_timestamp_ms(&task.updated_at) else {
+        return 0;
+    };
+
+    // The task left the server some time ago, so it proves only how far this machine is behind.
+    let behind_ms = assigned_ms.cast_signed() - now_ms().cast_signed();
+    let offset_ms = behind_ms.max(-lead_ms.cast_signed());
+    if offset_ms.unsigned_abs() < SKEW_MS_MIN {
+        0
+    } else {
+        offset_ms
     }
 }
 
@@ -621,7 +700,7 @@ pub fn ended() -> Error {
 
 impl ShorteningListener for Attempt {
     fn on_shortened_list(&self) {
-        let _never_stops = self.warn(&Warning::history_shortened());
+        self.warn(WarningCode::HistoryShortened, None);
     }
 
     fn on_unloaded_file(&self) {

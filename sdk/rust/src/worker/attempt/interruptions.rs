@@ -169,4 +169,4 @@ impl Drop for AwaitedThread<'_> {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;

@@ -1,10 +1,8 @@
 //! One attempt at a task: the server's assignment, and the state that the handler shares with the
 //! rest of the worker. Start with `handle`.
 
-pub mod abandoned_calls;
 pub mod assignment;
 pub mod children;
-pub mod endless_retries;
 pub mod event_queues;
 pub mod handle;
 pub mod interruptions;
@@ -13,7 +11,7 @@ pub mod readable_records;
 pub mod signing;
 pub mod stalls;
 pub mod state;
-pub mod step_restarts;
+pub mod step_timeouts;
 pub mod stop_reason;
 pub mod unstopped_steps;
 pub mod warnings;

@@ -31,18 +31,24 @@ pub fn check_readable(records: &[Value]) -> Result {
     for record in records {
         let origin = view::<RecordHeader<'_>>(record).state;
         if let Some(language) = origin.language.filter(|language| *language != LANGUAGE) {
-            return Err(Error::diverged(format!(
-                "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library cannot \
+            return Err(Error::diverged(
+                None,
+                format!(
+                    "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library cannot \
                  replay them. Retry the task with a {language} worker. To prevent this error, use a different \
                  handler `version` in each language"
-            )));
+                ),
+            ));
         }
 
         if let Some(format) = origin.format.filter(|format| *format > FORMAT.into()) {
-            return Err(Error::diverged(format!(
-                "this task's steps were recorded in format {format} by a newer library, so this library cannot \
+            return Err(Error::diverged(
+                None,
+                format!(
+                    "this task's steps were recorded in format {format} by a newer library, so this library cannot \
                  replay them. To continue, upgrade the library, and retry the task"
-            )));
+                ),
+            ));
         }
     }
     Ok(())

@@ -6,8 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::handle::Attempt;
-use super::warnings::Warning;
-use crate::error::Result;
+use super::warnings::WarningCode;
 
 /// Renewals keep a hung handler's claim alive, so the task gets a warning if a handler without a
 /// timeout has had nothing else to send for this long.
@@ -31,7 +30,7 @@ impl StallWatch {
     }
 
     /// Warns if the handler has long had nothing to send, although it is not waiting.
-    pub fn check_progress(&mut self, attempt: &Attempt, has_news: bool, now: Instant) -> Result {
+    pub fn check_progress(&mut self, attempt: &Attempt, has_news: bool, now: Instant) {
         // A raw handler sends its chunks itself, so only their count shows its progress.
         let sent_chunks = attempt.state.lock().replay.outbox.sent_chunks;
         let has_written = sent_chunks != self.seen_chunks;
@@ -40,9 +39,8 @@ impl StallWatch {
         if has_news || has_written || attempt.state.lock().replay.is_waiting() {
             self.last_moved_at = now;
         } else if now.duration_since(self.last_moved_at) > NO_PROGRESS_AFTER {
-            attempt.warn(&Warning::no_progress())?;
+            attempt.warn(WarningCode::NoProgress, None);
         }
-        Ok(())
     }
 
     /// Warns if the attempt has long kept one of its children from starting.
@@ -51,8 +49,7 @@ impl StallWatch {
         if !blocks_child {
             self.last_moved_at = now;
         } else if now.duration_since(self.last_moved_at) > CHILD_BLOCKED_AFTER {
-            // This warning does not stop a strict attempt, so it causes no error.
-            let _ = attempt.warn(&Warning::child_blocked());
+            attempt.warn(WarningCode::ChildBlocked, None);
         }
     }
 }
@@ -68,13 +65,12 @@ mod tests {
     use crate::worker::replay::records::ROOT;
     use crate::worker::replay::scope::Wait;
 
-    /// Returns a strict attempt, and the text of its log.
+    /// Returns an attempt, and the text of its log.
     fn logged_attempt() -> (Attempt, Arc<Mutex<String>>) {
         let log = Arc::new(Mutex::new(String::new()));
         let written = log.clone();
         let mut attempt = new_attempt();
         attempt.log = Arc::new(move |line: &str| written.lock().push_str(line));
-        attempt.state.lock().is_strict = true;
         (attempt, log)
     }
 
@@ -85,7 +81,7 @@ mod tests {
         let mut watch = StallWatch::new(start);
         let mut check = |minutes: u64, has_news: bool| {
             let now = start + Duration::from_secs(minutes * 60);
-            watch.check_progress(&attempt, has_news, now).unwrap();
+            watch.check_progress(&attempt, has_news, now);
         };
 
         check(50, true);
@@ -99,7 +95,7 @@ mod tests {
         assert!(log.lock().is_empty());
 
         check(261, false);
-        assert!(log.lock().ends_with("[no_progress]"));
+        assert!(log.lock().contains("no_progress"));
     }
 
     #[tokio::test]
@@ -111,7 +107,7 @@ mod tests {
         for hours in 1..=3 {
             attempt.state.lock().replay.outbox.sent_chunks += 1;
             let now = start + Duration::from_secs(hours * 3_600);
-            watch.check_progress(&attempt, false, now).unwrap();
+            watch.check_progress(&attempt, false, now);
         }
         assert!(log.lock().is_empty());
     }
@@ -135,7 +131,7 @@ mod tests {
         assert!(log.lock().is_empty());
 
         check(16);
-        assert!(log.lock().ends_with("[child_blocked]"));
+        assert!(log.lock().contains("child_blocked"));
         assert!(attempt.check_running().is_ok());
     }
 }

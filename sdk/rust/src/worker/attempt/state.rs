@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::children::{ChildTask, ChildTracker};
-use super::event_queues::{EventInboxes, consumed_by_losers};
+use super::event_queues::EventInboxes;
 use super::outcomes::{Outcomes, WaitOutcome};
 use super::warnings::ReportedWarnings;
 use crate::amount::Amount;
@@ -39,6 +39,28 @@ struct RecordOutcomeFields {
     answered_at: String,
 }
 
+/// The functions and threads of one step that have not returned.
+pub struct StepCode {
+    pub name: String,
+    /// The keys of the scopes from the handler down to the step.
+    pub path: Vec<String>,
+    pub count: usize,
+}
+
+/// How far the worker is with keeping a parked task in its memory. See `runtime::slots`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Keeping {
+    /// The handler has its claim and its slot.
+    No,
+    /// The request that parks the task is in flight.
+    Releasing,
+    Kept,
+    /// The next claim has arrived, and the handler needs a slot.
+    Claimed,
+    /// The handler has a slot, and the worker fetches what has happened meanwhile.
+    Admitted,
+}
+
 /// The facts from which `attempt::interruptions` decides whether a step may be dropped.
 #[derive(Default)]
 pub struct Interruptions {
@@ -46,9 +68,10 @@ pub struct Interruptions {
     pub protected: HashSet<String>,
     /// For each blocking thread that is being awaited, the key of the scope that started it.
     pub awaited_threads: Vec<String>,
-    /// For each blocking thread of a step that has not returned, the step's key and name. This
-    /// includes the threads that nobody awaits any more.
-    pub running_threads: Vec<(String, String)>,
+    /// The code that has not returned, by its step's key. Nobody may await it any more.
+    pub running_code: HashMap<String, StepCode>,
+    /// The keys of the steps whose code has asked for its idempotency key.
+    pub keyed_steps: HashSet<String>,
     /// When a step was last cut short.
     pub last_cut: Option<Instant>,
 }
@@ -73,9 +96,7 @@ pub struct AttemptState {
     /// An error that fails the task even if the handler catches it.
     pub fault: Option<Error>,
     pub warnings: ReportedWarnings,
-    /// Whether a warning about an effect fails the task. This is true on a strict worker, and once
-    /// the handler has reached a step that has an undo.
-    pub is_strict: bool,
+    pub keeping: Keeping,
     /// The results of steps that have an undo, by record key, until the server has stored them.
     pub unstored_results: HashMap<String, Value>,
     pub interruptions: Interruptions,
@@ -115,9 +136,9 @@ pub struct AttemptState {
 }
 
 impl AttemptState {
-    pub fn new(attempt: u64, behind_ms: u64) -> Self {
+    pub fn new(attempt: u64, clock_offset_ms: i64) -> Self {
         let mut replay = Replay::new(Vec::new(), &Value::Null, attempt, now_ms);
-        replay.behind_ms = behind_ms;
+        replay.clock_offset_ms = clock_offset_ms;
         Self {
             replay,
             is_replay: attempt > 1,
@@ -132,7 +153,7 @@ impl AttemptState {
             wants_file_references: false,
             fault: None,
             warnings: ReportedWarnings::default(),
-            is_strict: false,
+            keeping: Keeping::No,
             unstored_results: HashMap::new(),
             interruptions: Interruptions::default(),
             is_spent: false,
@@ -150,10 +171,10 @@ impl AttemptState {
 
     pub fn restore(&mut self, records: Vec<Record>, checkpoint: &Value, attempt: u64) {
         self.is_replay |= !records.is_empty();
-        let behind_ms = self.replay.behind_ms;
+        let clock_offset_ms = self.replay.clock_offset_ms;
         let task_ids = std::mem::take(&mut self.replay.task_ids);
         self.replay = Replay::new(records, checkpoint, attempt, now_ms);
-        self.replay.behind_ms = behind_ms;
+        self.replay.clock_offset_ms = clock_offset_ms;
         self.replay.task_ids = task_ids;
         let all = self.replay.records.all();
         self.events.restore(all);
@@ -180,6 +201,21 @@ impl AttemptState {
     pub fn anchor(&mut self) {
         self.anchored_polls = ANCHORED_POLLS;
         self.progress += 1;
+    }
+
+    /// Returns whether operations must neither begin nor stop waiting, because the task is kept.
+    pub fn is_frozen(&self) -> bool {
+        self.keeping != Keeping::No
+    }
+
+    /// Makes every wait check whether it is over, because a parked task gets no notifications.
+    pub fn recheck_waits(&mut self) {
+        self.outcomes.message_notifications += 1;
+        self.events.record_notification(None);
+        self.children.ask_again();
+        for (_, waker) in self.wakers.drain() {
+            waker.wake();
+        }
     }
 
     pub fn wake(&mut self, key: &str) {
@@ -209,16 +245,12 @@ impl AttemptState {
     }
 
     /// Cancels the unfinished operations in the losing branches of a race, and puts back the events
-    /// that those branches received but did not use. Returns the names of the events that stay
-    /// consumed.
-    pub fn withdraw_losers(&mut self, race: &str) -> Vec<String> {
+    /// that those branches received.
+    pub fn withdraw_losers(&mut self, race: &str) {
         for key in self.events.withdraw_inside(race, &mut self.replay.records) {
             self.wake(&key);
         }
-
-        let consumed_names = consumed_by_losers(race, &self.replay.records);
         self.replay.withdraw_inside(race);
-        consumed_names
     }
 
     /// Wakes the operations that wait for events with this name.

@@ -146,15 +146,9 @@ impl Receive {
         } else {
             receiver.receive(&operation, timeout, has_default).await
         };
+        let old_format = operation.old_format();
         operation.end(outcome).await?;
 
-        let old_format = receiver
-            .attempt
-            .state
-            .lock()
-            .replay
-            .records
-            .old_format(&receiver.key);
         receiver
             .event
             .take()
@@ -417,6 +411,7 @@ pub(crate) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
 
     Step::new(&format!("url of {name}"))
         .id("url")
+        .reverses_nothing()
         .run(attempt, create)
         .await
 }

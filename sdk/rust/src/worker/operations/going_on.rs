@@ -11,17 +11,16 @@ use tokio::time::timeout;
 use crate::error::{Error, Result};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
-use crate::worker::attempt::warnings::Warning;
+use crate::worker::replay::engine::Replay;
 use crate::worker::replay::failures::{Blame, flag_cleanups};
-use crate::worker::replay::matching::RecordMatcher;
-use crate::worker::replay::recorded_path::RecordedPath;
 use crate::worker::replay::records::RecordKind;
+use crate::worker::replay::stops;
 
 /// A parallel branch may still reach the records that a new operation seems to skip. The operation
-/// is therefore held until the replay has made no progress for this long.
+/// waits until the replay has made no progress for this long, and the task then stops.
 const QUIET: Duration = Duration::from_secs(1);
-/// This time applies instead if the task would fail, and is known to have parallel branches.
-const QUIET_BEFORE_STOPPING: Duration = Duration::from_secs(10);
+/// This time applies instead if the task is known to have parallel branches.
+const QUIET_IF_PARALLEL: Duration = Duration::from_secs(10);
 
 /// Returns when the operation `key`, which has just begun, may have an effect.
 pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
@@ -43,124 +42,72 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
         check_new_record(attempt, key, key, &name).await?;
     }
 
+    if attempt
+        .state
+        .lock()
+        .replay
+        .scope(key)
+        .identity
+        .is_question()
+    {
+        let checked = attempt.state.lock().replay.check_question(key);
+        let needs_replay = checked.map_err(|error| attempt.fail_with(error))?;
+        if needs_replay {
+            return attempt.wait_for_replay(key).await;
+        }
+    }
+
+    let going_on = attempt.state.lock().replay.going_on_with_work(key);
+    attempt.go_on(key, going_on).await?;
     attempt.state.lock().replay.scope_mut(key).is_held = false;
     Ok(())
 }
 
-/// Warns or fails the task if a new record would show that the replay has left the recorded path.
-/// The operation `key` is about to create that record, with the key `record_key` and this name.
+/// Stops the task if a new record would show that the replay has left the recorded path. The
+/// operation `key` is about to create that record, with the key `record_key` and this name.
 pub async fn check_new_record(
     attempt: &Attempt,
     key: &str,
     record_key: &str,
     name: &str,
 ) -> Result {
-    let (parent, kind, target, is_strict) = {
-        let state = attempt.state.lock();
-        let scope = state.replay.scope(key);
-        (
-            scope.parent().to_owned(),
-            scope.identity.kind,
-            scope.identity.child_target.clone(),
-            state.is_strict,
-        )
-    };
-
-    let has_changed_input = |path: &RecordedPath| path.has_unmatched_child_like(record_key);
-    if let Some(target) = target
-        && persists(attempt, &parent, is_strict, &has_changed_input).await?
-    {
-        attempt.warn(&Warning::child_input_changed(&target))?;
-        // The warning must be stored before the child exists.
-        let commit = attempt.change(|AttemptState { replay, .. }| {
-            replay
-                .recorded_path(&parent)
-                .excuse_children_like(record_key);
-            replay.save()
-        });
-        return attempt.until_stored(key, commit).await;
-    }
-
-    let owes = |path: &RecordedPath| !path.owing_copies().is_empty();
-    if persists(attempt, &parent, true, &owes).await? {
-        let divergence = read_path(attempt, &parent, |path| {
-            Some(path.owing_copies().last()?.divergence.clone())
-        });
-        if let Some(divergence) = divergence {
-            return Err(attempt.fail_with(divergence));
-        }
-    }
-
-    if is_strict {
-        Box::pin(check_duplicate_effect(attempt, key, &parent)).await?;
-    }
-
-    // An operation with the name of a recorded one may be the next item of a reordered loop.
-    let skips_effects =
-        |path: &RecordedPath| path.has_skipped_effects() && !path.has_name(kind, name);
-    if is_strict && persists(attempt, &parent, true, &skips_effects).await? {
-        let names = read_path(attempt, &parent, RecordedPath::skipped_effects);
-        attempt.warn(&Warning::step_not_replayed(&names, true))?;
-    }
-    Ok(())
-}
-
-/// A charge or a message that stays unmatched fails the task later anyway, so a strict attempt stops
-/// before the duplicate.
-async fn check_duplicate_effect(attempt: &Attempt, key: &str, parent: &str) -> Result {
-    let may_duplicate = || {
-        let replay = &attempt.state.lock().replay;
-        let name = &replay.scope(key).identity.name;
-        let matcher = replay.scope(parent).matchers.get(name);
-        matcher.is_some_and(RecordMatcher::may_duplicate_effect)
-    };
-
-    if may_duplicate()
-        && persists(attempt, parent, true, &RecordedPath::has_skipped_effects).await?
-        && may_duplicate()
-    {
-        let names = read_path(attempt, parent, RecordedPath::skipped_effects);
-        attempt.warn(&Warning::step_not_replayed(&names, true))?;
-    }
-    Ok(())
-}
-
-fn read_path<T>(attempt: &Attempt, scope: &str, read: impl FnOnce(&RecordedPath) -> T) -> T {
-    read(attempt.state.lock().replay.recorded_path(scope))
-}
-
-/// Returns whether a problem remains after the scope's other branches have had time to reach their
-/// records. `stops` is true if the problem would fail the task.
-async fn persists(
-    attempt: &Attempt,
-    scope: &str,
-    stops: bool,
-    has_problem: &(dyn Fn(&RecordedPath) -> bool + Sync),
-) -> Result<bool> {
-    loop {
+    let check = |replay: &Replay| replay.check_new_record(key, record_key, name);
+    let parent = attempt.state.lock().replay.scope(key).parent().to_owned();
+    while check(&attempt.state.lock().replay).is_err() {
         let (progress, is_parallel) = {
             let replay = &mut attempt.state.lock().replay;
-            let path = replay.recorded_path(scope);
-            if !has_problem(path) {
-                return Ok(false);
-            }
-            let is_parallel = path.has_overlapped || replay.scope(scope).open > 1;
-            (replay.progress, is_parallel)
+            let has_overlapped = replay.recorded_path(&parent).has_overlapped;
+            (
+                replay.progress,
+                has_overlapped || replay.scope(&parent).open > 1,
+            )
         };
 
-        let quiet = if stops && is_parallel {
-            QUIET_BEFORE_STOPPING
+        let quiet = if is_parallel {
+            QUIET_IF_PARALLEL
         } else {
             QUIET
         };
         let changed = attempt.until(|AttemptState { replay, .. }| {
-            (replay.progress != progress || !has_problem(replay.recorded_path(scope))).then_some(())
+            (replay.progress != progress || check(replay).is_ok()).then_some(())
         });
-        let waited = attempt.unless_ended(timeout(quiet, changed)).await?;
-        if waited.is_err() {
-            return Ok(read_path(attempt, scope, has_problem));
+        if attempt
+            .unless_ended(timeout(quiet, changed))
+            .await?
+            .is_err()
+        {
+            let checked = check(&attempt.state.lock().replay);
+            checked.map_err(|mismatch| attempt.fail_with(mismatch))?;
         }
     }
+
+    attempt
+        .state
+        .lock()
+        .replay
+        .scope_mut(&parent)
+        .has_new_operation = true;
+    Ok(())
 }
 
 /// Call this when the function of a step or a branch has returned a result.
@@ -176,10 +123,10 @@ pub fn before_failing(attempt: &Attempt, key: &str, error: &Error) -> Result {
     checked.map_err(|divergence| attempt.fail_with(divergence))
 }
 
-/// Warns if a step ran after the failure, because the step may have undone what the next try relies
-/// on. The step may also be harmless, such as a notification, so only a strict attempt stops.
+/// Stops the task if a step ran after the failure, because it may have reversed what the next try
+/// relies on.
 pub fn before_next_try(attempt: &Attempt, blame: &Blame, error: &Error) -> Result {
-    let warning = attempt.change(|state| {
+    let stop = attempt.change(|state| {
         let records = &mut state.replay.records;
         // A failed child does not run again, so the next try would take the same path.
         let repeated = blame
@@ -194,11 +141,9 @@ pub fn before_next_try(attempt: &Attempt, blame: &Blame, error: &Error) -> Resul
         };
         let later = records.get(later_keys.last()?)?;
 
-        let warning = Warning::step_after_failure(&later.name, &repeated.name, error);
-        if state.is_strict {
-            flag_cleanups(records, later_keys);
-        }
-        Some(warning)
+        let stop = stops::step_after_failure(&later.name, &repeated.name, error);
+        flag_cleanups(records, later_keys);
+        Some(stop)
     });
-    warning.map_or(Ok(()), |warning| attempt.warn(&warning))
+    stop.map_or(Ok(()), |stop| Err(attempt.fail_with(stop)))
 }

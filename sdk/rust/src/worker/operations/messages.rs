@@ -15,7 +15,7 @@ use crate::json::{or_default, text};
 use crate::time::parse_timestamp_ms;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::outcomes::MessageListener;
-use crate::worker::attempt::warnings::Warning;
+use crate::worker::attempt::warnings::WarningCode;
 use crate::worker::replay::records::RecordKind;
 
 #[derive(Deserialize)]
@@ -34,20 +34,19 @@ async fn fetch_messages(attempt: &Attempt) -> Result<Vec<SteeringMessage>> {
 
 /// Warns if a steering message has stayed unread. In a conversation, it becomes the next turn
 /// instead. Call this when the handler has returned.
-pub async fn warn_of_unread_messages(attempt: &Attempt) -> Result {
+pub async fn warn_of_unread_messages(attempt: &Attempt) {
     let may_have_message = attempt.state.lock().outcomes.message_notifications > 0;
     if !may_have_message || attempt.task.conversation_id.is_some() {
-        return Ok(());
+        return;
     }
 
     // The handler has finished, so a failed check must not fail the task.
     let messages = fetch_messages(attempt).await.unwrap_or_default();
     let is_read =
         |message: &SteeringMessage| attempt.state.lock().message_ids.contains(&message.id);
-    if messages.iter().all(is_read) {
-        return Ok(());
+    if !messages.iter().all(is_read) {
+        attempt.warn(WarningCode::MessageUnread, None);
     }
-    attempt.warn(&Warning::message_never_read())
 }
 
 /// The messages that users send to a task while it is running. A replay first receives the messages

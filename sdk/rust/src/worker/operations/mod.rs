@@ -7,7 +7,6 @@ pub mod going_on;
 pub mod handover;
 pub mod messages;
 pub mod operation;
-pub mod order_notices;
 pub mod question;
 pub mod race;
 pub mod race_order;

@@ -18,13 +18,14 @@ use tokio::time::timeout;
 use super::going_on::before_operation;
 use super::race_order::{RaceAction, await_race_order};
 use crate::error::{Error, Result};
+use crate::old_records::OldFormat;
 use crate::worker::attempt::handle::{ABANDONED, Attempt, CURRENT_SCOPE};
 use crate::worker::attempt::outcomes::Inbox;
 use crate::worker::attempt::state::AttemptState;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::engine::Replay;
-use crate::worker::replay::records::{ROOT, Record, RecordStatus};
+use crate::worker::replay::records::{Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
+use crate::worker::replay::stops;
 
 /// The longest time that an operation waits for parallel branches before it ends anyway. The
 /// handler might not poll those branches until this operation has ended, so a wait without a limit
@@ -56,14 +57,8 @@ impl Operation {
         // (`ABANDONED` is set), because their timing varies.
         let is_in_handler =
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
-        let entered = attempt.change(|state| {
+        let entered = attempt.change_when_thawed(|state| {
             let is_anchored = is_in_handler && state.anchored_polls > 0;
-            let outer = state.replay.scope_mut(parent);
-            if let Some(step_try) = &mut outer.step_try {
-                step_try.has_delayed_operation |= is_in_handler && !is_anchored && outer.open == 0;
-                step_try.end_stretch();
-            }
-
             let key = state.replay.enter(parent, identity, is_anchored)?;
             // If the next operation begins right after this one, its position is also the same in
             // every replay.
@@ -73,7 +68,7 @@ impl Operation {
             Ok((earlier, key))
         });
 
-        let (earlier, key) = entered.map_err(|error| attempt.fail_with(error))?;
+        let (earlier, key) = entered.await?.map_err(|error| attempt.fail_with(error))?;
         let operation = Self {
             attempt: attempt.clone(),
             key,
@@ -111,6 +106,11 @@ impl Operation {
             .map(read)
     }
 
+    pub fn old_format(&self) -> Option<OldFormat> {
+        let state = self.attempt.state.lock();
+        state.replay.records.old_format(&self.key)
+    }
+
     pub fn value(&self) -> Result<Value> {
         self.attempt.state.lock().replay.value(&self.key)
     }
@@ -130,17 +130,13 @@ impl Operation {
     pub async fn commit(&self, write: impl FnOnce(&mut AttemptState) -> Vec<String>) -> Result {
         let Self { attempt, key, .. } = self;
         let mut write = Some(write);
-        let mut permanent_failure = None;
         let try_commit = |state: &mut AttemptState| {
             let mut number = None;
             if state.replay.may_commit(key)
                 && let Some(write) = write.take()
             {
                 let written = write(state);
-                let partial_name = state.replay.partial_output_name();
                 number = Some(state.replay.commit(key, &written));
-                // The commit may have made the partial output of a parallel branch final.
-                permanent_failure = partial_name.filter(|_| !state.replay.has_partial_output(ROOT));
             }
 
             if number.is_none() {
@@ -157,9 +153,6 @@ impl Operation {
         };
 
         let number = attempt.until_woken(key, try_commit).await?;
-        if let Some(name) = permanent_failure {
-            attempt.warn(&Warning::output_not_taken_back(&name))?;
-        }
         self.stored(number).await
     }
 
@@ -198,13 +191,12 @@ impl Operation {
     /// or task. Output that this task's stream already has is not written again.
     pub async fn replay_output(&self) -> Result {
         let attempt = &self.attempt;
-        if let Some(name) = self
-            .read(|record| {
-                (record.state.output_omitted && record.attempt == 0).then(|| record.name.clone())
-            })
-            .flatten()
-        {
-            attempt.warn(&Warning::output_not_replayed(&name))?;
+        let lost_output = self.read(|record| {
+            let is_lost = record.state.output_omitted && record.marks.is_none();
+            is_lost.then(|| stops::output_not_replayed(&record.name))
+        });
+        if let Some(stop) = lost_output.flatten() {
+            return Err(attempt.fail_with(stop));
         }
 
         if attempt.change(|state| state.replay.restore_output(&self.key))? {
@@ -258,10 +250,19 @@ impl Operation {
 
         let may_leave =
             || attempt.until_woken(key, |state| state.replay.may_leave(key).then_some(()));
-        if may_leave().now_or_never().is_none() {
-            timeout(OTHER_BRANCHES_WITHIN, may_leave())
-                .await
-                .unwrap_or(Ok(()))?;
+        // An operation that waits for the server is still polled, however long the server takes.
+        let follows_unstored = || {
+            let state = attempt.state.lock();
+            let mut unstored = state.committing.iter();
+            unstored.any(|(_, other)| state.replay.next_to_leave() == Some(other))
+        };
+        while may_leave().now_or_never().is_none() {
+            let was_unstored = follows_unstored();
+            match timeout(OTHER_BRANCHES_WITHIN, may_leave()).await {
+                Ok(waited) => waited?,
+                Err(_) if was_unstored => {}
+                Err(_) => break,
+            }
         }
         outcome
     }

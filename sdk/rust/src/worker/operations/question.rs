@@ -17,10 +17,12 @@ use super::race_order::{RaceAction, await_race_order};
 use super::rejections::{caught_rejection, record_rejection};
 use crate::error::{Error, Result};
 use crate::json::{as_text, into_record, view};
+use crate::old_records::OldFormat;
 use crate::time::{milliseconds, parse_timestamp_ms};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::old_records::questions::{old_question_digests, old_question_name};
 use crate::worker::replay::records::{
     Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
 };
@@ -144,8 +146,24 @@ impl<T: DeserializeOwned> Question<T> {
         if recorded["to"] == "customer" {
             recorded["to"] = "owner".into();
         }
-        let content_digest = digest(checked_depth("a question", recorded)?);
-        let name = self.id.clone().unwrap_or_else(|| content_digest.clone());
+        let recorded = checked_depth("a question", recorded)?;
+        // Another default can change neither an answer that was given, nor a question that is open.
+        let mut content = recorded.clone();
+        if let Value::Object(fields) = &mut content {
+            fields.remove("default");
+        }
+        let content_digest = digest(content);
+
+        let parent = self.attempt.scope()?;
+        let old_name = || {
+            old_question_name(
+                &self.attempt.state.lock().replay.records,
+                &parent,
+                &recorded,
+            )
+        };
+        let name = self.id.clone().or_else(old_name);
+        let name = name.unwrap_or_else(|| content_digest.clone());
         let (kind, label) = if self.content.kind == "approval" {
             (RecordKind::Approval, "approval")
         } else {
@@ -160,12 +178,21 @@ impl<T: DeserializeOwned> Question<T> {
 
         let operation = Operation::begin(&self.attempt, identity).await?;
         let about = |what: &str| format!("the question '{name}' {what}");
-        if operation.read(|record| record.digest != Some(content_digest)) == Some(true) {
-            let error = Error::diverged(about(
+        let mut accepted_digests = vec![content_digest];
+        if operation.old_format().is_some() {
+            accepted_digests.extend(old_question_digests(&recorded));
+        }
+        let is_same = |record: &Record| {
+            let recorded_digest = record.digest.as_ref();
+            recorded_digest.is_some_and(|digest| accepted_digests.contains(digest))
+        };
+        if operation.read(is_same) == Some(false) {
+            let message = about(
                 "differs from the question that an earlier attempt asked with the same id: compute \
                      its content in a step, so that it stays the same in a replay",
-            ));
-            return Err(self.attempt.fail_with(error));
+            );
+            let step = self.id.as_deref().unwrap_or(label);
+            return Err(self.attempt.fail_with(Error::diverged(Some(step), message)));
         }
 
         let answer = self.answer(&operation, &name).await;
@@ -229,9 +256,15 @@ impl<T: DeserializeOwned> Question<T> {
             self.content.call = Some(call.clone());
         }
 
-        // If an earlier attempt asked the question, the stream already has the tool call. Only add
-        // it to the record's output.
-        if *earlier == Some(RecordStatus::Waiting) {
+        // A record has `marks` once its output is in the stream, unless it comes from a checkpoint.
+        let has_marks = operation.read(|record| record.marks.is_some()) == Some(true);
+        let is_in_stream = has_marks || operation.old_format() == Some(OldFormat::Zero);
+        if *earlier != Some(RecordStatus::Waiting) {
+            let id = self.unused_id(name);
+            operation
+                .commit_wait(part, |record| record.question = Some(id))
+                .await?;
+        } else if is_in_stream {
             attempt
                 .state
                 .lock()
@@ -240,10 +273,7 @@ impl<T: DeserializeOwned> Question<T> {
                 .final_parts
                 .extend(part.map(Into::into));
         } else {
-            let id = self.unused_id(name);
-            operation
-                .commit_wait(part, |record| record.question = Some(id))
-                .await?;
+            operation.commit_wait(part, |_| {}).await?;
         }
 
         let id = operation

@@ -18,9 +18,9 @@ use super::race_order::{RaceAction, await_race_order};
 use super::steps::{UNKNOWN_ARGUMENTS, complete, from_json, replay_outcome, to_json};
 use crate::error::{Error, Result};
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity};
+use crate::worker::replay::stops;
 
 type Branch<'a, T> = (String, BoxFuture<'a, Result<T>>);
 
@@ -28,7 +28,7 @@ type Branch<'a, T> = (String, BoxFuture<'a, Result<T>>);
 ///
 /// Await the race to get the name and result of the first branch to finish. If that branch fails,
 /// you get its error. The losing branches are dropped, and their questions, child tasks and sleeps
-/// are cancelled.
+/// are cancelled. An event that a losing branch has received goes back to the next `receive`.
 #[must_use = "no branch runs until this is awaited"]
 pub struct Race<'a, T> {
     attempt: Arc<Attempt>,
@@ -109,8 +109,9 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
 
         let outcome = first_of(&race, branches).await;
         record_end(&race, &outcome).await?;
+        let is_replayed = race.is_finished();
         let (name, value) = race.end(outcome).await?;
-        from_json(&name, value).map(|value| (name, value))
+        from_json(&attempt, &name, value, is_replayed).map(|value| (name, value))
     }
 }
 
@@ -138,7 +139,8 @@ async fn first_of<T: Serialize>(
             race.key,
             race.value()?
         );
-        return Err(attempt.fail_with(Error::diverged(message)));
+        let label = race.read(|record| record.name.clone());
+        return Err(attempt.fail_with(Error::diverged(label.as_deref(), message)));
     }
 
     let (names, futures): (Vec<_>, Vec<_>) = branches.into_iter().unzip();
@@ -187,13 +189,13 @@ async fn first_of<T: Serialize>(
             .races
             .may_await_outside(&branch.key);
         if may_have_won && index != winner_index {
-            attempt.warn(&Warning::race_uncertain(&names[index]))?;
+            return Err(attempt.fail_with(stops::race_uncertain(&names[index])));
         }
     }
 
     let winner = operations.swap_remove(winner_index);
     drop(operations);
-    let outcome = match outcome.and_then(|value| to_json(&winner, &names[winner_index], value)) {
+    let outcome = match outcome.and_then(|value| to_json(&names[winner_index], value)) {
         Ok(value) => complete(&winner, value).await,
         Err(error) => {
             attempt.check_running()?;
@@ -219,10 +221,7 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
     }
 
     // Cancel the questions, child tasks and sleeps that the losing branches left open.
-    let consumed_names = attempt.state.lock().withdraw_losers(key);
-    for name in consumed_names {
-        attempt.warn(&Warning::event_not_returned(&name))?;
-    }
+    attempt.state.lock().withdraw_losers(key);
     if attempt.state.lock().replay.records.has_pending() {
         race.save().await?;
     }

@@ -125,6 +125,7 @@ async fn wait_for_rivals(
     let known_until = end.time.min(attempt.now_ms());
     let mut unpolled_since = None;
     loop {
+        attempt.until_thawed().await?;
         let changed = attempt.next_change();
         let now = attempt.now_ms();
         let skips_unpolled = unpolled_since.is_some_and(|since| now >= since + UNPOLLED_MS_MAX);
@@ -230,9 +231,10 @@ fn may_be_over(
         Wait::Children(listener) => has_items(listener) || (*is_replay && children.is_busy()),
         Wait::Event { name, .. } => is_due || events.may_have_event(name, key),
         Wait::Backoff {
-            needs_new_attempt: true,
+            needs_new_claim: true,
             ..
         }
+        | Wait::Replay
         | Wait::Handover => false,
         Wait::Sleep(_) | Wait::Backoff { .. } => is_due,
     })

@@ -6,42 +6,39 @@
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
-use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout};
 
 use super::children::background::continue_children_in;
 use super::going_on::{before_failing, before_next_try, before_return};
 use super::handover::pause_if_draining;
 use super::operation::Operation;
-use super::order_notices::log_if_order_matters;
 use super::race_order::{RaceAction, await_race_order};
-use super::timers::{extend_deadline, extend_inherited_deadline, wait_until};
+use super::timers::{extend_deadline, extend_inherited_deadline, is_stalled, wait_until};
 use super::undo::register_undo;
 use super::usage::check_budget;
-use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
 use crate::json::replace_text;
 use crate::time::milliseconds;
-use crate::worker::attempt::endless_retries::warn_if_retrying_for_days;
 use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
 use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
-use crate::worker::attempt::step_restarts::watch_for_other_work;
-use crate::worker::attempt::unstopped_steps::warn_after_timeout;
-use crate::worker::attempt::warnings::Warning;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::step_timeouts::until_timed_out;
+use crate::worker::attempt::unstopped_steps::{RunningCode, await_earlier_try};
+use crate::worker::attempt::warnings::WarningCode;
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
+use crate::worker::replay::stops;
 
 const BACKOFF_MS_MAX: u64 = 600_000;
 /// The placeholder that is stored instead of a hash of a step's arguments. It is used for closures,
@@ -51,7 +48,7 @@ pub(crate) const UNKNOWN_ARGUMENTS: &str = "?";
 /// When and how a failed step is tried again.
 struct NextTry {
     at_ms: u64,
-    needs_new_attempt: bool,
+    needs_new_claim: bool,
 }
 
 /// The name and options of a step, which you pass to
@@ -67,14 +64,18 @@ pub struct Step {
     timeout: Option<Duration>,
     /// The capability that undoes the step.
     undo: Option<String>,
+    is_repeatable: bool,
+    reverses_nothing: bool,
     /// A hash of the step's arguments. It is set only for steps that the library itself creates,
     /// because the library cannot see the arguments of a user's closure.
     digest: Option<String>,
     /// In a retry, what `digest` would be with the id of each earlier task in place of this task's.
     earlier_digests: Vec<String>,
     match_by: MatchBy,
-    /// The target of the child that the step starts, if the child is identified by its input.
+    /// The target of the step's child or cleanup, if that is identified by its input.
     child_target: Option<String>,
+    /// Whether a replay sends the step's request again, although it uses the recorded result.
+    repeats_request: bool,
     is_exempt_from_budget: bool,
     runs_user_code: bool,
 }
@@ -90,10 +91,13 @@ impl Step {
             backoff: Duration::from_secs(1),
             timeout: None,
             undo: None,
+            is_repeatable: false,
+            reverses_nothing: false,
             digest: None,
             earlier_digests: Vec::new(),
             match_by: MatchBy::Step,
             child_target: None,
+            repeats_request: false,
             is_exempt_from_budget: false,
             runs_user_code: false,
         }
@@ -133,7 +137,8 @@ impl Step {
     }
 
     /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code
-    /// `TimedOut`.
+    /// `TimedOut`. The limit includes the step's waits, except for a long wait in
+    /// [`Task::acquire`](crate::worker::Task::acquire).
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
             timeout: Some(timeout),
@@ -145,14 +150,12 @@ impl Step {
     /// [`Task::undoing`](crate::worker::Task::undoing).
     ///
     /// If the task fails, is cancelled or passes its deadline, Muster runs the undos in reverse
-    /// order. That includes the undo of a step that failed or was interrupted. A handler is
-    /// [strict](crate::Worker::strict) from the first step that has an undo.
+    /// order. That includes the undo of a step that failed or was interrupted.
     ///
     /// If the task is stopped while the step runs, the step may finish, and the undo gets its
     /// result. A [timeout](Self::timeout), a lost race or `select!` still drops the step at once.
     /// If the task ends within the next minute, the undo runs with the warning
-    /// `cleanup_started_early`. It also does if the step's error or one of its causes mentions a
-    /// timeout.
+    /// `cleanup_started_early`.
     ///
     /// ```no_run
     /// # use muster_agents::worker::{Step, Task};
@@ -165,6 +168,36 @@ impl Step {
     pub fn undo(self, capability: &str) -> Self {
         Self {
             undo: Some(capability.to_owned()),
+            ..self
+        }
+    }
+
+    /// Declares that the step's function may run again from its first line.
+    ///
+    /// While a step waits, for example in [`Task::call`](crate::worker::Task::call), its task normally
+    /// stays in the worker's memory. With this option, the worker drops the task instead, and the
+    /// replay runs the step again. A step with a [timeout](Self::timeout) always stays.
+    pub fn repeatable(self) -> Self {
+        Self {
+            is_repeatable: true,
+            ..self
+        }
+    }
+
+    /// Declares that the step reverses no earlier step. A notification is an example.
+    ///
+    /// If any other step runs after a failure, and the handler then returns that error, the task gets
+    /// no further try.
+    pub fn reverses_nothing(self) -> Self {
+        Self {
+            reverses_nothing: true,
+            ..self
+        }
+    }
+
+    pub(crate) fn repeating_request(self, repeats_request: bool) -> Self {
+        Self {
+            repeats_request,
             ..self
         }
     }
@@ -250,6 +283,7 @@ impl Step {
                 self.match_by
             },
             child_target: self.child_target.clone(),
+            reverses_nothing: self.reverses_nothing,
             ..OperationIdentity::new(
                 RecordKind::Step,
                 name_of(&self.name),
@@ -272,8 +306,7 @@ impl Step {
     /// Runs the step, or returns its saved outcome in a replay.
     ///
     /// `next_try` creates the future for one try. If the step's function can only be called once,
-    /// `next_try` returns `None` the second time. The task then starts a new attempt for the next
-    /// try.
+    /// `next_try` returns `None` the second time. The next try then needs a replay.
     pub(crate) async fn run<T, F>(
         &self,
         attempt: &Arc<Attempt>,
@@ -283,19 +316,17 @@ impl Step {
         T: Serialize + DeserializeOwned,
         F: Future<Output = Result<T>>,
     {
-        if self.undo.is_some() {
-            attempt.state.lock().is_strict = true;
-        }
-
         let operation = Operation::begin(attempt, self.identity()).await?;
-        if self.runs_user_code && self.id.is_none() {
-            log_if_order_matters(&operation, &self.name);
-        }
-
+        let is_replayed = operation.is_finished();
         let outcome = async {
-            if operation.is_finished() {
-                warn_if_effect_changed(&operation, &self.earlier_digests)?;
-                return replay_outcome(&operation).await;
+            if is_replayed {
+                warn_if_effect_changed(&operation, &self.earlier_digests);
+                let value = replay_outcome(&operation).await?;
+                let request = self.repeats_request.then(&mut next_try).flatten();
+                if let Some(request) = request.map(Box::pin) {
+                    attempt.run_in(&operation.key, request).await?;
+                }
+                return Ok(value);
             }
 
             let mut until = None;
@@ -305,10 +336,10 @@ impl Step {
                 extend_inherited_deadline(&operation).await?;
             }
 
-            let mut needs_new_attempt = false;
+            let mut needs_new_claim = false;
             let mut unregistered_undo = self.undo.as_deref();
             loop {
-                back_off(&operation, until, needs_new_attempt).await?;
+                back_off(&operation, until, needs_new_claim).await?;
                 if !self.is_exempt_from_budget {
                     check_budget(attempt, &operation.key).await?;
                 }
@@ -330,8 +361,8 @@ impl Step {
                 let running = self.runs_user_code.then(|| attempt.step_code.token());
                 attempt.check_running()?;
                 let Some(work) = next_try() else {
-                    needs_new_attempt = true;
-                    continue;
+                    drop(running);
+                    return Err(self.await_replay(&operation, until).await);
                 };
 
                 let outcome = self.try_once(&operation, work).await;
@@ -354,34 +385,74 @@ impl Step {
                     Err(error) => {
                         let next_try = self.retry_or_fail(&operation, error).await?;
                         until = Some(next_try.at_ms);
-                        needs_new_attempt = next_try.needs_new_attempt;
+                        needs_new_claim = next_try.needs_new_claim;
                     }
                 }
             }
         };
         let outcome = outcome.await;
-        from_json(&self.name, operation.end(outcome).await?)
+        from_json(
+            attempt,
+            &self.name,
+            operation.end(outcome).await?,
+            is_replayed,
+        )
     }
 
-    /// Keeps what the undo must know about a try of its step.
-    fn keep_for_undo(&self, operation: &Operation, outcome: &Result<Value>) {
-        if self.undo.is_none() {
-            return;
+    /// Ends the attempt, because the step's function cannot be called again.
+    async fn await_replay(&self, operation: &Operation, until: Option<u64>) -> Error {
+        let Operation { attempt, key, .. } = operation;
+        let stop = {
+            let state = attempt.state.lock();
+            let enclosing = state.replay.unrepeatable_step_around(key);
+            enclosing.map(|enclosing| stops::step_restarted(&self.name, enclosing))
+        };
+        if let Some(stop) = stop {
+            return attempt.fail_with(stop);
         }
 
-        let state = &mut *operation.attempt.state.lock();
-        match outcome {
-            // If the task ends before the step's record is stored, the worker can still pass the
-            // result to the undo.
-            Ok(value) => {
-                let results = &mut state.unstored_results;
-                results.insert(operation.key.clone(), value.clone());
+        note_backoff(operation, until.unwrap_or(0));
+        let waited = attempt.wait_for_replay(key).await;
+        waited.err().unwrap_or_else(ended)
+    }
+
+    /// If the task ends before the step's record is stored, the worker can still pass the result to
+    /// the undo.
+    fn keep_for_undo(&self, operation: &Operation, outcome: &Result<Value>) {
+        if let Ok(value) = outcome
+            && self.undo.is_some()
+        {
+            let results = &mut operation.attempt.state.lock().unstored_results;
+            results.insert(operation.key.clone(), value.clone());
+        }
+    }
+
+    /// Runs the user's function, and drops it when the step times out.
+    async fn run_function<T>(
+        &self,
+        Operation { attempt, key, .. }: &Operation,
+        function: Pin<Box<impl Future<Output = Result<T>>>>,
+    ) -> Result<T> {
+        let _running = RunningCode::new(attempt, key);
+        {
+            let replay = &mut attempt.state.lock().replay;
+            let scope = replay.scope_mut(key);
+            // A replay would start the timeout again.
+            scope.is_unrepeatable = !self.is_repeatable || self.timeout.is_some();
+            let end = |limit| attempt.now_ms().saturating_add(milliseconds(limit));
+            scope.timeout_at = self.timeout.map(end);
+        }
+
+        let function = watch_step(attempt, key, self.undo.is_some(), function);
+        let Some(limit) = self.timeout else {
+            return function.await;
+        };
+        tokio::select! {
+            biased;
+            outcome = function => outcome,
+            () = until_timed_out(attempt, key) => {
+                Err(Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name)))
             }
-            // The request may still take effect, so the undo must not start at once.
-            Err(error) if error.is_client_timeout() => {
-                state.interruptions.last_cut = Some(Instant::now());
-            }
-            Err(_) => {}
         }
     }
 
@@ -391,23 +462,13 @@ impl Step {
         work: impl Future<Output = Result<T>>,
     ) -> Result<Value> {
         let Operation { attempt, key, .. } = operation;
-        let limit = self.timeout.unwrap_or(Duration::MAX);
-        let has_timed_out = AtomicBool::new(false);
-        let timed_out = |_| {
-            has_timed_out.store(true, Ordering::Relaxed);
-            Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name))
-        };
-        let as_json = |outcome: Result<Result<T>, Elapsed>| {
-            to_json(operation, &self.name, outcome.map_err(timed_out)??)
-        };
         let work = attempt.run_in(key, work);
         let work = if self.runs_user_code {
-            let work = watch_for_other_work(attempt, key, self.timeout.is_some(), Box::pin(work));
-            Box::pin(watch_step(attempt, key, self.undo.is_some(), work)).left_future()
+            Box::pin(self.run_function(operation, Box::pin(work))).left_future()
         } else {
             work.right_future()
         };
-        let work = pin!(timeout(limit, work).map(as_json));
+        let work = pin!(work.map(|outcome| to_json(&self.name, outcome?)));
         let work = if self.runs_user_code
             && let Some(wrapper) = &attempt.step_wrapper
         {
@@ -421,21 +482,15 @@ impl Step {
             () = until_interrupted(attempt, key) => return Err(ended()),
             outcome = AssertUnwindSafe(work).catch_unwind() => outcome,
         };
-        let outcome = outcome.unwrap_or_else(|panic| {
+        attempt.state.lock().replay.scope_mut(key).timeout_at = None;
+        outcome.unwrap_or_else(|panic| {
             attempt
                 .state
                 .lock()
                 .replay
                 .record_failure(key, &Error::from_panic(&*panic), false);
             resume_unwind(panic)
-        });
-
-        // An undo waits for the step's threads, so only another try could overlap with them.
-        let may_overlap = self.undo.is_none() || self.retries != Some(0);
-        if may_overlap && has_timed_out.load(Ordering::Relaxed) {
-            Box::pin(warn_after_timeout(attempt, key)).await?;
-        }
-        outcome
+        })
     }
 
     /// Records a failed try, and returns when to try again. Returns the error if the step has no
@@ -444,6 +499,7 @@ impl Step {
         let Operation { attempt, key, .. } = operation;
         attempt.check_running()?;
         before_failing(attempt, key, &error)?;
+        attempt.state.lock().replay.scope_mut(key).is_unrepeatable = false;
         let failures = attempt.state.lock().replay.scope(key).failures;
         let Some(delay_ms) = self.delay_ms(&error, failures) else {
             attempt.state.lock().replay.record_failure(
@@ -456,15 +512,14 @@ impl Step {
 
         let blame = attempt.state.lock().replay.prepare_retry(&error, key);
         before_next_try(attempt, &blame, &error)?;
-        if error.is_retry_later() {
-            warn_if_retrying_for_days(attempt)?;
-        }
+        let stopped = Box::pin(attempt.unless_ended(await_earlier_try(attempt, key))).await?;
+        stopped.map_err(|stop| attempt.fail_with(stop))?;
 
         let until = attempt.now_ms().saturating_add(delay_ms);
         // Output that the failed try has already streamed must be discarded before the next try.
-        // The only way to discard output is to start a new attempt of the task.
-        let needs_new_attempt = attempt.change(|state| {
-            let needs_new_attempt = state.replay.restart(key);
+        // Readers do so only when the task gets a new claim.
+        let needs_new_claim = attempt.change(|state| {
+            let needs_new_claim = state.replay.restart(key);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
             let at = state
                 .replay
@@ -476,14 +531,16 @@ impl Step {
             record.state.at = at;
             record.error = error.to_report(None);
             record.state.until = until;
-            needs_new_attempt
+            needs_new_claim
         });
 
         operation.save().await?;
-        extend_deadline(attempt, delay_ms).await?;
+        if !(error.is_retry_later() && is_stalled(attempt)) {
+            extend_deadline(attempt, delay_ms).await?;
+        }
         Ok(NextTry {
             at_ms: until,
-            needs_new_attempt,
+            needs_new_claim,
         })
     }
 }
@@ -534,38 +591,44 @@ async fn run_with_middleware(
     }
 }
 
+/// Tells the other branches of a race that the step pauses until this time. Returns the end of the
+/// pause on the step's clock.
+fn note_backoff(operation: &Operation, until: u64) -> u64 {
+    let at = operation.read(|record| record.state.at).flatten();
+    let at = at.unwrap_or(until);
+    operation.attempt.change(|state| {
+        let since = state.replay.scope(&operation.key).started_ms;
+        if let Some(race_operation) = state.replay.races.get_mut(&operation.key) {
+            race_operation.backoff = Some(StepBackoff { at, until, since });
+        }
+    });
+    at
+}
+
 /// Waits for the backoff that ends at `until`, if there is one, and resets the scope for the next
 /// try.
-async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: bool) -> Result {
-    if let Some(until) = until {
-        let at = operation
-            .read(|record| record.state.at)
-            .flatten()
-            .unwrap_or(until);
-        operation.attempt.change(|state| {
-            let since = state.replay.scope(&operation.key).started_ms;
-            if let Some(race_operation) = state.replay.races.get_mut(&operation.key) {
-                race_operation.backoff = Some(StepBackoff { at, until, since });
-            }
-        });
+async fn back_off(operation: &Operation, until: Option<u64>, needs_new_claim: bool) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let Some(until) = until else {
+        return Ok(());
+    };
 
-        wait_until(
-            operation,
-            Wait::Backoff {
-                until,
-                needs_new_attempt,
-            },
-        )
-        .await?;
-
-        await_race_order(&operation.attempt, &operation.key, RaceAction::Timer(at)).await?;
-        let state = &mut *operation.attempt.state.lock();
-        let scope = state.replay.scope_mut(&operation.key);
-        scope.tries += 1;
-        scope.is_recorded = false;
-        scope.reports = UsageReports::default();
+    let at = note_backoff(operation, until);
+    if needs_new_claim {
+        attempt.wait_for_new_claim(key, until).await?;
     }
+    let wait = Wait::Backoff {
+        until,
+        needs_new_claim: false,
+    };
+    wait_until(operation, wait).await?;
+    await_race_order(attempt, key, RaceAction::Timer(at)).await?;
 
+    let state = &mut *attempt.state.lock();
+    let scope = state.replay.scope_mut(key);
+    scope.tries += 1;
+    scope.is_recorded = false;
+    scope.reports = UsageReports::default();
     Ok(())
 }
 
@@ -586,29 +649,29 @@ pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
 /// Warns if a charge or a message got the finished record of other arguments, because of its
 /// position. The arguments of a retry rightly differ in the task's id, so the record may also have
 /// one of the `earlier_digests`.
-pub(crate) fn warn_if_effect_changed(operation: &Operation, earlier_digests: &[String]) -> Result {
-    let warning = {
+pub(crate) fn warn_if_effect_changed(operation: &Operation, earlier_digests: &[String]) {
+    let name = {
         let replay = &operation.attempt.state.lock().replay;
         let identity = &replay.scope(&operation.key).identity;
         let Some(record) = replay.records.get(&operation.key) else {
-            return Ok(());
+            return;
         };
         let Some(recorded_digest) = &record.digest else {
-            return Ok(());
+            return;
         };
 
         let is_same = record.digest == identity.digest || earlier_digests.contains(recorded_digest);
         if identity.match_by != MatchBy::Effect || is_same {
-            return Ok(());
+            return;
         }
-        Warning::step_input_changed(&record.name)
+        record.name.clone()
     };
-    operation.attempt.warn(&warning)
+    operation
+        .attempt
+        .warn(WarningCode::StepInputChanged, Some(&name));
 }
 
 pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {
-    // Warn about recorded operations inside this one that the replay skipped.
-    operation.attempt.report_left_behind(&operation.key)?;
     operation
         .commit_end(None, |record| record.complete(value))
         .await?;
@@ -619,22 +682,29 @@ fn not_json(name: &str, error: &serde_json::Error) -> Error {
     Error::fatal(format!("the result of step '{name}' must be JSON: {error}"))
 }
 
-pub(crate) fn to_json(
-    Operation { attempt, key, .. }: &Operation,
-    name: &str,
-    value: impl Serialize,
-) -> Result<Value> {
-    let checked = attempt.state.lock().replay.check_output(key);
-    checked.map_err(|error| attempt.fail_with(error))?;
+pub(crate) fn to_json(name: &str, value: impl Serialize) -> Result<Value> {
     serde_json::to_value(value).map_err(|error| not_json(name, &error))
 }
 
-pub(crate) fn from_json<T: DeserializeOwned>(name: &str, value: Value) -> Result<T> {
-    serde_json::from_value(value).map_err(|error| not_json(name, &error))
+/// Reads a step's result. If an earlier attempt recorded a result that no longer fits its type, the
+/// code has changed.
+pub(crate) fn from_json<T: DeserializeOwned>(
+    attempt: &Attempt,
+    name: &str,
+    value: Value,
+    is_replayed: bool,
+) -> Result<T> {
+    serde_json::from_value(value).map_err(|error| {
+        if !is_replayed {
+            return not_json(name, &error);
+        }
+        let message = format!("the recorded result of '{name}' cannot be read: {error}");
+        attempt.fail_with(Error::diverged(Some(name), message))
+    })
 }
 
-/// Returns the current step's idempotency key. The key is generated at random and saved in the
-/// step's record before first use, so every try and every replay of the step gets the same key.
+/// Returns the current step's idempotency key. The key is saved in the step's record before first
+/// use, so every try and every replay of the step gets the same key.
 pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
     let scope = attempt.scope()?;
     if scope == ROOT {
@@ -642,20 +712,32 @@ pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
             "task.idempotency_key() can only be called inside a step",
         ));
     }
+
+    let keyed = |state: &mut AttemptState| state.interruptions.keyed_steps.insert(scope.clone());
+    attempt.change(keyed);
     idempotency_key_of(attempt, &scope).await
 }
 
-async fn idempotency_key_of(attempt: &Attempt, scope: &str) -> Result<String> {
+async fn idempotency_key_of(attempt: &Attempt, step: &str) -> Result<String> {
     let key = attempt.change(|state| {
-        let key = state
-            .replay
-            .scope_mut(scope)
-            .idempotency_key
-            .get_or_insert_with(random_key)
-            .clone();
-        state.replay.record(scope, RecordStatus::Running);
+        let scope = state.replay.scope_mut(step);
+        let derive = || derive_key(&attempt.key_seed, step, scope.identity.digest.as_deref());
+        let key = scope.idempotency_key.get_or_insert_with(derive).clone();
+        state.replay.record(step, RecordStatus::Running);
         key
     });
     attempt.unless_ended(attempt.flush()).await?;
     Ok(key)
 }
+
+/// Returns 32 hexadecimal digits that stay the same even if the server loses the task's records.
+fn derive_key(seed: &str, record_key: &str, arguments: Option<&str>) -> String {
+    let hash = Sha256::digest(json!([seed, record_key, arguments]).to_string());
+    hash[..16]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

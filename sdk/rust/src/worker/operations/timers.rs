@@ -12,7 +12,7 @@ use super::operation::Operation;
 use super::race_order::{RaceAction, await_race_order, timer_start};
 use super::rejections::{caught_rejection, record_rejection};
 use crate::error::{Error, Result};
-use crate::time::milliseconds;
+use crate::time::{milliseconds, parse_timestamp_ms};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
@@ -20,6 +20,7 @@ use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 /// If a sleep lasts at most this long, the task's deadline is not extended. Extending the deadline
 /// takes a request to the server, which is not worthwhile for such a short sleep.
 const SHORT_SLEEP_MS: u64 = 2_000;
+const STALLED_MS: u64 = 7 * 86_400_000;
 
 /// Extends the task's default deadline if a wait of `ms` would end close to that deadline. A
 /// deadline that the client set is not extended, so this returns false if the wait would outlast
@@ -51,17 +52,22 @@ pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
         .map(drop)
 }
 
+/// Returns whether the task has finished no step for a week. `Error::retry_later` then extends its
+/// deadline no more, because its cause may be permanent.
+pub(crate) fn is_stalled(attempt: &Attempt) -> bool {
+    let state = attempt.state.lock();
+    let records = state.replay.records.all().iter();
+    let completed = records.filter(|record| record.status == RecordStatus::Completed);
+    let last_progress_ms = completed
+        .filter_map(|record| record.ended_ms)
+        .chain(parse_timestamp_ms(&attempt.task.created_at))
+        .max();
+    last_progress_ms.is_some_and(|ms| ms.saturating_add(STALLED_MS) < attempt.now_ms())
+}
+
 pub(crate) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     let Operation { attempt, key, .. } = operation;
-    // If the step's next try needs a new attempt, the backoff must not end in this attempt. So wait
-    // forever. The task then leaves this worker, and is later replayed in a new attempt.
-    let until = match wait {
-        Wait::Backoff {
-            needs_new_attempt: true,
-            ..
-        } => u64::MAX,
-        _ => wait.until().unwrap_or(0),
-    };
+    let until = wait.until().unwrap_or(0);
     let left = Duration::from_millis(until.saturating_sub(attempt.now_ms()));
     if left.is_zero() {
         return Ok(());
@@ -130,4 +136,22 @@ fn is_in_race(Operation { attempt, key, .. }: &Operation) -> bool {
         .path
         .iter()
         .any(|outer| replay.scope(outer).identity.kind == RecordKind::Race)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::worker::attempt::interruptions::tests::{begin, new_attempt};
+    use crate::worker::replay::records::ROOT;
+
+    #[test]
+    fn an_old_task_is_stalled_until_it_finishes_a_step() {
+        let mut attempt = new_attempt();
+        attempt.task.created_at = "2020-01-01T00:00:00.000Z".into();
+        assert!(is_stalled(&attempt));
+
+        let key = begin(&attempt, ROOT, "poll");
+        attempt.state.lock().replay.finish(&key, |_| {});
+        assert!(!is_stalled(&attempt));
+    }
 }

@@ -30,6 +30,7 @@ pub async fn read(attempt: &Attempt, name: &str) -> Result<Value> {
         attempt.id(),
         &format!("/state?name={}", percent_encoded(name)),
     );
+    attempt.until_thawed().await?;
     let mut found = attempt.stop_if_claim_lost(attempt.api.get(&path).await)?;
     attempt.check_running()?;
     Ok(take_field(&mut found, "state"))
@@ -82,7 +83,7 @@ fn report_lost_state(attempt: &Attempt) -> Result {
 pub async fn send(attempt: &Attempt) -> Result {
     let states = std::mem::take(&mut attempt.state.lock().turn_states);
     for (name, state) in states {
-        let mut body = json!({ "attempt": attempt.number, "name": name });
+        let mut body = json!({ "attempt": attempt.number(), "name": name });
         body["state"] = state;
         let sent = attempt
             .api

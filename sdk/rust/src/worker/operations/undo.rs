@@ -18,7 +18,7 @@ pub async fn register_undo(
 ) -> Result {
     let Operation { attempt, key, .. } = operation;
     let request = json!({
-        "attempt": attempt.number,
+        "attempt": attempt.number(),
         "step": key,
         "key": idempotency_key,
         "capability": capability,

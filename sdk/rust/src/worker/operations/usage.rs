@@ -1,20 +1,20 @@
 //! Reports a task's usage, such as tokens or cost, and waits if a limit does not allow more usage.
 //!
-//! Much of this module deals with replays. A replay runs the handler's code again, and must not
-//! count the same usage twice.
+//! A replay repeats the code outside steps, so a report from there counts in every attempt. Inside a
+//! step, a report that follows a finished operation counts once.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::client::transport::api::{random_key, task_path};
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::json::or_default;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::step_timeouts::PausedTimeouts;
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::ROOT;
 use crate::worker::replay::scope::{Scope, Wait};
@@ -61,23 +61,7 @@ pub(crate) async fn report(attempt: &Attempt, amounts: Value) -> Result {
 
 pub(crate) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
     let key = attempt.scope()?;
-    let mut follows_other_work = false;
-    {
-        let state = &mut *attempt.state.lock();
-        let is_anchored = state.anchored_polls > 0;
-        let scope = state.replay.scope_mut(&key);
-        if let Some(step_try) = &mut scope.step_try {
-            step_try.end_stretch();
-            // The step has awaited something else since its last operation.
-            follows_other_work = scope.last_order > 0 && !is_anchored;
-        }
-    }
-
-    let parkable = if follows_other_work {
-        None
-    } else {
-        key_if_parkable(attempt, &key)
-    };
+    let parkable = key_if_parkable(attempt, &key);
     let Some(report) = build_report(attempt, &key, &amounts, true) else {
         return Ok(());
     };
@@ -92,7 +76,7 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
         .within_budget_until
         .is_some_and(|until| tokio::time::Instant::now() < until)
         && attempt.state.lock().replay.records.last_order == 0;
-    if (was_just_checked || !attempt.has_budget) && !attempt.state.lock().is_spent {
+    if (was_just_checked || !attempt.has_budget()) && !attempt.state.lock().is_spent {
         return Ok(());
     }
 
@@ -107,60 +91,18 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
-/// Parking leads to a replay, and the replay must not repeat work that has already been paid for.
-/// So a task cannot be parked inside a step that has reported usage or done other work, because
-/// the step would run again. It also cannot be parked if the handler itself has reported usage
-/// since its last operation ended.
+/// A replay would repeat what the handler itself has paid for since its last operation. It would also
+/// acquire again what the handler has acquired, and so might never get further. A step needs no such
+/// check, because the worker keeps a task that waits inside a step.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
-    // `has_paid` is true if a replay would repeat work for which this scope has reported usage. An
-    // unfinished step runs again in full, so all of its reports count. For the handler itself
-    // (`ROOT`), only the reports since the last operation ended count.
-    let has_paid = |key: &String| {
-        let scope = replay.scope(key);
-        scope
-            .reports
-            .last_order
-            .is_some_and(|order| key != ROOT || order == scope.last_order)
-    };
-    let has_worked = |key: &String| {
-        let step_try = replay.scope(key).step_try.as_ref();
-        step_try
-            .is_some_and(|step_try| step_try.has_awaited_other_work || step_try.has_slow_stretch)
-    };
-
-    let mut path = replay.scope(key).path.iter();
-    let would_repeat_work = path.any(|outer| has_paid(outer) || has_worked(outer));
-    (!would_repeat_work).then_some(key)
+    let handler = replay.scope(ROOT);
+    let has_paid = key == ROOT && handler.reports.last_order == Some(handler.last_order);
+    let acquires_again = key == ROOT && handler.reports.has_acquired;
+    (!has_paid && !acquires_again).then_some(key)
 }
 
-/// Returns whether the step or handler `key` is repeating code that has run before. The code may
-/// have run in an earlier attempt or, if this task is a retry, in the failed task.
-fn was_already_run(
-    AttemptState {
-        replay,
-        last_inherited_order,
-        ..
-    }: &AttemptState,
-    key: &str,
-    attempt: u64,
-) -> bool {
-    let scope = replay.scope(key);
-    // `last_order` is the number of the last operation that ended in this scope, or 0 if there is
-    // none. The current code follows that operation, and is a repeat in two cases. Either the
-    // operation was inherited from a failed task, or the handler is still replaying an earlier
-    // attempt.
-    if scope.last_order > 0 {
-        return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
-    }
-    replay
-        .records
-        .inside(key)
-        .any(|record| record.attempt != attempt)
-}
-
-/// Builds a usage report. Returns `None` if an earlier attempt or task already ran this code and
-/// reported its usage.
+/// Builds a usage report. Returns `None` if the task that this task retries has reported the usage.
 fn build_report(
     attempt: &Attempt,
     key: &str,
@@ -169,7 +111,7 @@ fn build_report(
 ) -> Option<Value> {
     let state = &mut *attempt.state.lock();
     let is_step = key != ROOT;
-    let was_passed = was_already_run(state, key, attempt.number);
+    let last_inherited_order = state.last_inherited_order;
     let Scope {
         reports,
         last_order,
@@ -179,12 +121,11 @@ fn build_report(
     } = state.replay.scope_mut(key);
 
     reports.has_acquired |= is_acquiring;
-    // A report is not always for new usage. For example, a handler may run a step and then report
-    // the step's tokens. A replay skips the step, but repeats the report. We can be sure that usage
-    // is new only inside a step. Even there, the step must either have called `acquire`, or not
-    // have finished an inner operation yet.
-    let is_new_usage = is_step && (reports.has_acquired || *last_order == 0);
-    if !is_new_usage && was_passed {
+    // A step often runs an operation, and then reports what the operation used. A replay skips the
+    // operation but still reaches the report, which would count the usage twice. That is ruled out if
+    // the step has acquired capacity, or if no operation has ended in the step yet.
+    let is_new_usage = !is_step || reports.has_acquired || *last_order == 0;
+    if !is_new_usage && *last_order <= last_inherited_order {
         return None;
     }
 
@@ -206,10 +147,10 @@ fn build_report(
 
     let ticket = format!("{position}-{occurrence}");
     // A report that a replay may repeat gets a reproducible id, so that the server counts it once.
-    let id = if *last_order > 0 && !is_new_usage {
-        ticket.clone()
-    } else {
+    let id = if is_new_usage {
         random_key()
+    } else {
+        ticket.clone()
     };
 
     let step = is_step.then(|| identity.label.clone());
@@ -234,6 +175,7 @@ async fn send(attempt: &Attempt, report: &Value) -> Result<u64> {
 async fn wait_for_capacity(attempt: &Attempt, parkable: Option<&str>, mut report: Value) -> Result {
     report["acquire"] = true.into();
     loop {
+        attempt.until_thawed().await?;
         let failing = |error: Error| match error.code() {
             Some("budget_spent") => attempt.fail_with(error),
             _ => error,
@@ -260,16 +202,22 @@ async fn pause(attempt: &Attempt, parkable: Option<&str>, ms: u64) -> Result {
         let replay = &attempt.state.lock().replay;
         ms > SHORT_WAIT_MS && replay.scope(key).open == 0 && replay.scope(key).wait.is_none()
     };
-    let sleep_for = |ms| attempt.unless_ended(sleep(Duration::from_millis(ms)));
     match parkable.filter(is_idle) {
-        None => sleep_for(ms.min(SHORT_WAIT_MS)).await,
+        None => {
+            let short_wait = sleep(Duration::from_millis(ms.min(SHORT_WAIT_MS)));
+            attempt.unless_ended(short_wait).await
+        }
         Some(ROOT) => Err(attempt.park_for(ms)),
         Some(key) => {
             let wait = Wait::Backoff {
                 until: attempt.now_ms() + ms,
-                needs_new_attempt: false,
+                needs_new_claim: false,
             };
-            attempt.wait_in(key, wait, sleep_for(ms.min(POLL_MS))).await
+            // A step's timeout limits its work, and the step has not been allowed to work yet.
+            let _paused = PausedTimeouts::new(attempt, key);
+            let poll = timeout(Duration::from_millis(ms.min(POLL_MS)), attempt.next_thaw());
+            let polled = attempt.wait_in(key, wait, attempt.unless_ended(poll)).await;
+            polled.map(drop)
         }
     }
 }

@@ -18,7 +18,8 @@
 //! attempt discards any output that is not final. In the example, it discards the first "Done".
 //!
 //! A scope's *mark* is the operation at which its final output ends, here `/step:a#1`. A replay
-//! drops the scope's output until the scope reaches that operation.
+//! drops the scope's output until the scope reaches that operation. [`written_output`] checks that
+//! readers have the dropped output.
 //!
 //! Parallel steps buffer their output until they end. Their records store the *order* in which they
 //! ended, and every replay ends them in the same order.
@@ -31,18 +32,18 @@
 mod going_on;
 mod output;
 mod recording;
+mod written_output;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
 pub use self::going_on::GoingOn;
-use self::going_on::PartialOutput;
 use super::failures::{Blame, Failures};
 use super::logs::Logs;
 use super::matching::RecordMatcher;
 use super::old_records::checkpoint::{Checkpoint, import_entries};
-use super::outbox::{Outbox, Part, append_parts};
+use super::outbox::{Outbox, append_parts};
 use super::race_clocks::RaceOperations;
 use super::records::{ROOT, Record, RecordKind, RecordStatus, Records};
 use super::scope::{CaughtFailure, MatchBy, OperationIdentity, Scope, Wait};
@@ -54,8 +55,8 @@ pub struct Replay {
     pub logs: Logs,
     pub records: Records,
     pub races: RaceOperations,
-    /// How far the worker's clock is behind the server's.
-    pub behind_ms: u64,
+    /// What must be added to the worker's clock to get the server's time.
+    pub clock_offset_ms: i64,
     /// The keys of the operations that are doing work themselves. An operation is not in this set
     /// while it waits, or while other operations run inside it.
     pub working: HashSet<String>,
@@ -75,9 +76,9 @@ pub struct Replay {
     /// `order` and key. The operation with the lowest `order` must return first.
     end_queue: BTreeSet<(u32, String)>,
     reached: HashSet<String>,
-    /// The records that were converted from a checkpoint. They are sent before the first new
-    /// record.
-    imported: Vec<Value>,
+    /// The records that were changed before the handler began, such as those converted from a
+    /// checkpoint. They may be many, so they are not sent as one commit.
+    earlier_changes: Vec<Value>,
     /// The key of the handler or operation that is currently writing to the stream. Any output that
     /// is not final yet belongs to this writer.
     writer: String,
@@ -85,7 +86,12 @@ pub struct Replay {
     has_failed: bool,
     /// The keys of the records whose output has been sent, but is not final yet.
     unfinished_records: BTreeSet<String>,
-    partial_outputs: Vec<PartialOutput>,
+    /// Whether the handler itself has sent output that is not final yet.
+    has_root_written: bool,
+    /// The paths of the failed operations whose unfinished output is in the stream.
+    partial_outputs: Vec<Vec<String>>,
+    /// Whether this replay has dropped output that differs from what readers have.
+    has_unseen_output: bool,
 }
 
 impl Replay {
@@ -95,7 +101,7 @@ impl Replay {
         let previous_attempt = attempt.saturating_sub(1).max(1);
         let imported = import_entries(&mut records, &checkpoint.entries, previous_attempt, now());
 
-        Self {
+        let mut replay = Self {
             root: Scope {
                 path: vec![ROOT.into()],
                 is_replaying: records.marks.contains_key(ROOT),
@@ -106,7 +112,7 @@ impl Replay {
             logs: Logs::default(),
             records,
             races: RaceOperations::default(),
-            behind_ms: 0,
+            clock_offset_ms: 0,
             task_ids: Vec::new(),
             progress: 0,
             failure_commit: 0,
@@ -117,16 +123,22 @@ impl Replay {
             operations: HashMap::new(),
             end_queue: BTreeSet::new(),
             reached: HashSet::new(),
-            imported,
+            earlier_changes: imported,
             writer: ROOT.into(),
             has_failed: false,
             unfinished_records: BTreeSet::new(),
+            has_root_written: false,
             partial_outputs: Vec::new(),
+            has_unseen_output: false,
+        };
+        if replay.is_stream_outdated() {
+            replay.restart_stream();
         }
+        replay
     }
 
     pub fn now(&self) -> u64 {
-        (self.clock)() + self.behind_ms
+        (self.clock)().saturating_add_signed(self.clock_offset_ms)
     }
 
     /// Returns the scope with this key. If the operation has already ended, this returns the
@@ -175,12 +187,11 @@ impl Replay {
         let now = self.now();
         self.races
             .join(parent, identity.kind, &key, &self.records, now);
-        let is_mark = self.records.marks.get(parent) == Some(&key);
+        self.note_operation(parent, &key, &identity);
         self.working.remove(parent);
         let label_with_count = self.count_on_path(parent, &identity);
         self.reach_in(parent, &key);
         let parent = self.scope_mut(parent);
-        parent.is_replaying &= !is_mark;
         parent.open += 1;
 
         let scope = Scope {
@@ -244,6 +255,18 @@ impl Replay {
             .collect()
     }
 
+    /// Returns whether a replay would repeat a step's function that must not run again.
+    pub fn has_unrepeatable_step(&self) -> bool {
+        self.operations.values().any(|scope| scope.is_unrepeatable)
+    }
+
+    /// Returns the name of such a step that encloses the operation `key`.
+    pub fn unrepeatable_step_around(&self, key: &str) -> Option<&str> {
+        let enclosing = self.scope(key).path.iter().rev().skip(1);
+        let mut scopes = enclosing.map(|outer| self.scope(outer));
+        Some(&scopes.find(|scope| scope.is_unrepeatable)?.identity.label)
+    }
+
     /// Sets an operation's position in the sequence in which operations must end. With `None`, the
     /// operation may end at any time, and no other operation waits for it.
     pub fn set_order(&mut self, key: &str, order: Option<u32>) {
@@ -292,14 +315,14 @@ impl Replay {
         let parent = self.scope_mut(&parent_key);
         parent.open = parent.open.saturating_sub(1);
         parent.last_order = scope.order.unwrap_or(parent.last_order);
-        parent.begin_stretch();
         if let Some(matcher) = parent.matchers.get_mut(&scope.identity.name) {
             matcher.end();
         }
         if scope.is_new_failure {
+            parent.has_permanent_text |= scope.has_permanent_text;
             parent.caught_failures.push(CaughtFailure {
                 key: key.to_owned(),
-                has_permanent_text: scope.final_parts.iter().any(Part::is_text),
+                has_permanent_text: scope.has_permanent_text,
             });
         }
 
@@ -317,6 +340,9 @@ impl Replay {
     pub fn restart(&mut self, key: &str) -> bool {
         let has_unfinished = !self.scope(key).unfinished.is_empty() || self.has_partial_output(key);
         self.has_failed |= has_unfinished;
+        if has_unfinished {
+            self.partial_outputs.push(self.scope(key).path.clone());
+        }
         self.stop_writing(key);
         let is_replaying = self.records.marks.contains_key(key);
         let scope = self.scope_mut(key);
@@ -328,6 +354,9 @@ impl Replay {
         scope.buffered = Vec::new();
         scope.is_replaying = is_replaying;
         scope.has_dropped = false;
+        scope.written = None;
+        scope.has_permanent_text = false;
+        scope.has_new_operation = false;
         scope.last_order = 0;
         has_unfinished
     }
@@ -338,56 +367,6 @@ impl Replay {
         let is_replaying = self.scope(outer).is_replaying;
         self.failures
             .prepare_retry(&mut self.records, cause, outer, is_replaying)
-    }
-
-    /// Fails if a replay may have lost output. Call this when a scope ends.
-    ///
-    /// A replay discards a scope's output until the scope reaches its mark, because the stream
-    /// already has that output. If the scope ends without reaching its mark, the code took a
-    /// different path. The discarded output may then have been new.
-    pub fn check_output(&self, key: &str) -> Result {
-        self.scope(key)
-            .matchers
-            .values()
-            .try_for_each(RecordMatcher::check_effects)?;
-        if self.scope(key).has_dropped {
-            self.check_mark(key)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Fails if the task could get stuck by parking, that is, by leaving the worker to wait.
-    ///
-    /// A replay discards output until it reaches its mark. If the handler begins a new wait before
-    /// the mark, every later replay would stop at the same wait and never reach the mark.
-    pub fn check_waits(&self) -> Result {
-        self.scopes()
-            .flat_map(|scope| scope.matchers.values())
-            .try_for_each(RecordMatcher::check_effects)?;
-        let is_new = |scope: &&Scope| {
-            !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }))
-        };
-        self.operations
-            .values()
-            .filter(is_new)
-            .flat_map(|scope| &scope.path)
-            .try_for_each(|key| self.check_mark(key))
-    }
-
-    fn check_mark(&self, key: &str) -> Result {
-        if !self.scope(key).is_replaying {
-            return Ok(());
-        }
-        let Some(mark) = self.records.marks.get(key) else {
-            return Ok(());
-        };
-
-        let advice = "move code whose result can change between runs into a step";
-        Err(Error::diverged(format!(
-            "the replay did not reach {mark}, which an earlier attempt reached. The handler must follow \
-             the same path in every attempt, so {advice}"
-        )))
     }
 
     fn matcher(&mut self, parent: &str, identity: &OperationIdentity) -> &mut RecordMatcher {
@@ -431,7 +410,11 @@ impl Replay {
             .clone_from(&record.state.idempotency_key);
         scope.was_interrupted = status == RecordStatus::Running && scope.idempotency_key.is_some();
         scope.former_ids.extend_from_slice(&record.state.former_ids);
-        if !continues {
+        if continues {
+            scope
+                .written_before_question
+                .clone_from(&record.state.written);
+        } else {
             scope.former_ids.extend(record.question.clone());
         }
 

@@ -75,6 +75,27 @@ fn repetition_name(record: &Record) -> String {
     }
 }
 
+fn may_reverse_work(record: &Record) -> bool {
+    matches!(record.kind, RecordKind::Step | RecordKind::Call) && !record.state.reverses_nothing
+}
+
+/// Lets the next try skip a scope's last steps if they reverse nothing, because they may belong to
+/// code that handles the error.
+fn flag_optional_steps(records: &mut Records, scope: &str) {
+    let mut last_steps = Vec::new();
+    for record in records.inside(scope) {
+        if may_reverse_work(record) {
+            last_steps.clear();
+        } else if record.kind == RecordKind::Step && !record.state.is_optional {
+            last_steps.push(record.key.clone());
+        }
+    }
+
+    for key in last_steps {
+        records.change(&key).state.is_optional = true;
+    }
+}
+
 /// Stores the marks of these scopes in the handler's own record. A mark is normally stored in the
 /// record of the operation that set it. That is not possible if the mark was moved back, or if that
 /// operation has failed.
@@ -143,6 +164,13 @@ impl Failures {
         is_replaying: bool,
     ) -> Blame {
         let blamed = self.take_blamed(cause, outer);
+        if !blamed
+            .iter()
+            .any(|failure| cause.stems_from(&failure.error))
+        {
+            flag_optional_steps(records, outer);
+        }
+
         let mut moved = BTreeSet::from([outer.to_owned()]);
         for Failure { key, parent, .. } in &blamed {
             let record = records.change(key);
@@ -255,8 +283,7 @@ impl Failures {
                 continue;
             };
 
-            let has_effect = record.status == RecordStatus::Completed
-                && matches!(record.kind, RecordKind::Step | RecordKind::Call);
+            let has_effect = record.status == RecordStatus::Completed && may_reverse_work(record);
             let is_later = first_failures
                 .get(&record.parent)
                 .is_some_and(|first| index >= *first);
@@ -285,6 +312,7 @@ impl Failures {
         for (index, key) in self.begun.iter().enumerate() {
             if let Some(record) = records.get(key)
                 && record.kind == RecordKind::Step
+                && may_reverse_work(record)
                 && matches!(record.status, RecordStatus::Caught | RecordStatus::Failed)
                 && let Some((at, first)) = first_failures.get(&record.parent)
                 && index >= *at

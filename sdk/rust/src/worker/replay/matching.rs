@@ -154,10 +154,13 @@ impl RecordMatcher {
         }
 
         if self.overruled.contains(digest) {
-            return Err(Error::diverged(format!(
-                "the steps named '{name}' started in a different order than in an earlier attempt. To let \
+            return Err(Error::diverged(
+                Some(name),
+                format!(
+                    "the steps named '{name}' started in a different order than in an earlier attempt. To let \
                  a replay tell these steps apart, wrap each of them in an outer step that has a unique id"
-            )));
+                ),
+            ));
         }
 
         if let Some(number) = self.first_untaken(digest) {
@@ -224,31 +227,26 @@ impl RecordMatcher {
     /// the same charge or message, with arguments that changed between attempts.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
-            Some(name) if self.may_duplicate_effect() => Err(repeated(name, "may have repeated")),
+            Some(name) if !self.completed.is_subset(&self.taken) => {
+                Err(repeated(name, "may have repeated"))
+            }
             _ => Ok(()),
         }
-    }
-
-    /// Returns whether this attempt has a new charge or message, and a completed record is unused.
-    pub fn may_duplicate_effect(&self) -> bool {
-        self.new_effect.is_some() && !self.completed.is_subset(&self.taken)
     }
 
     pub fn key_of_step(&mut self, name: &str) -> Result<String> {
         self.is_ambiguous = self.is_unordered;
         let recorded: usize = self.by_digest.values().map(VecDeque::len).sum();
         if self.is_unordered && recorded > 0 && (recorded > 1 || self.count > 1) {
-            return Err(Error::diverged(format!(
-                "the steps named '{name}' can start in any order, so a replay cannot distinguish them: \
+            return Err(Error::diverged(
+                Some(name),
+                format!(
+                    "the steps named '{name}' can start in any order, so a replay cannot distinguish them: \
                  give each step an id"
-            )));
+                ),
+            ));
         }
         Ok(self.key_by_position())
-    }
-
-    /// Returns whether several operations have begun, and an earlier attempt has completed one.
-    pub fn relies_on_order(&self) -> bool {
-        self.count > 1 && !self.completed.is_empty()
     }
 
     fn first_untaken(&mut self, digest: &str) -> Option<u32> {
@@ -263,11 +261,14 @@ impl RecordMatcher {
 }
 
 fn repeated(name: &str, what: &str) -> Error {
-    Error::diverged(format!(
-        "'{name}' {what} an operation that an earlier attempt already performed. The arguments or the \
+    Error::diverged(
+        Some(name),
+        format!(
+            "'{name}' {what} an operation that an earlier attempt already performed. The arguments or the \
          order of the calls changed between attempts. Compute changing arguments, such as timestamps, in \
          a step. If calls run in parallel, wrap each parallel branch in a step that has an id"
-    ))
+        ),
+    )
 }
 
 #[cfg(test)]

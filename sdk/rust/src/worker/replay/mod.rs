@@ -15,4 +15,6 @@ pub mod race_clocks;
 pub mod recorded_path;
 pub mod records;
 pub mod scope;
+pub mod stops;
 pub mod testimony;
+pub mod text_digest;

@@ -4,7 +4,9 @@
 //! A *part* is one piece of output, such as text or a tool call, and is sent in a chunk. A *commit*
 //! is a group of records that are sent together.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::mem::take;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -77,6 +79,23 @@ impl Part {
         PartView::new(&self.fields).kind == "text"
     }
 
+    /// Returns what a replay compares, or `None` if no later reader would see the part. A text is
+    /// compared without its fields, because a handler may split it differently in each run.
+    pub fn comparable_text(&self) -> Option<Cow<'_, str>> {
+        if self.fields["transient"] == true {
+            return None;
+        }
+        if matches!(PartView::new(&self.fields).kind, "text" | "reasoning") {
+            let text = self.text.as_deref().filter(|text| !text.is_empty());
+            return text.map(Cow::from);
+        }
+
+        let mut part = json!(self);
+        part.sort_all_objects();
+        // `TextDigest` buffers a text until a word has ended.
+        Some(format!("{part} ").into())
+    }
+
     /// Appends the text of `next` to this part, if a client would display the two as one part
     /// anyway. Returns whether the text was appended.
     fn join(&mut self, next: &Self) -> bool {
@@ -117,6 +136,8 @@ pub fn append_parts(parts: &mut Vec<Part>, more: impl IntoIterator<Item = Part>)
 struct Commit {
     /// Whether the commit includes a `step` part, which makes all earlier output final.
     is_step: bool,
+    /// Whether the commit makes readers discard all earlier output.
+    restarts_stream: bool,
     records: Vec<Value>,
     logs: Vec<Value>,
     warnings: Vec<Value>,
@@ -141,6 +162,10 @@ pub struct Outbox {
     /// The number of the last commit that the server has acknowledged.
     pub stored_commits: u64,
     pub sent_chunks: u64,
+    /// How many of those chunks were sent under earlier claims.
+    earlier_chunks: u64,
+    /// Whether the next chunk continues the unfinished output of an earlier claim.
+    pub resumes_output: bool,
 }
 
 impl Outbox {
@@ -150,6 +175,17 @@ impl Outbox {
 
     pub fn is_flushed(&self) -> bool {
         self.unsent.is_empty() && !self.is_sending
+    }
+
+    /// Call this when a kept attempt gets a new claim. The claim's first chunk makes readers discard
+    /// unfinished output, unless this attempt has written that output and `keeps_output` is true.
+    pub fn begin_claim(&mut self, keeps_output: bool) {
+        self.resumes_output = keeps_output && (self.resumes_output || self.has_sent_under_claim());
+        self.earlier_chunks = self.sent_chunks;
+    }
+
+    pub fn has_sent_under_claim(&self) -> bool {
+        self.sent_chunks > self.earlier_chunks
     }
 
     pub fn add(&mut self, mut part: Part) {
@@ -188,7 +224,12 @@ impl Outbox {
             .unsent
             .iter()
             .rposition(|unsent| matches!(unsent, UnsentItem::Commit(_)));
-        let can_merge = |index: &usize| matches!(&self.unsent[*index], UnsentItem::Commit(last) if last.is_step == is_step && last.bytes < JOINED_BYTES_MAX);
+        let can_merge = |index: &usize| match &self.unsent[*index] {
+            UnsentItem::Commit(last) => {
+                last.is_step == is_step && !last.restarts_stream && last.bytes < JOINED_BYTES_MAX
+            }
+            UnsentItem::Part(_) => false,
+        };
         let mut commit = match last
             .filter(can_merge)
             .and_then(|index| self.unsent.remove(index))
@@ -223,13 +264,23 @@ impl Outbox {
         }
     }
 
-    /// Queues a warning, and returns the number of the commit that stores it.
-    pub fn add_warning(&mut self, warning: Value) -> u64 {
-        let number = self.add_commit(false, Vec::new(), Vec::new());
+    pub fn add_warning(&mut self, warning: Value) {
+        self.add_commit(false, Vec::new(), Vec::new());
         if let Some(UnsentItem::Commit(commit)) = self.unsent.back_mut() {
             commit.warnings.push(warning);
         }
-        number
+    }
+
+    /// Queues a commit that makes readers discard all earlier output.
+    pub fn add_restart(&mut self, records: Vec<Value>) {
+        self.added_commits += 1;
+        self.unsent.push_back(UnsentItem::Commit(Commit {
+            is_step: true,
+            restarts_stream: true,
+            records,
+            number: self.added_commits,
+            ..Commit::default()
+        }));
     }
 
     /// Removes the next item from the queue. Returns the worker action and the request body for
@@ -244,6 +295,7 @@ impl Outbox {
             }
             UnsentItem::Commit(Commit {
                 is_step,
+                restarts_stream,
                 records,
                 logs,
                 warnings,
@@ -268,10 +320,16 @@ impl Outbox {
                 }
 
                 fields["part"] = json!({ "type": "step" });
+                if restarts_stream {
+                    fields["restart"] = true.into();
+                }
                 fields
             }
         };
 
+        if take(&mut self.resumes_output) {
+            chunk["resume"] = true.into();
+        }
         self.sent_chunks += 1;
         chunk["idempotency_key"] = self.sent_chunks.to_string().into();
         Some(("stream_chunk", chunk))

@@ -161,6 +161,11 @@ impl RaceOperation {
         }
     }
 
+    /// Returns the time at which the operation's clock last started.
+    pub fn start_time(&self) -> u64 {
+        self.clock.position.time
+    }
+
     /// Returns the position for the start of a step or the end of a branch.
     pub fn position(&self, now: u64) -> RacePosition {
         if let Some(end) = self.end {
@@ -349,13 +354,16 @@ impl RaceOperations {
                 }
             }
             // The step was interrupted, for example by a crash. Set the clock to the real time, so
-            // that the downtime counts as time spent in the step.
+            // that the downtime counts as time spent in the step. A shutdown must not decide the
+            // race, so it leaves the step's starting time in the record.
             Some(_)
                 if kind == RecordKind::Step
                     && is_empty
                     && record.is_some_and(|record| record.status != RecordStatus::Waiting) =>
             {
-                BranchClock::at(now, now)
+                let running = record.filter(|record| record.status == RecordStatus::Running);
+                let start = running.and_then(|record| record.state.at);
+                BranchClock::at(start.unwrap_or(now), now)
             }
             Some(clock) => clock,
         };

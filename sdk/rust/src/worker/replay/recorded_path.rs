@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::records::{
-    Record, RecordKind, RecordStatus, Records, START_ID_SUFFIX, STARTED_KEY_PREFIX, key_stem,
+    ROOT, Record, RecordKind, RecordStatus, Records, START_ID_SUFFIX, STARTED_KEY_PREFIX, key_stem,
 };
 use crate::error::Error;
 
@@ -31,7 +31,7 @@ pub struct ErrorCopy {
     pub divergence: Error,
 }
 
-/// The recorded children of one target that are identified by their input.
+/// The recorded children or cleanups of one target that are identified by their input.
 #[derive(Default)]
 struct ChildrenOfTarget {
     unmatched: HashSet<u32>,
@@ -50,7 +50,8 @@ pub struct RecordedPath {
     names: HashSet<(RecordKind, String)>,
     /// The records that a replay of unchanged code is certain to reach.
     expected: HashSet<u32>,
-    /// The names of the expected, completed steps and calls that the try has yet to reach.
+    /// The names of the expected steps and calls that the try has yet to reach, and that have or may
+    /// have had an effect.
     unreached_effects: BTreeMap<u32, String>,
     /// The key of this map is the part of a child's record key before the digest of its input.
     children: HashMap<String, ChildrenOfTarget>,
@@ -65,10 +66,17 @@ impl RecordedPath {
             name_start: scope.len() + 1,
             ..Self::default()
         };
+        // Each try of a step may create a resource of its own, and defer or withdraw its cleanup.
+        let belongs_to_try = |record: &Record| {
+            let name = record.key.get(scope.len() + 1..).unwrap_or_default();
+            let is_cleanup = name.starts_with("step:defer ") || name.starts_with("step:withdraw ");
+            scope != ROOT && is_cleanup && name.contains('@')
+        };
         let is_on_path = |record: &&Record| {
             record.kind != RecordKind::Message
                 && !record.left_behind
                 && !record.key.starts_with(STARTED_KEY_PREFIX)
+                && !belongs_to_try(record)
         };
 
         // An operation that runs again may end differently. Whatever began before its new outcome
@@ -78,7 +86,8 @@ impl RecordedPath {
         for record in records.inside(scope).filter(is_on_path) {
             let follows_gap =
                 record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
-            let is_current = record.began >= horizon && !follows_gap && !record.cleanup;
+            let follows_error = record.cleanup || record.state.is_optional;
+            let is_current = record.began >= horizon && !follows_gap && !follows_error;
             path.add(record, is_current);
 
             let order = record.order.unwrap_or(u32::MAX);
@@ -96,15 +105,14 @@ impl RecordedPath {
 
     fn add(&mut self, record: &Record, is_current: bool) {
         self.names.insert((record.kind, record.name.clone()));
-        if is_current && (record.status.is_finished() || record.status == RecordStatus::Waiting) {
+        if is_current && (record.status.is_finished() || record.status.is_open()) {
             self.expected.insert(record.number);
-        }
-
-        let is_effect = record.status == RecordStatus::Completed
-            && matches!(record.kind, RecordKind::Step | RecordKind::Call);
-        if is_current && is_effect {
-            self.unreached_effects
-                .insert(record.number, record.name.clone());
+            if matches!(record.kind, RecordKind::Step | RecordKind::Call)
+                && record.status != RecordStatus::Caught
+            {
+                self.unreached_effects
+                    .insert(record.number, record.name.clone());
+            }
         }
 
         if let Some(prefix) = child_prefix(&record.key, self.name_start)
@@ -143,8 +151,8 @@ impl RecordedPath {
         };
 
         children.unmatched.remove(&record.number);
-        // This child may have replaced an earlier one whose input has changed, which was reported
-        // at that time.
+        // In the records of an old format, this child may have replaced an earlier one whose input had
+        // changed.
         while let Some(number) = children
             .not_passed
             .pop_front_if(|number| *number <= record.number)
@@ -156,7 +164,7 @@ impl RecordedPath {
     /// Notes that the scope receives the copy of a record's error.
     pub fn return_copy(&mut self, record: &Record, error: &Error) {
         if let Some(next) = &record.state.next
-            && self.is_expected(record)
+            && self.expected.contains(&record.number)
             && !self.has_begun(next)
         {
             self.copies.push(ErrorCopy {
@@ -196,29 +204,10 @@ impl RecordedPath {
             .is_some_and(|children| !children.unmatched.is_empty())
     }
 
-    /// Stops expecting the earlier children of a target whose new input has been reported.
-    pub fn excuse_children_like(&mut self, key: &str) {
-        let prefix = child_prefix(key, self.name_start);
-        if let Some(children) = prefix.and_then(|prefix| self.children.remove(prefix)) {
-            for number in children.unmatched {
-                self.unreached_effects.remove(&number);
-            }
-        }
-    }
-
-    pub fn is_expected(&self, record: &Record) -> bool {
-        self.expected.contains(&record.number)
-    }
-
     pub fn has_name(&self, kind: RecordKind, name: &str) -> bool {
         self.names.contains(&(kind, name.to_owned()))
     }
 
-    pub fn has_skipped_effects(&self) -> bool {
-        !self.unreached_effects.is_empty()
-    }
-
-    /// Returns the names of the completed steps and calls that the try has yet to reach.
     pub fn skipped_effects(&self) -> Vec<String> {
         self.unreached_effects.values().cloned().collect()
     }
@@ -232,7 +221,8 @@ fn has_child(record: &Record) -> bool {
         && !(record.kind == RecordKind::Step && has_failed)
 }
 
-/// If a key identifies a child by its input, returns the part of the name before the input's digest.
+/// If a key identifies a child or a cleanup by its input, returns the part of the name before the
+/// input's digest.
 fn child_prefix(key: &str, name_start: usize) -> Option<&str> {
     let name = key.get(name_start..)?;
     let (with_digest, separator) = if name.starts_with("call:") {
@@ -241,6 +231,8 @@ fn child_prefix(key: &str, name_start: usize) -> Option<&str> {
         (key_stem(name.rsplit_once("/call:")?.0), ':')
     } else if name.starts_with("step:start ") {
         (key_stem(name).strip_suffix(START_ID_SUFFIX)?, '@')
+    } else if name.starts_with("step:defer ") {
+        (key_stem(name), '@')
     } else {
         return None;
     };
@@ -254,11 +246,14 @@ fn child_prefix(key: &str, name_start: usize) -> Option<&str> {
 
 fn divergence(record: &Record) -> Error {
     let error_type = record.error["type"].as_str().unwrap_or("an error");
-    Error::diverged(format!(
-        "the step '{}' failed with {error_type} in an earlier attempt, and the handler took another path \
+    Error::diverged(
+        Some(&record.name),
+        format!(
+            "the step '{}' failed with {error_type} in an earlier attempt, and the handler took another path \
          after the copy of that error. A replay must handle the error in the same way: catch the error \
          inside the step, and return what the handler needs. To run the step again, retry the task with \
          `from` set to {}",
-        record.name, record.number
-    ))
+            record.name, record.number
+        ),
+    )
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::outbox::Part;
 use crate::error::{Error, Result};
 use crate::old_records::OldFormat;
+use crate::typed_values::defaults::FilledDefault;
 
 /// The key of the handler's own scope.
 pub const ROOT: &str = "";
@@ -119,6 +120,21 @@ pub struct RecordState {
     pub output_omitted: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub idempotency_key: Option<String>,
+    /// Whether the step may run between a failure and its next try.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reverses_nothing: bool,
+    /// Whether the step ran just before its try failed, so that a replay need not reach it.
+    #[serde(rename = "optional", skip_serializing_if = "is_default")]
+    pub is_optional: bool,
+    /// For a question, the digest of the output that its enclosing scopes wrote before it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub written: Option<String>,
+    /// In the first record, the defaults of a typed input. This field is only read.
+    #[serde(skip_serializing)]
+    pub defaults: Vec<FilledDefault>,
+    /// In the handler's record, whether the next attempt must restart the whole stream.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_stream_outdated: bool,
     /// The earlier ids of a question that was withdrawn and asked again. The server does not allow
     /// reusing them.
     #[serde(skip_serializing_if = "is_default")]
@@ -176,6 +192,9 @@ pub struct RejectedRequest {
 pub struct Marks {
     at: u32,
     pub scopes: BTreeMap<String, Option<String>>,
+    /// The digest of what each of those scopes wrote before its mark.
+    #[serde(default, skip_serializing_if = "is_default")]
+    written: BTreeMap<String, String>,
 }
 
 /// A step record. `docs/protocol/replay-contract.md` describes the fields.
@@ -271,6 +290,20 @@ impl Record {
         }
     }
 
+    pub fn has_output_in_stream(&self) -> bool {
+        let state = &self.state;
+        self.marks.is_some() || state.final_parts > 0 || state.relayed > 0 || state.restart > 0
+    }
+
+    /// Removes whatever says that the record's output is in the stream.
+    pub fn forget_stream(&mut self) {
+        self.marks = None;
+        self.state.final_parts = 0;
+        self.state.relayed = 0;
+        self.state.relayed_text = None;
+        self.state.restart = 0;
+    }
+
     pub fn complete(&mut self, result: Value) {
         self.status = RecordStatus::Completed;
         self.state.as_text = is_deeper_than(&result, DEPTH_MAX);
@@ -300,6 +333,11 @@ pub struct Records {
     /// How much output the stream already has from the handler and from each step, by their keys.
     /// Each value is the key of the operation at which the final output ends.
     pub marks: HashMap<String, String>,
+    /// For an operation's key, the digest of what its parent wrote before it. The mark of an old
+    /// record has no entry.
+    pub written_before: HashMap<String, String>,
+    /// The defaults that were filled into a typed input. They are sent with the first record.
+    pub input_defaults: Vec<FilledDefault>,
     /// The number of operations that have ended, which is also the `order` of the latest.
     pub last_order: u32,
     /// The oldest format among the records, unless they all have today's format.
@@ -327,17 +365,13 @@ impl Records {
             marks,
             ..Self::default()
         };
-        let mut written: Vec<&Marks> = stored
+        let mut all_marks: Vec<&Marks> = stored
             .iter()
             .filter_map(|record| record.marks.as_ref())
             .collect();
-        written.sort_by_key(|marks| marks.at);
-
-        for (scope, mark) in written.into_iter().flat_map(|marks| &marks.scopes) {
-            match mark {
-                Some(mark) => records.marks.insert(scope.clone(), mark.clone()),
-                None => records.marks.remove(scope),
-            };
+        all_marks.sort_by_key(|marks| marks.at);
+        for marks in all_marks {
+            records.load_marks(marks);
         }
 
         let keys: HashMap<_, _> = stored
@@ -350,6 +384,9 @@ impl Records {
             if let Some(format) = OldFormat::of_record(state.language.as_deref(), state.format) {
                 records.set_old_format(&record.key, format);
             }
+            if record.number == 1 {
+                records.input_defaults.clone_from(&state.defaults);
+            }
             records.revision = records.revision.max(record.revision);
             records.last_order = records.last_order.max(record.order.unwrap_or(0));
             let parent = keys.get(&record.parent).map_or(ROOT, String::as_str);
@@ -359,6 +396,20 @@ impl Records {
         records.first_gap =
             (1..records.last_number).find(|number| !keys.contains_key(&Some(*number)));
         records
+    }
+
+    fn load_marks(&mut self, marks: &Marks) {
+        for (scope, mark) in &marks.scopes {
+            let Some(mark) = mark else {
+                self.marks.remove(scope);
+                continue;
+            };
+
+            self.marks.insert(scope.clone(), mark.clone());
+            if let Some(digest) = marks.written.get(scope) {
+                self.written_before.insert(mark.clone(), digest.clone());
+            }
+        }
     }
 
     pub fn all(&self) -> &[Record] {
@@ -404,14 +455,18 @@ impl Records {
 
     /// Stores the current output marks of these scopes in a record.
     pub fn set_marks(&mut self, key: &str, scopes: &[String]) {
-        let scopes = scopes
-            .iter()
-            .map(|scope| (scope.clone(), self.marks.get(scope).cloned()))
-            .collect();
-        self.change(key).marks = Some(Marks {
+        let mut marks = Marks {
             at: self.revision + 1,
-            scopes,
-        });
+            ..Marks::default()
+        };
+        for scope in scopes {
+            let mark = self.marks.get(scope);
+            marks.scopes.insert(scope.clone(), mark.cloned());
+            if let Some(digest) = mark.and_then(|mark| self.written_before.get(mark)) {
+                marks.written.insert(scope.clone(), digest.clone());
+            }
+        }
+        self.change(key).marks = Some(marks);
     }
 
     /// Returns the record with this key for changing, and queues it to be sent with the next
@@ -450,6 +505,9 @@ impl Records {
         let with_origin = |index: usize| {
             let mut record = json!(self.all[index]);
             self.add_origin(&self.all[index].key, &mut record);
+            if self.all[index].number == 1 && !self.input_defaults.is_empty() {
+                record["state"]["defaults"] = json!(self.input_defaults);
+            }
             record
         };
         pending.into_iter().map(with_origin).collect()

@@ -6,14 +6,12 @@
 //! crash.
 
 use std::collections::HashMap;
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use super::matching::RecordMatcher;
 use super::outbox::Part;
 use super::recorded_path::RecordedPath;
 use super::records::{ROOT, RecordKind};
+use super::text_digest::TextDigest;
 
 /// What an operation waits for.
 #[derive(Clone)]
@@ -29,13 +27,14 @@ pub enum Wait {
         name: String,
         until: Option<u64>,
     },
-    /// A failed step waits for its next try. If `needs_new_attempt` is true, that try can happen
-    /// only in a new attempt of the task. The reason is either that the failed try's output must be
-    /// discarded, or that the step's function cannot be called twice.
+    /// The operation pauses, for example between two tries of a step. If `needs_new_claim` is true,
+    /// the task must be parked meanwhile, because only a new claim makes readers discard output.
     Backoff {
         until: u64,
-        needs_new_attempt: bool,
+        needs_new_claim: bool,
     },
+    /// The operation can go on only in a replay, which must wait until it would repeat no step.
+    Replay,
     /// The worker is shutting down, so the operation has paused and another worker will run it.
     Handover,
 }
@@ -45,8 +44,18 @@ impl Wait {
         match self {
             Self::Sleep(until) | Self::Backoff { until, .. } => Some(*until),
             Self::Event { until, .. } => *until,
-            Self::Question(_) | Self::Children(_) | Self::Handover => None,
+            Self::Question(_) | Self::Children(_) | Self::Replay | Self::Handover => None,
         }
+    }
+
+    pub fn needs_new_claim(&self) -> bool {
+        matches!(
+            self,
+            Self::Backoff {
+                needs_new_claim: true,
+                ..
+            }
+        )
     }
 }
 
@@ -79,8 +88,9 @@ pub struct OperationIdentity {
     pub label: String,
     pub digest: Option<String>,
     pub match_by: MatchBy,
-    /// The target of a child that has no id, so that a replay finds the child by its input.
+    /// The target of a child or a cleanup that a replay finds by its input.
     pub child_target: Option<String>,
+    pub reverses_nothing: bool,
 }
 
 impl OperationIdentity {
@@ -94,6 +104,10 @@ impl OperationIdentity {
         }
     }
 
+    pub fn is_question(&self) -> bool {
+        matches!(self.kind, RecordKind::Question | RecordKind::Approval)
+    }
+
     /// Returns whether the operation is a map's wait for more results. Such a wait has no record,
     /// unless the server rejects a child.
     pub fn is_pull(&self) -> bool {
@@ -104,7 +118,7 @@ impl OperationIdentity {
 /// An operation that has failed in this attempt, and whose error the enclosing scope has received.
 pub struct CaughtFailure {
     pub key: String,
-    /// Whether the operation wrote text that no later attempt can discard.
+    /// Whether the operation wrote text that only a restart of the whole stream can discard.
     pub has_permanent_text: bool,
 }
 
@@ -118,34 +132,6 @@ pub struct UsageReports {
     /// How many times each distinct report has been made since the last operation in this scope
     /// ended.
     pub counts: HashMap<String, u32>,
-}
-
-/// A step's function that runs for longer than this without an operation has probably made a
-/// blocking request.
-const QUICK_STRETCH_MAX: Duration = Duration::from_millis(50);
-
-/// What is known of the user's code in the current try of a step. See `attempt::step_restarts`.
-#[derive(Default)]
-pub struct StepTry {
-    pub has_timeout: bool,
-    pub has_used_task: bool,
-    pub has_awaited_other_work: bool,
-    /// True if the function awaited something else just before any of its operations.
-    pub has_delayed_operation: bool,
-    /// When the function began its current *stretch*, which is the code before an operation or
-    /// between two operations. It is `None` once the function has begun an operation or `acquire`.
-    pub stretch_began_at: Option<Instant>,
-    /// True if the function took long for any stretch.
-    pub has_slow_stretch: bool,
-}
-
-impl StepTry {
-    /// Call this when the function begins an operation or `acquire`.
-    pub fn end_stretch(&mut self) {
-        if let Some(stretch_began_at) = self.stretch_began_at.take() {
-            self.has_slow_stretch |= stretch_began_at.elapsed() > QUICK_STRETCH_MAX;
-        }
-    }
 }
 
 #[derive(Default)]
@@ -163,6 +149,11 @@ pub struct Scope {
     pub is_replaying: bool,
     /// Whether the replay has dropped any of this scope's output.
     pub has_dropped: bool,
+    /// Covers what the scope itself has written in this try, whether that was sent or dropped.
+    pub written: Option<Box<TextDigest>>,
+    /// Whether the stream has final text of this operation that its record leaves out, because the
+    /// operation or one inside it has failed.
+    pub has_permanent_text: bool,
     /// The output that a `step` part has made final.
     pub final_parts: Vec<Part>,
     /// The output that was sent since the last `step` part.
@@ -184,10 +175,15 @@ pub struct Scope {
     pub stored_end: Option<u64>,
 
     pub reports: UsageReports,
-    pub step_try: Option<StepTry>,
+    /// True while a step's function runs, unless it may run again merely because the task is parked.
+    pub is_unrepeatable: bool,
+    /// The time at which the current try of the step times out.
+    pub timeout_at: Option<u64>,
 
     /// The records that this try of the scope should reach. It is set on first use.
     pub recorded_path: Option<Box<RecordedPath>>,
+    /// Whether this try has begun an operation that has no record, although the scope has records.
+    pub has_new_operation: bool,
     /// Identifies this operation in the `state.next` field of a failed operation before it.
     pub label_with_count: String,
     /// True while the operation may not act yet. It must get no record meanwhile, because a retry
@@ -206,19 +202,19 @@ pub struct Scope {
     /// to the next, and are stored in the record's `state`.
     pub failures: u32,
     pub former_ids: Vec<String>,
+    pub written_before_question: Option<String>,
     pub idempotency_key: Option<String>,
     /// Whether an earlier attempt obtained the step's idempotency key, and recorded no outcome.
     pub was_interrupted: bool,
 }
 
 impl Scope {
-    /// Call this when an operation inside this scope has ended. See [`StepTry`].
-    pub fn begin_stretch(&mut self) {
-        if self.open == 0
-            && let Some(step_try) = &mut self.step_try
-        {
-            step_try.stretch_began_at = Some(Instant::now());
-        }
+    pub fn written_digest(&mut self) -> String {
+        let Some(written) = &mut self.written else {
+            return String::new();
+        };
+        written.compact();
+        written.current().1
     }
 
     pub fn is_root(&self) -> bool {

@@ -183,10 +183,9 @@ impl Worker {
         self
     }
 
-    /// Makes the worker stop instead of warn when an effect may be repeated or skipped.
+    /// Fails a task whose replay does not match its records, which suits tests.
     ///
-    /// The task then fails before the effect, with the error type `strict_stop`. Without this
-    /// option, the task continues, and Muster stores a warning with the task.
+    /// Without this option, Muster holds such a task until a worker with matching code claims it.
     pub fn strict(self) -> Self {
         Self {
             is_strict: true,

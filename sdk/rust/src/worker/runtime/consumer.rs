@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -14,20 +15,21 @@ use http::Method;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::middleware::{self, Invocation, InvocationKind};
 use super::options::HandlerOptions;
 use super::process::{UNWIND_WITHIN, WorkerProcess};
+use super::slots::Slots;
 use super::stop_reports::{report_stopped, report_stopping};
 use super::supervisor::Supervisor;
 use crate::client::transport::api::Backoff;
 use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result, catch_panic};
 use crate::json::{into_record, object_or_default, or_default, take_field, view};
-use crate::time::milliseconds;
+use crate::time::{milliseconds, now_ms, parse_timestamp_ms};
 use crate::worker::attempt::assignment::{Assignment, SavedProgress};
 use crate::worker::attempt::children::ChildTask;
 use crate::worker::attempt::handle::{Attempt, WorkerServices};
@@ -67,6 +69,9 @@ struct SlotOffer<'a> {
     /// that is not in this list, the server puts that task back in the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     holding: Option<Vec<Value>>,
+    /// The ids of the parked tasks that the worker keeps. They are listed together with `holding`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    keeping: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -90,6 +95,12 @@ struct ReadyReply {
     /// The reason why each of those tasks was lost, by task id.
     #[serde(deserialize_with = "or_default")]
     reasons: HashMap<String, String>,
+    /// The ids of the tasks that the worker must no longer keep.
+    #[serde(deserialize_with = "or_default")]
+    dropped: Vec<String>,
+    /// The server's time.
+    #[serde(deserialize_with = "or_default")]
+    now: String,
     /// The server's id for this connection.
     #[serde(deserialize_with = "or_default")]
     connection: String,
@@ -134,12 +145,9 @@ pub struct Consumer {
     pub handler: Handler,
     pub options: HandlerOptions,
     pub process: Arc<WorkerProcess>,
-    pub slots: usize,
-    /// Limits the number of running handlers. The server may assign a new task while the previous
-    /// task's handler is still exiting. The new handler then waits here until the previous handler
-    /// releases its permit.
-    pub free_slots: Semaphore,
-    pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
+    pub slots: Slots,
+    /// How far this machine's clock is known to be ahead of the server's.
+    pub clock_lead_ms: AtomicU64,
     /// The server's id for the latest connection.
     pub connection_id: Mutex<Option<String>>,
 }
@@ -187,7 +195,7 @@ impl Consumer {
             if *is_blocked.borrow() {
                 // Release the tasks whose handlers have not started, because they cannot run while
                 // the runtime is blocked. This does not count as a failed try.
-                for attempt in self.attempts.borrow().iter() {
+                for attempt in self.slots.attempts.borrow().iter() {
                     if !attempt.begun.is_cancelled() {
                         attempt.stop(StopReason::Lost);
                     }
@@ -198,7 +206,7 @@ impl Consumer {
 
     /// Notifies the server that the worker is draining, and returns when the worker holds no task.
     pub async fn drain(&self) -> Result {
-        if self.attempts.borrow().is_empty() && !*self.channel.is_ready.borrow() {
+        if self.slots.attempts.borrow().is_empty() && !*self.channel.is_ready.borrow() {
             return Ok(());
         }
 
@@ -206,7 +214,11 @@ impl Consumer {
             self.update_offer().await?;
             // An assignment may already be in flight.
             sleep(Duration::from_millis(200)).await;
-            self.attempts.subscribe().wait_for(Vec::is_empty).await?;
+            self.slots
+                .attempts
+                .subscribe()
+                .wait_for(Vec::is_empty)
+                .await?;
             self.channel
                 .push("work.ready", &self.offer(Some(Vec::new())))
                 .await
@@ -219,7 +231,7 @@ impl Consumer {
     }
 
     async fn stay_idle(&self) -> Result {
-        let mut attempts = self.attempts.subscribe();
+        let mut attempts = self.slots.attempts.subscribe();
         loop {
             attempts.wait_for(Vec::is_empty).await?;
             if timeout(IDLE_EXIT_WITHIN, attempts.changed()).await.is_err() {
@@ -229,8 +241,12 @@ impl Consumer {
     }
 
     pub fn release_all(&self) {
-        for attempt in self.attempts.borrow().iter() {
-            attempt.stop(StopReason::Shutdown);
+        for attempt in self.slots.attempts.borrow().iter() {
+            let replay = &mut attempt.state.lock().replay;
+            if !attempt.ended.is_cancelled() {
+                replay.stop_race_clocks();
+                attempt.stop(StopReason::Shutdown);
+            }
         }
     }
 
@@ -244,7 +260,7 @@ impl Consumer {
             return;
         };
 
-        let mut attempts = self.attempts.borrow().clone();
+        let mut attempts = self.slots.attempts.borrow().clone();
         attempts.retain(|attempt| attempt.begun.is_cancelled());
         let request = release_request(&connection_id, &attempts);
         let api = &self.channel.api;
@@ -255,7 +271,7 @@ impl Consumer {
 
     /// Returns whether this worker cannot take another task now.
     pub fn needs_slot(&self) -> bool {
-        !self.process.takes_tasks() || self.attempts.borrow().len() >= self.slots
+        !self.process.takes_tasks() || self.slots.are_full()
     }
 
     /// Returns the payload of `work.ready` for the worker's current state.
@@ -268,11 +284,15 @@ impl Consumer {
             process_id: &self.process.id,
             sticky_ms: None,
             records: None,
+            keeping: Vec::new(),
             holding,
         };
 
+        if offer.holding.is_some() {
+            offer.keeping = self.slots.kept_task_ids();
+        }
         if self.process.takes_tasks() {
-            offer.slots = self.slots;
+            offer.slots = self.slots.count;
             offer.sticky_ms = Some(options.sticky.map(milliseconds));
         }
         if !options.is_raw {
@@ -321,7 +341,11 @@ impl Consumer {
     /// the database has lost data that an attempt names, the server takes the task away from that
     /// attempt.
     fn testify(&self) {
-        for attempt in self.attempts.borrow().iter().cloned() {
+        for attempt in self.slots.attempts.borrow().iter().cloned() {
+            if attempt.needs_claim() {
+                continue;
+            }
+
             let fields = self.testimony(&attempt);
             tokio::spawn(async move {
                 let renewal = attempt.send("renew", fields);
@@ -331,21 +355,35 @@ impl Consumer {
     }
 
     async fn offer_slots(&self) -> Result {
-        let attempts = self.attempts.borrow().clone();
+        let attempts = self.slots.attempts.borrow().clone();
         let holding = attempts
             .iter()
             .map(|attempt| attempt.with_claim(self.testimony(attempt)));
 
+        let sent_ms = now_ms();
         let reply = self
             .channel
             .push_once("work.ready", &self.offer(Some(holding.collect())))
             .await?;
         let reply: ReadyReply = into_record(reply);
+        let server_ms = parse_timestamp_ms(&reply.now).unwrap_or(sent_ms);
+        self.clock_lead_ms
+            .store(sent_ms.saturating_sub(server_ms), Ordering::Relaxed);
+
+        for attempt in reply
+            .dropped
+            .iter()
+            .flat_map(|id| self.slots.attempts_at(id))
+        {
+            if attempt.needs_claim() {
+                attempt.lose(StopReason::Lost);
+            }
+        }
 
         // The server may have assigned tasks to the previous connection that never arrived.
         let previous_id = self.connection_id.lock().replace(reply.connection);
         if let Some(previous_id) = previous_id {
-            let request = release_request(&previous_id, &self.attempts.borrow());
+            let request = release_request(&previous_id, &self.slots.attempts.borrow());
             let api = self.channel.api.clone();
             tokio::spawn(async move { drop(api.post(RELEASE_PATH, &request).await) });
         }
@@ -358,7 +396,8 @@ impl Consumer {
                 state.outcomes.refresh_soon();
             });
 
-            if reply.lost.contains(&attempt.task.id) {
+            // The server may have parked a task although its reply to the release was lost.
+            if reply.lost.contains(&attempt.task.id) && !attempt.state.lock().is_frozen() {
                 let reason = reply.reasons.get(attempt.id()).map_or("", String::as_str);
                 attempt.lose(StopReason::from_revocation(reason));
             }
@@ -370,11 +409,7 @@ impl Consumer {
     fn on_event(self: &Arc<Self>, event: &str, mut payload: Value) {
         match event {
             "task.assigned" => match Assignment::parse(payload) {
-                Ok(assignment) => {
-                    let number = assignment.options.attempt.unwrap_or(0);
-                    self.revoke(&assignment.task.id, number, StopReason::Lost);
-                    self.start(assignment);
-                }
+                Ok(assignment) => self.take_claim(assignment),
                 Err(error) => (self.process.log)(&format!("cannot read an assigned task: {error}")),
             },
             "task.revoked" => {
@@ -422,8 +457,8 @@ impl Consumer {
 
     /// Ends this worker's attempts at a task, up to the attempt with this number.
     fn revoke(&self, task_id: &str, number: u64, reason: StopReason) {
-        for attempt in self.attempts.borrow().iter() {
-            if attempt.id() == task_id && attempt.number <= number {
+        for attempt in self.slots.attempts_at(task_id) {
+            if attempt.number() <= number {
                 attempt.lose(reason);
             }
         }
@@ -431,10 +466,23 @@ impl Consumer {
 
     /// Applies a change to the state of this worker's attempts at a task.
     fn announce(&self, task_id: &str, change: impl Fn(&mut AttemptState)) {
-        for attempt in self.attempts.borrow().iter() {
-            if attempt.id() == task_id {
-                attempt.change(&change);
-            }
+        for attempt in self.slots.attempts_at(task_id) {
+            attempt.change(&change);
+        }
+    }
+
+    /// Continues the attempt that keeps the task, or else starts a new one.
+    fn take_claim(self: &Arc<Self>, assignment: Assignment) {
+        let Assignment { task, options, .. } = &assignment;
+        let mut attempts = self.slots.attempts_at(&task.id).into_iter();
+        if let Some(kept) = attempts.find(|attempt| attempt.needs_claim())
+            && options.is_kept
+        {
+            self.slots.add(&kept);
+            kept.take_claim(task, options, self.clock_lead_ms.load(Ordering::Relaxed));
+        } else {
+            self.revoke(&task.id, options.attempt.unwrap_or(0), StopReason::Lost);
+            self.start(assignment);
         }
     }
 
@@ -452,7 +500,7 @@ impl Consumer {
             log: self.process.log.clone(),
             drain: self.process.drain.clone(),
             step_wrapper: middleware::step_wrapper(&self.process.middleware),
-            is_strict: self.process.is_strict,
+            clock_lead_ms: self.clock_lead_ms.load(Ordering::Relaxed),
         };
         let attempt = Arc::new(Attempt::new(services, task, task_json, options));
 
@@ -463,8 +511,7 @@ impl Consumer {
             attempt.stop(StopReason::Shutdown);
         }
 
-        self.attempts
-            .send_modify(|attempts| attempts.push(attempt.clone()));
+        self.slots.add(&attempt);
         let (result, handler) = oneshot::channel();
         self.process
             .handlers
@@ -483,6 +530,7 @@ impl Consumer {
         let supervisor = Supervisor {
             attempt: &attempt,
             process: &self.process,
+            slots: &self.slots,
             handler_timeout: self.options.timeout,
             needs_slot: &|| self.needs_slot(),
         };
@@ -508,8 +556,7 @@ impl Consumer {
 
         let owes_report = is_stopping || (reports_stops && attempt.lost.is_cancelled());
         let _pending_report = owes_report.then(|| self.process.stop_reports.token());
-        self.attempts
-            .send_modify(|attempts| attempts.retain(|other| !Arc::ptr_eq(other, &attempt)));
+        self.slots.remove(&attempt);
 
         if owes_report {
             if !is_stopping {
@@ -531,9 +578,9 @@ impl Consumer {
             // Wait for earlier handlers that were stopped but have not exited. After the time
             // limit, start anyway.
             let _ = timeout(UNWIND_WITHIN, process.await_predecessors(&attempt)).await;
-            self.free_slots.acquire().await
+            self.slots.acquire().await
         };
-        let _slot = tokio::select! {
+        let mut slot = tokio::select! {
             biased;
             () = attempt.ended.cancelled() => return,
             () = process.drain.cancelled() => return attempt.stop(StopReason::Shutdown),
@@ -550,7 +597,8 @@ impl Consumer {
         );
         let handler = handler.map(|returned| drop(result.send(returned)));
         let handler = AbortOnDropHandle::new(attempt.running.spawn_on(handler, &process.runtime));
-        attempt.ended.cancelled().await;
+        let following = self.slots.follow(&attempt, &mut slot);
+        attempt.ended.run_until_cancelled(following).await;
         if must_outlive(&attempt) {
             // `call_handler` drops the handler once the steps with an undo have finished.
             drop(handler.detach());

@@ -10,6 +10,7 @@ pub mod probe;
 pub mod process;
 pub mod registration;
 pub mod serving;
+pub mod slots;
 pub mod stop_reports;
 pub mod supervisor;
 pub mod unregistering;

@@ -4,13 +4,14 @@
 //! it *drains*: it takes no new tasks, and finishes or returns its current ones.
 
 use std::pin::pin;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -23,6 +24,7 @@ use super::process::{UNWIND_WITHIN, WorkerProcess};
 use super::registration::{
     HandlerEntry, expand, fixed_price_entry, register, warn_of_bypassed_offer_handler,
 };
+use super::slots::Slots;
 use super::unregistering::unregister;
 use crate::client::transport::api::random_key;
 use crate::client::transport::channel::Channel;
@@ -167,9 +169,8 @@ impl Worker {
                     capability: name.clone(),
                     handler: handler.clone(),
                     options: options.clone(),
-                    slots,
-                    free_slots: Semaphore::new(slots),
-                    attempts: watch::Sender::default(),
+                    slots: Slots::new(slots),
+                    clock_lead_ms: AtomicU64::default(),
                     connection_id: Mutex::default(),
                 }));
             }

@@ -44,7 +44,7 @@ pub async fn report_stopping(attempt: &Attempt) -> bool {
     }
 
     // If this report fails, the server does not delay the cleanups. The attempt must still end.
-    let _ = post(attempt, "/stopping", json!({ "attempt": attempt.number })).await;
+    let _ = post(attempt, "/stopping", json!({ "attempt": attempt.number() })).await;
     true
 }
 
@@ -66,7 +66,7 @@ pub async fn report_stopped(attempt: &Attempt) {
         .map(|(key, result)| late_result(attempt, &key, result))
         .collect();
 
-    let mut without_results = json!({ "attempt": attempt.number });
+    let mut without_results = json!({ "attempt": attempt.number() });
     if attempt.state.lock().interruptions.last_cut.is_some() {
         without_results["interrupted"] = true.into();
     }

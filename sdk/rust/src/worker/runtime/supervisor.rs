@@ -3,12 +3,13 @@
 //! the task.
 //!
 //! A worker has a fixed number of *slots*, and each running task takes one. A *parked* task gives
-//! up its slot while it waits, and is replayed when the wait ends.
+//! up its slot while it waits, and is replayed when the wait ends, unless the worker keeps it.
 //!
 //! Much of this file decides when to park a task. Parking too early causes needless replays, and
 //! parking too late keeps other tasks from using the slot.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -17,26 +18,26 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::process::WorkerProcess;
+use super::slots::Slots;
 use crate::error::{Error, Result};
 use crate::json::{items, or_default, view};
-use crate::worker::attempt::abandoned_calls::warn_of_abandoned_calls;
-use crate::worker::attempt::endless_retries::warn_if_retrying_for_days;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::stalls::StallWatch;
-use crate::worker::attempt::state::AttemptState;
-use crate::worker::attempt::step_restarts::restart_warnings;
+use crate::worker::attempt::state::{AttemptState, Keeping};
 use crate::worker::attempt::stop_reason::StopReason;
-use crate::worker::attempt::unstopped_steps::warn_before_next_attempt;
+use crate::worker::attempt::unstopped_steps::await_unfinished_steps;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
 };
 use crate::worker::operations::going_on::{before_failing, before_next_try};
 use crate::worker::operations::messages::warn_of_unread_messages;
 use crate::worker::operations::race_order::UNPOLLED_MS_MAX;
-use crate::worker::operations::timers::extend_deadline;
+use crate::worker::operations::timers::{extend_deadline, is_stalled};
 use crate::worker::operations::{handover, turn_states};
+use crate::worker::replay::engine::GoingOn;
 use crate::worker::replay::records::{ROOT, RecordKind};
 use crate::worker::replay::scope::Wait;
+use crate::worker::replay::stops::is_mismatch;
 
 /// How long a waiting task stays on its worker before it is parked. If the wait ends within this
 /// time, the handler continues without a replay.
@@ -61,6 +62,12 @@ const RENEW_AFTER: Duration = Duration::from_secs(3);
 /// multiplied by the number of attempts.
 const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
 const YIELD_MS_MAX: u64 = 30_000;
+/// A worker that shuts down gives a step's code this long to return. If it does not, the task sleeps
+/// until the process has exited, so that the step's next try cannot overlap with that code.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+const EXIT_MS: u64 = 10_000;
+/// How often a task that has to wait in its slot asks the server about its waits.
+const SLOT_POLL: Duration = Duration::from_secs(5);
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
 
 enum HandlerOutcome {
@@ -70,6 +77,21 @@ enum HandlerOutcome {
     Stopped,
 }
 
+/// Why the supervisor has stopped watching the handler.
+enum Pause {
+    Ended(HandlerOutcome),
+    /// The task must be parked and kept. The value is the body of the `release` request.
+    Keep(Value),
+    /// The task waits inside a step, but the worker cannot keep another task.
+    WaitInSlot,
+}
+
+enum ClaimEnd {
+    /// Like [`Pause::Keep`].
+    Keep(Value),
+    Ended(HandlerEnd),
+}
+
 /// How the handler ended, and the key of the step that caused its failure, if any.
 pub struct HandlerEnd {
     outcome: HandlerOutcome,
@@ -77,8 +99,9 @@ pub struct HandlerEnd {
 }
 
 pub struct Supervisor<'a> {
-    pub attempt: &'a Attempt,
+    pub attempt: &'a Arc<Attempt>,
     pub process: &'a WorkerProcess,
+    pub slots: &'a Slots,
     pub handler_timeout: Option<Duration>,
     /// Returns whether the worker cannot take another task now.
     pub needs_slot: &'a (dyn Fn() -> bool + Sync),
@@ -86,21 +109,81 @@ pub struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     /// Returns once the attempt has ended. Pass the result to [`Self::finish`].
-    pub async fn run(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<HandlerEnd> {
+    pub async fn run(&self, mut handler: oneshot::Receiver<Result<Value>>) -> Result<HandlerEnd> {
+        let claims = async {
+            loop {
+                match self.run_claim(&mut handler).await? {
+                    ClaimEnd::Keep(release) => self.keep(release).await?,
+                    ClaimEnd::Ended(end) => return Ok(end),
+                }
+            }
+        };
+        let ended = claims.await;
+
+        // If the server rejected a chunk of the handler's output, the handler may still be running,
+        // so stop it. In all other cases, it has already ended.
+        self.attempt.stop(StopReason::Lost);
+        ended
+    }
+
+    /// Runs everything that needs the current claim.
+    async fn run_claim(&self, handler: &mut oneshot::Receiver<Result<Value>>) -> Result<ClaimEnd> {
         let attempt = self.attempt;
-        let ended = tokio::select! {
-            outcome = self.outcome(handler) => outcome,
+        tokio::select! {
+            end = self.claim_end(handler) => end,
             Err(refusal) = self.send_chunks() => Err(refusal),
             never = create_children(attempt) => never,
             never = retry_over_budget_children(attempt) => never,
             never = watch_children(attempt, self.needs_slot) => never,
             never = self.refresh_outcomes() => never,
+        }
+    }
+
+    /// Parks the task without dropping its handler, and returns once the next claim has arrived.
+    async fn keep(&self, release: Value) -> Result {
+        let attempt = self.attempt;
+        let claimed = attempt.until_keeping(&[Keeping::Claimed, Keeping::Admitted]);
+        let parked = async {
+            attempt.send("release", release).await?;
+            self.slots.keep(attempt);
+            attempt.drain.cancelled().await;
+            attempt.lose(StopReason::Shutdown);
+            std::future::pending().await
         };
 
-        // If the server rejected a chunk of the handler's output, the handler may still be running,
-        // so stop it. In all other cases, it has already ended.
-        attempt.stop(StopReason::Lost);
-        ended
+        // The next claim shows that the release has worked, even if the reply to it is lost.
+        tokio::select! {
+            biased;
+            () = claimed => Ok(()),
+            refused = parked => refused,
+        }
+    }
+
+    /// Lets a kept handler go on, once it has a slot and knows what has happened meanwhile.
+    async fn thaw(&self) {
+        let attempt = self.attempt;
+        attempt.until_keeping(&[Keeping::Admitted]).await;
+        if attempt.refresh().await.is_err() {
+            attempt.change(|state| state.outcomes.refresh_soon());
+        }
+        attempt.thaw();
+    }
+
+    /// Waits for a while without parking the task.
+    async fn wait_in_slot(&self) {
+        let attempt = self.attempt;
+        let (progress, waits) = attempt.change(|state| (state.progress, state.replay.waits()));
+        if waits.iter().any(Wait::needs_new_claim) {
+            attempt.change(|state| state.replay.leave_partial_output());
+        } else {
+            let changed = attempt.until(|state| (state.progress != progress).then_some(()));
+            if timeout(SLOT_POLL, changed).await.is_ok() {
+                return;
+            }
+        }
+
+        attempt.change(|state| state.outcomes.refresh_soon());
+        attempt.thaw();
     }
 
     /// Completes, fails, parks or releases the task.
@@ -111,13 +194,39 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns once the handler has ended, and its output and records are stored.
-    async fn outcome(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<HandlerEnd> {
+    /// Returns once the task must be kept, or the handler has ended. Its output and records are then
+    /// stored.
+    async fn claim_end(&self, handler: &mut oneshot::Receiver<Result<Value>>) -> Result<ClaimEnd> {
+        let attempt = self.attempt;
+        if attempt.state.lock().is_frozen() {
+            attempt.ended.run_until_cancelled(self.thaw()).await;
+        }
+
+        let outcome = loop {
+            match self.watch(handler).await {
+                Ok(Pause::Keep(release)) => return Ok(ClaimEnd::Keep(release)),
+                Ok(Pause::WaitInSlot) => {
+                    attempt.ended.run_until_cancelled(self.wait_in_slot()).await;
+                }
+                Ok(Pause::Ended(outcome)) => break Ok(outcome),
+                Err(error) => break Err(error),
+            }
+        };
+
+        attempt.ended.cancel();
+        let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
+        let end = async { self.conclude(outcome?).await }.await;
+        attempt.flush().await;
+        end.map(ClaimEnd::Ended)
+    }
+
+    /// Waits until the handler ends or must pause. Each call starts the handler's timeout again.
+    async fn watch(&self, handler: &mut oneshot::Receiver<Result<Value>>) -> Result<Pause> {
         let attempt = self.attempt;
         let outcome = tokio::select! {
             biased;
-            () = attempt.ended.cancelled() => Ok(HandlerOutcome::Stopped),
-            returned = handler => Ok(match returned {
+            () = attempt.ended.cancelled() => HandlerOutcome::Stopped,
+            returned = handler => match returned {
                 // The handler runs on another thread, and may have stopped the attempt just after
                 // `select!` checked the arm above.
                 _ if attempt.ended.is_cancelled() => HandlerOutcome::Stopped,
@@ -125,45 +234,31 @@ impl Supervisor<'_> {
                 // A handler that never began must not use up a try.
                 Err(_) if !attempt.begun.is_cancelled() => HandlerOutcome::Stopped,
                 Err(_) => HandlerOutcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
-            }),
-            () = self.hand_over() => Ok(HandlerOutcome::Stopped),
-            outcome = self.wait_until_parkable() => outcome,
-            error = self.time_out() => Ok(HandlerOutcome::Returned(Err(error))),
+            },
+            () = self.hand_over() => HandlerOutcome::Stopped,
+            pause = self.wait_until_parkable() => return pause,
+            error = self.time_out() => HandlerOutcome::Returned(Err(error)),
         };
-
-        attempt.ended.cancel();
-        let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
-        let end = outcome.and_then(|outcome| self.conclude(outcome));
-        match end.as_ref().map(|end| &end.outcome) {
-            Ok(HandlerOutcome::Returned(Ok(_))) => warn_of_unread_messages(attempt).await?,
-            Ok(_) => warn_before_next_attempt(attempt).await?,
-            Err(_) => {}
-        }
-        attempt.flush().await;
-        end
+        Ok(Pause::Ended(outcome))
     }
 
     /// Checks how the handler has ended, and updates the records for the next attempt.
-    fn conclude(&self, mut outcome: HandlerOutcome) -> Result<HandlerEnd> {
+    async fn conclude(&self, mut outcome: HandlerOutcome) -> Result<HandlerEnd> {
         let attempt = self.attempt;
         let mut failed_step = None;
         match &outcome {
             HandlerOutcome::Returned(Ok(_)) => {
                 let going_on = attempt.state.lock().replay.go_on_with_return(ROOT)?;
-                attempt.report_permanent_failures(&going_on)?;
-                if going_on.needs_new_attempt {
-                    // The next attempt discards a failed operation's partial output, and returns
-                    // the result again.
+                if going_on == GoingOn::AfterParking {
+                    // The next attempt corrects the stream, and returns the result again.
                     let release = json!({ "wake_at_first": true, "sleep_ms": 0 });
                     outcome = HandlerOutcome::Waiting(release);
                 } else {
-                    // A replay that has lost output fails with that error, and not with a warning.
-                    attempt.state.lock().replay.check_output(ROOT)?;
-                    attempt.report_left_behind(ROOT)?;
-                    warn_of_abandoned_calls(attempt)?;
+                    attempt.state.lock().replay.withdraw_open_calls();
+                    warn_of_unread_messages(attempt).await;
                 }
             }
-            HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error)?,
+            HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error).await?,
             HandlerOutcome::Waiting(_) | HandlerOutcome::Stopped => {}
         }
 
@@ -175,7 +270,7 @@ impl Supervisor<'_> {
 
     /// Marks the steps that caused the handler's error as failed, so that the next try runs them
     /// again. Returns the key of the first of those steps.
-    fn prepare_retry(&self, error: &Error) -> Result<Option<String>> {
+    async fn prepare_retry(&self, error: &Error) -> Result<Option<String>> {
         let attempt = self.attempt;
         before_failing(attempt, ROOT, error)?;
         let (blame, is_exhausted) = attempt.change(|AttemptState { replay, .. }| {
@@ -187,9 +282,7 @@ impl Supervisor<'_> {
 
         if error.is_retry_later() || !(error.is_fatal() || is_exhausted) {
             before_next_try(attempt, &blame, error)?;
-        }
-        if error.is_retry_later() {
-            warn_if_retrying_for_days(attempt)?;
+            await_unfinished_steps(attempt).await?;
         }
         Ok(blame.failed.into_iter().next())
     }
@@ -224,16 +317,19 @@ impl Supervisor<'_> {
             // register its cleanup with `Task::defer`. Wait briefly, so that the handler is not
             // stopped between the two.
             sleep(Duration::from_millis(SETTLE_MS)).await;
-            let state = attempt.state.lock();
+            let mut state = attempt.state.lock();
             if handover::is_due(&state.replay) {
+                state.replay.stop_race_clocks();
                 return attempt.stop(StopReason::Shutdown);
             }
         }
     }
 
     /// Waits until the handler has been idle in a wait for so long that the task should be parked.
-    async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
+    async fn wait_until_parkable(&self) -> Result<Pause> {
         let attempt = self.attempt;
+        self.await_unread_results().await;
+
         // `progress` changes whenever an operation begins, waits, resumes or ends.
         let idle = |state: &mut AttemptState| is_idle(state).then_some(state.progress);
         loop {
@@ -243,29 +339,64 @@ impl Supervisor<'_> {
                 () = self.keep_slot() => {}
             }
 
+            if self.must_keep(&attempt.state.lock()) {
+                attempt.flush().await;
+            }
+
             // The lock is held from here on, so that the handler's thread cannot begin a step after
             // this check.
-            let mut state = attempt.state.lock();
-            if idle(&mut state) == Some(progress) {
-                if handover::is_requested(&state.replay) {
-                    attempt.stop(StopReason::Shutdown);
-                    return Ok(HandlerOutcome::Stopped);
-                }
-                state
-                    .replay
-                    .check_waits()
-                    .inspect_err(|_| attempt.stop(StopReason::Lost))?;
-                attempt.stop(StopReason::Parked);
-                let request = parking_request(&state, attempt.number);
-                let warnings = restart_warnings(&state);
-                drop(state);
-
-                for warning in &warnings {
-                    attempt.warn(warning)?;
-                }
-                return Ok(HandlerOutcome::Waiting(request));
+            let state = &mut *attempt.state.lock();
+            if idle(state) == Some(progress)
+                && let Some(pause) = self.park(state)?
+            {
+                return Ok(pause);
             }
         }
+    }
+
+    /// Lets the handler read the results that have arrived, because the server does not wake a task
+    /// for a result that the worker already has.
+    async fn await_unread_results(&self) {
+        let are_read = |state: &mut AttemptState| (!has_unread_result(state)).then_some(());
+        let limit = Duration::from_millis(UNPOLLED_MS_MAX);
+        let _ = timeout(limit, self.attempt.until(are_read)).await;
+    }
+
+    fn must_keep(&self, state: &AttemptState) -> bool {
+        state.replay.has_unrepeatable_step() && !self.attempt.drain.is_cancelled()
+    }
+
+    /// Stops or freezes an idle handler. Returns `None` if the attempt has something to send first.
+    fn park(&self, state: &mut AttemptState) -> Result<Option<Pause>> {
+        let attempt = self.attempt;
+        if handover::is_requested(&state.replay) {
+            state.replay.stop_race_clocks();
+            attempt.stop(StopReason::Shutdown);
+            return Ok(Some(Pause::Ended(HandlerOutcome::Stopped)));
+        }
+
+        let checked = state.replay.check_waits();
+        checked.inspect_err(|_| attempt.stop(StopReason::Lost))?;
+        let mut release = parking_request(state, attempt.number());
+        if !self.must_keep(state) {
+            let waits = state.replay.waits();
+            let needs_replay = waits.iter().any(|wait| matches!(wait, Wait::Replay));
+            if needs_replay || state.replay.is_stream_outdated() {
+                release["sleep_ms"] = 0.into();
+            }
+            attempt.stop(StopReason::Parked);
+            return Ok(Some(Pause::Ended(HandlerOutcome::Waiting(release))));
+        }
+
+        if !self.slots.can_keep() {
+            return Ok(Some(Pause::WaitInSlot));
+        }
+        if state.replay.records.has_pending() || !state.replay.outbox.is_flushed() {
+            return Ok(None);
+        }
+        release["keep"] = true.into();
+        state.keeping = Keeping::Releasing;
+        Ok(Some(Pause::Keep(release)))
     }
 
     /// Returns when a waiting task should give up its slot.
@@ -281,6 +412,7 @@ impl Supervisor<'_> {
         }
 
         sleep(Duration::from_millis(SETTLE_MS)).await;
+        self.await_unread_results().await;
         let (waits, record_count, blocks_child, wakes_soon) = self.attempt.change(|state| {
             (
                 state.replay.waits(),
@@ -290,16 +422,8 @@ impl Supervisor<'_> {
             )
         });
 
-        let needs_new_attempt = |wait: &Wait| {
-            matches!(
-                wait,
-                Wait::Backoff {
-                    needs_new_attempt: true,
-                    ..
-                }
-            )
-        };
-        if blocks_child || waits.iter().any(needs_new_attempt) {
+        let needs_parking = |wait: &Wait| wait.needs_new_claim() || matches!(wait, Wait::Replay);
+        if blocks_child || waits.iter().any(needs_parking) {
             return;
         }
         if wakes_soon {
@@ -372,7 +496,7 @@ impl Supervisor<'_> {
             });
 
             if self.handler_timeout.is_none() {
-                stall.check_progress(attempt, next.is_some(), Instant::now())?;
+                stall.check_progress(attempt, next.is_some(), Instant::now());
             }
 
             let (action, fields) = next.unwrap_or_else(|| ("renew", json!({})));
@@ -402,7 +526,9 @@ impl Supervisor<'_> {
             HandlerOutcome::Returned(Ok(output)) => self.complete(output).await,
             HandlerOutcome::Returned(Err(error)) if error.is_retry_later() => {
                 let ms = error.retry_after_ms().unwrap_or(0).min(DELAY_MS_MAX);
-                extend_deadline(attempt, ms).await?;
+                if !is_stalled(attempt) {
+                    extend_deadline(attempt, ms).await?;
+                }
                 attempt
                     .send("release", json!({ "wake_at_first": true, "sleep_ms": ms }))
                     .await
@@ -410,7 +536,14 @@ impl Supervisor<'_> {
             HandlerOutcome::Returned(Err(error)) => self.fail(&error, failed).await,
             HandlerOutcome::Waiting(release) => attempt.send("release", release).await,
             HandlerOutcome::Stopped => {
-                let release = match attempt.state.lock().sleep_ms {
+                let mut sleep_ms = attempt.state.lock().sleep_ms;
+                if attempt.stop_reason() == Some(StopReason::Shutdown) {
+                    attempt.step_code.close();
+                    let exited = timeout(SHUTDOWN_GRACE, attempt.step_code.wait()).await;
+                    sleep_ms = exited.map_or(Some(EXIT_MS), |()| sleep_ms);
+                }
+
+                let release = match sleep_ms {
                     Some(ms) => json!({ "wake_at_first": true, "sleep_ms": ms }),
                     None if *self.process.is_blocked.borrow() => {
                         json!({ "delay_ms": 0, "reason": "the worker is blocked" })
@@ -424,16 +557,24 @@ impl Supervisor<'_> {
 
     async fn complete(&self, output: Value) -> Result {
         let attempt = self.attempt;
-        if attempt.has_earlier_output && attempt.state.lock().replay.outbox.sent_chunks == 0 {
-            // An earlier attempt may have left unfinished output in the stream. Readers discard
-            // that output only when this attempt sends its first chunk. The handler has written
-            // nothing, so send an empty chunk.
-            attempt
-                .send(
-                    "stream_chunk",
-                    json!({ "part": { "type": "step" }, "idempotency_key": "end" }),
-                )
-                .await?;
+        let (needs_chunk, resumes_output) = {
+            let outbox = &attempt.state.lock().replay.outbox;
+            let has_output = attempt.has_earlier_output || outbox.sent_chunks > 0;
+            (
+                has_output && !outbox.has_sent_under_claim(),
+                outbox.resumes_output,
+            )
+        };
+        if needs_chunk {
+            // An earlier claim may have left unfinished output in the stream. Only this claim's first
+            // chunk tells readers whether to discard it. The handler has written nothing, so send an
+            // empty chunk.
+            let chunk = json!({
+                "part": { "type": "step" },
+                "resume": resumes_output,
+                "idempotency_key": "end",
+            });
+            attempt.send("stream_chunk", chunk).await?;
         }
 
         turn_states::send(attempt).await?;
@@ -442,10 +583,16 @@ impl Supervisor<'_> {
 
     async fn fail(&self, error: &Error, failed: Option<String>) -> Result {
         let attempt = self.attempt;
+        let has_diverged = is_mismatch(error);
+        let outcome = if has_diverged {
+            "does not match its records"
+        } else {
+            "failed"
+        };
         (attempt.log)(&format!(
-            "task {} failed in attempt {}: {error:#}",
+            "task {} {outcome} in attempt {}: {error:#}",
             attempt.id(),
-            attempt.number
+            attempt.number()
         ));
 
         let step = failed.and_then(|key| {
@@ -466,6 +613,7 @@ impl Supervisor<'_> {
             "retry": !error.is_fatal(),
             "retry_in_ms": error.retry_after_ms().map(|ms| ms.min(DELAY_MS_MAX)),
             "exhausted": is_exhausted == Some(true) && !error.is_fatal(),
+            "diverged": has_diverged,
         });
         attempt.send("fail", failure).await
     }
@@ -502,6 +650,18 @@ fn is_idle(state: &AttemptState) -> bool {
     waits && !reads && !state.children.is_busy()
 }
 
+/// Returns whether a call or a map still waits, although it could go on.
+fn has_unread_result(state: &AttemptState) -> bool {
+    let has_items = |listener: &String| {
+        let inbox = state.outcomes.inboxes.get(listener);
+        inbox.is_some_and(|inbox| inbox.has_items())
+    };
+    let waits = state.replay.waits();
+    waits
+        .iter()
+        .any(|wait| matches!(wait, Wait::Children(listener) if has_items(listener)))
+}
+
 /// Returns the body of the `release` request that parks the task, with everything that should wake
 /// it.
 fn parking_request(state: &AttemptState, attempt: u64) -> Value {
@@ -514,7 +674,7 @@ fn parking_request(state: &AttemptState, attempt: u64) -> Value {
             Wait::Question(id) => unanswered.push(id),
             Wait::Children(_) => has_calls = true,
             Wait::Event { name, .. } => _ = awaited.insert(name, state.events.known_number(name)),
-            Wait::Sleep(_) | Wait::Backoff { .. } | Wait::Handover => {}
+            Wait::Sleep(_) | Wait::Backoff { .. } | Wait::Replay | Wait::Handover => {}
         }
     }
 
@@ -548,12 +708,11 @@ fn parking_request(state: &AttemptState, attempt: u64) -> Value {
 
 fn timers_ms(AttemptState { replay, .. }: &AttemptState) -> Vec<u64> {
     let left_ms = |until: u64| until.saturating_sub(replay.now()).min(DELAY_MS_MAX);
-    replay
-        .waits()
-        .iter()
-        .filter_map(Wait::until)
-        .map(left_ms)
-        .collect()
+    let waits = replay
+        .scopes()
+        .filter_map(|scope| scope.wait.as_ref()?.until());
+    let timeouts = replay.scopes().filter_map(|scope| scope.timeout_at);
+    waits.chain(timeouts).map(left_ms).collect()
 }
 
 #[derive(Default, Deserialize)]

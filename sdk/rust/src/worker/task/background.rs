@@ -135,7 +135,9 @@ impl Task {
             }
         };
 
-        let step = Step::new("set the title").exempt_from_budget();
+        let step = Step::new("set the title")
+            .reverses_nothing()
+            .exempt_from_budget();
         run_as_step(self, step, setting).await.map(drop)
     }
 
@@ -170,8 +172,10 @@ impl Task {
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
         // It does not matter which of several parallel calls gets which recorded list. So give the
         // step an id. Without one, a replay would fail if the calls started in a different order.
-        let listed =
-            run_as_step(self, Step::new("list schedules").id("schedules"), listing).await?;
+        let step = Step::new("list schedules")
+            .id("schedules")
+            .reverses_nothing();
+        let listed = run_as_step(self, step, listing).await?;
         Ok(serde_json::from_value(listed)?)
     }
 

@@ -19,7 +19,7 @@ use crate::shortened_lists::SHORTENING_LISTENER;
 use crate::worker::attempt::handle::{ABANDONED, CURRENT_SCOPE};
 use crate::worker::attempt::interruptions::AwaitedThread;
 use crate::worker::attempt::stop_reason::StopReason;
-use crate::worker::attempt::unstopped_steps::RunningThread;
+use crate::worker::attempt::unstopped_steps::RunningCode;
 
 struct Unpark(Thread);
 
@@ -78,8 +78,8 @@ impl Task {
     /// worker waits up to five seconds for the function to return. During that time, the task still
     /// occupies one of the worker's slots.
     ///
-    /// If a step's thread is still running one second after a timeout or a shutdown has stopped the
-    /// step, the task gets the warning `step_still_running`.
+    /// A step's next try waits for the function to return. If that takes over a minute, the task fails,
+    /// unless the step has taken its [idempotency key](Self::idempotency_key).
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
@@ -103,7 +103,7 @@ impl Task {
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();
         let running = self.0.step_code.token();
-        let thread = RunningThread::new(&self.0, &scope.1);
+        let thread = RunningCode::new(&self.0, &scope.1);
         let call = move || {
             let _running = (running, thread);
             task.0.check_running().and_then(|()| function(task))

@@ -12,7 +12,6 @@ use crate::client::transport::responses::parse_id;
 use crate::error::{Error, Result};
 use crate::typed_values::as_task_input;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::children::options::ChildIdentity;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
@@ -158,16 +157,19 @@ impl Defer {
         // Include the input in the step's id. If a step that creates a resource runs twice, it
         // creates two resources. The two inputs then differ, so each resource gets its own cleanup.
         let step_for = |cleanup: &ChildIdentity| {
-            Step::new(&format!("defer {capability}")).id(digest(json!([cleanup.input, when])))
+            Step::new(&format!("defer {capability}"))
+                .id(digest(json!([cleanup.input, when])))
+                .with_child_target(Some(capability.clone()))
+                .reverses_nothing()
         };
         let cleanup = ChildIdentity { id: None, input }
             .into_recorded(&task.0, |cleanup| step_for(cleanup).has_record(&task.0));
-        let step = step_for(&cleanup);
+        let step = step_for(&cleanup).repeating_request(has_withdrawn(&task.0, &capability)?);
 
         let request = json!({ "capability": capability, "input": cleanup.input, "when": when });
-        let deferring = async { parse_id("a cleanup", send(&task.0, "/cleanups", request).await?) };
+        let deferring =
+            || async { parse_id("a cleanup", send(&task.0, "/cleanups", &request).await?) };
         let id: String = request_step(&task, step, deferring).await?;
-        warn_if_withdrawn(&task.0, &capability, &id)?;
         Ok(Cleanup {
             task,
             capability,
@@ -200,43 +202,45 @@ impl Cleanup {
             capability,
             id,
         } = self;
-        let withdrawing = async {
-            send(&task.0, "/cleanups/withdraw", json!({ "id": id }))
+        let request = json!({ "id": id });
+        let withdrawing = || async {
+            send(&task.0, "/cleanups/withdraw", &request)
                 .await
                 .map(drop)
         };
 
-        let step = Step::new(&format!("withdraw {capability}")).id(id);
+        let step = Step::new(&withdrawal_name(capability))
+            .id(id)
+            .repeating_request(has_withdrawn(&task.0, capability)?);
         request_step(task, step, withdrawing).await
     }
 }
 
-/// Warns if this cleanup will not run because an earlier try of the same step withdrew it.
+fn withdrawal_name(capability: &str) -> String {
+    format!("withdraw {capability}")
+}
+
+/// Returns whether the caller's step has withdrawn such a cleanup, possibly in an earlier try.
 ///
-/// The step may have acquired the resource again, and the resource would then leak. The library
-/// only warns, because the handler withdrew the cleanup on purpose.
-fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
-    // The record key of the enclosing step, or `ROOT` if the handler called `defer` directly.
+/// A new try may create its resource again. It must then also register and withdraw the cleanup
+/// again, although both requests have a record.
+fn has_withdrawn(attempt: &Attempt, capability: &str) -> Result<bool> {
     let scope = attempt.scope()?;
-    let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
-    let is_withdrawn = attempt
-        .state
-        .lock()
-        .replay
-        .records
-        .get(&withdrawal)
-        .is_some();
-    if is_withdrawn && scope != ROOT {
-        attempt.warn(&Warning::cleanup_withdrawn(capability))?;
+    if scope == ROOT {
+        return Ok(false);
     }
 
-    Ok(())
+    let name = withdrawal_name(capability);
+    let state = attempt.state.lock();
+    let mut records = state.replay.records.inside(&scope);
+    Ok(records.any(|record| record.name == name))
 }
 
 /// Sends a cleanup request, and adds the key of the current step to it. If the task is retried
 /// later, the server uses this key to decide whether the request carries over to the retry.
-async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
-    request["attempt"] = attempt.number.into();
+async fn send(attempt: &Attempt, path: &str, fields: &Value) -> Result<Value> {
+    let mut request = fields.clone();
+    request["attempt"] = attempt.number().into();
     request["step"] = attempt.scope()?.into();
 
     let response = attempt

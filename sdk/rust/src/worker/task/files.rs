@@ -74,7 +74,8 @@ impl Task {
         } else {
             "upload a file"
         });
-        let step = step.with_digest(digest(upload.name.as_str().into()));
+        let name_digest = digest(upload.name.as_str().into());
+        let step = step.with_digest(name_digest).reverses_nothing();
         let mut work = Some(async move {
             let file = task_transfers(&self.0).upload(upload).await?;
             if is_attached {

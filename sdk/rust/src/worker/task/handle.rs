@@ -99,7 +99,7 @@ impl Task {
     /// resumes after being parked.
     #[must_use]
     pub fn attempt(&self) -> u64 {
-        self.0.number
+        self.0.number()
     }
 
     /// Returns whether the previous attempt or turn ran on a worker with a different
@@ -277,6 +277,9 @@ impl Task {
     /// A replay returns the recorded result instead of calling the function again. Tokio tasks that
     /// the function spawns are not part of the step.
     ///
+    /// If the function waits for a question, a child or an event, the task gives its slot back but
+    /// stays in the worker's memory, so the function does not run again. See [`Step::repeatable`].
+    ///
     /// A replay matches steps of the same name by their position, because the library cannot see
     /// what a closure has captured. A `HashSet` or a `HashMap` has another order in each run, so in
     /// a loop over one, give each step an [id](Step::id). Otherwise the steps swap their results.
@@ -292,7 +295,7 @@ impl Task {
             .await
     }
 
-    /// Like [`Self::step`], with an id, a former name, retries, a timeout or an undo.
+    /// Like [`Self::step`], with the options of a [`Step`], such as an id, retries or an undo.
     pub async fn step_with<T, F>(&self, step: Step, mut function: impl FnMut() -> F) -> Result<T>
     where
         T: Serialize + DeserializeOwned,
@@ -312,15 +315,14 @@ impl Task {
     }
 
     /// Records usage, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call this method inside
-    /// the step that caused the usage.
+    /// the step that caused the usage. A report outside steps counts again in every replay.
     pub async fn report(&self, amounts: Value) -> Result {
         usage::report(&self.0, amounts).await
     }
 
     /// Waits until your rules, such as rate limits, allow the given usage. Then records that usage.
     ///
-    /// Call this method at the start of a step. During a long wait the task leaves the worker, and
-    /// the step later runs again from its beginning.
+    /// Call this method at the start of a step. During a long wait, the task gives its slot back.
     pub async fn acquire(&self, amounts: Value) -> Result {
         usage::acquire(&self.0, amounts).await
     }
@@ -373,6 +375,9 @@ impl Task {
     }
 
     /// Runs several branches concurrently, and waits for the first branch to finish.
+    ///
+    /// To limit a wait, race it against [`Self::sleep`]. `tokio::time::timeout` cannot wake a parked
+    /// task.
     pub fn race<'a, T: Serialize + DeserializeOwned + Send>(&self) -> Race<'a, T> {
         Race::new(self.0.clone())
     }

@@ -49,7 +49,7 @@ impl RawClaim {
     /// The number of the attempt.
     #[must_use]
     pub fn attempt(&self) -> u64 {
-        self.0.number
+        self.0.number()
     }
 
     /// See [`Task::work_id`].
@@ -61,7 +61,7 @@ impl RawClaim {
     /// Whether a budget of the task, of an ancestor or of a rule applies.
     #[must_use]
     pub fn has_budget(&self) -> bool {
-        self.0.has_budget
+        self.0.has_budget()
     }
 
     /// Fetches the usage that has been recorded for the task.
@@ -119,7 +119,7 @@ impl RawClaim {
     /// cancelled. Repeating the call with the same arguments registers no second cleanup.
     pub async fn defer_if_unsuccessful(&self, handler: &str, input: Value) -> Result {
         let request = json!({
-            "attempt": self.0.number,
+            "attempt": self.0.number(),
             "step": "raw",
             "handler": handler,
             "input": input,

@@ -1,24 +1,34 @@
 //! Runs the library's own requests as steps.
 
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::handle::Task;
 use crate::error::{Error, Result};
-use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
+
+const TIMEOUT_MS_MIN: u64 = 1_000;
 
 fn is_temporary_limit(error: &Error) -> bool {
     error.code() == Some("limit_reached") && error.known_details().retry_after_ms > 0
 }
 
-/// Warns if this error makes a vote or a negotiation wait before its timeout starts.
-pub fn warn_if_timeout_delayed<T>(task: &Task, opened: &Result<T>) -> Result {
-    if opened.as_ref().is_err_and(is_temporary_limit) {
-        return task.0.warn(&Warning::timeout_delayed());
+/// Returns what is left of a timeout that began with the caller's step, which may have waited at a
+/// limit.
+pub fn remaining_ms(task: &Task, timeout_ms: u64) -> Result<u64> {
+    let key = task.0.scope()?;
+    let replay = &task.0.state.lock().replay;
+    let scope = replay.scope(&key);
+    if scope.tries == 1 {
+        return Ok(timeout_ms);
     }
-    Ok(())
+
+    let waited_ms = replay.now().saturating_sub(scope.started_ms);
+    Ok(timeout_ms
+        .saturating_sub(waited_ms)
+        .max(timeout_ms.min(TIMEOUT_MS_MIN)))
 }
 
 /// Makes the step wait if a limit frees itself, as the limit on open votes does. Makes any other
@@ -33,12 +43,26 @@ fn step_error(error: Error) -> Error {
 
 /// Runs one of the library's own requests as a step, even if a budget is used up. If the server
 /// rejects the request, the error is fatal, so the task is not tried again.
-pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
+pub fn request_step<'a, T, F>(
     task: &'a Task,
     step: Step,
-    work: impl Future<Output = Result<T>> + Send + 'a,
+    request: impl Fn() -> F + Send + Sync + 'a,
+) -> BoxFuture<'a, Result<T>>
+where
+    T: Serialize + DeserializeOwned + Send + 'a,
+    F: Future<Output = Result<T>> + Send + 'a,
+{
+    let next_try: NextRequest<'a, T> =
+        Box::new(move || Some(request().map_err(step_error).boxed()));
+    run_request(task, step, next_try)
+}
+
+type NextRequest<'a, T> = Box<dyn Fn() -> Option<BoxFuture<'a, Result<T>>> + Send + Sync + 'a>;
+
+fn run_request<'a, T: Serialize + DeserializeOwned + Send + 'a>(
+    task: &'a Task,
+    step: Step,
+    next_try: NextRequest<'a, T>,
 ) -> BoxFuture<'a, Result<T>> {
-    let work: BoxFuture<'a, _> = Box::pin(async { work.await.map_err(step_error) });
-    let mut work = Some(work);
-    Box::pin(async move { step.exempt_from_budget().run(&task.0, || work.take()).await })
+    Box::pin(async move { step.exempt_from_budget().run(&task.0, next_try).await })
 }

@@ -26,7 +26,7 @@ pub fn new_attempt() -> Attempt {
         log: Arc::new(|_: &str| {}),
         drain: CancellationToken::new(),
         step_wrapper: None,
-        is_strict: false,
+        clock_lead_ms: 0,
     };
     let assignment = Assignment::parse(json!({ "task": { "id": "t" } })).unwrap();
     let task_json = assignment.task_json;

@@ -299,13 +299,13 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             // well.
             let mut part = fetch_child(attempt, &id).await?.part(is_streamed);
             part["status"] = "pending".into();
-            attempt
-                .state
-                .lock()
-                .replay
-                .scope_mut(key)
-                .final_parts
-                .push(part.into());
+            if operation.read(|record| record.marks.is_some()) == Some(true) {
+                let replay = &mut attempt.state.lock().replay;
+                replay.scope_mut(key).final_parts.push(part.into());
+            } else {
+                // The stream has restarted since.
+                operation.commit_wait(Some(part), |_| {}).await?;
+            }
         }
 
         // Copy the child's output to this task's stream until the child ends.
@@ -323,6 +323,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let end = ChildEnd::read(attempt, child, None, is_streamed).await?;
     if is_streamed && end.outcome.is_err() {
         let replay = &mut attempt.state.lock().replay;
+        replay.take_back_text(key);
         let scope = replay.scope_mut(key);
         // The output of a failed child must not become final, so that the handler can replace it.
         scope.is_new_failure = true;
@@ -421,10 +422,13 @@ pub(crate) fn check_input(record: &Record, input_digest: &str, name: &str) -> Re
         .as_ref()
         .is_some_and(|digest| digest != input_digest)
     {
-        return Err(Error::diverged(format!(
-            "the call '{name}' differs from the call that an earlier attempt made with the same id. A replay \
+        return Err(Error::diverged(
+            Some(&record.name),
+            format!(
+                "the call '{name}' differs from the call that an earlier attempt made with the same id. A replay \
              must use the same target and input. Compute changing values, such as timestamps, in a step"
-        )));
+            ),
+        ));
     }
     Ok(())
 }

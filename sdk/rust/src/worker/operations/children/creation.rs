@@ -317,11 +317,7 @@ pub async fn retry_over_budget_children(attempt: &Attempt) -> ! {
     loop {
         attempt.until(|state| state.children.budget_wait_ms()).await;
         sleep(BUDGET_POLL).await;
-        attempt.change(|AttemptState { children, .. }| {
-            for (creation, _) in children.over_budget.drain(..).rev() {
-                children.queue.push_front(creation);
-            }
-        });
+        attempt.change(|state| state.children.requeue_over_budget());
     }
 }
 
@@ -345,7 +341,7 @@ pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + 
         polls || !state.outcomes.message_listeners.is_empty()
     };
 
-    if attempt.number == 1 || !keeps_slot(&attempt.state.lock()) {
+    if attempt.number() == 1 || !keeps_slot(&attempt.state.lock()) {
         sleep(Duration::from_millis(WATCH_MS)).await;
     }
 

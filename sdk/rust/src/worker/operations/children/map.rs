@@ -30,6 +30,7 @@ use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
+use crate::worker::replay::stops::is_mismatch;
 
 /// The server's default limit on the open children of one task.
 const LIMIT: usize = 1_000;
@@ -268,10 +269,13 @@ fn normalized_capability(capability: &str) -> String {
 impl RunningMap {
     fn swapped(&self) -> Error {
         let label = &self.label;
-        Error::diverged(format!(
-            "the map() calls to {label} started in a different order than in an earlier attempt. To let a \
+        Error::diverged(
+            Some(label),
+            format!(
+                "the map() calls to {label} started in a different order than in an earlier attempt. To let a \
              replay tell the calls apart, give each call an id"
-        ))
+            ),
+        )
     }
 
     fn key_of(&self, index: usize) -> String {
@@ -465,6 +469,9 @@ impl RunningMap {
                 pull.commit(|state| self.record_created(state, pull, &mut refusal))
                     .await?;
                 if let Some(error) = refusal.error {
+                    if is_mismatch(&error) {
+                        return Err(self.attempt.fail_with(error));
+                    }
                     self.progress.unfinished -= refusal.indexes.len();
                     return Err(self.reject(pull, error, refusal.indexes));
                 }

@@ -7,4 +7,3 @@ pub mod map;
 pub mod options;
 pub mod relay;
 pub mod relayed_parts;
-pub mod text_digest;

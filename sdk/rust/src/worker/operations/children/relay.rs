@@ -8,7 +8,8 @@
 //! attempt of the parent continues copying from there.
 //!
 //! If the child discards output that the parent has already copied, the parent starts a new attempt
-//! to discard its copy too.
+//! to discard its copy too. If that copy is final, or a new attempt would repeat a step, the parent's
+//! stream becomes outdated instead.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::creation::fetch_child;
 use super::relayed_parts::{RelayedItem, RelayedParts};
 use crate::client::transport::api::EventStream;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::json::view;
 use crate::parts::StreamEventData;
 use crate::sse::Event;
@@ -34,9 +35,6 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// After this long without output, the parent may leave its worker even if the child is running.
 /// The server wakes the parent when the child writes again.
 const LONG_SILENCE: Duration = Duration::from_secs(5);
-/// A parent may be waiting for a child that needs the parent's worker slot. The parent then leaves
-/// the worker for this long, so that the child can take the slot.
-const YIELD_MS: u64 = 1_000;
 
 struct Relay<'a> {
     operation: &'a Operation,
@@ -129,6 +127,38 @@ impl Drop for Relay<'_> {
 impl Relay<'_> {
     async fn run(&mut self) -> Result {
         let Operation { attempt, key, .. } = self.operation;
+        let announcement = attempt.state.lock().replay.scope(key).final_parts.clone();
+        while let Some(restart) = self.copy().await? {
+            let replay = &mut attempt.state.lock().replay;
+            let must_stay = replay.has_unrepeatable_step();
+            if must_stay || self.parts.has_discarded_final {
+                replay.mark_stream_outdated();
+            }
+
+            let stored = &mut replay.record(key, RecordStatus::Waiting).state;
+            stored.relayed = self.relayed;
+            stored.restart = restart;
+            stored.relayed_text.clone_from(&self.relayed_text);
+            if !must_stay {
+                return Err(Error::retryable("the child has restarted its stream"));
+            }
+
+            // The call's record must have only the output that is still valid, so copy that again.
+            let scope = replay.scope_mut(key);
+            scope.final_parts.clone_from(&announcement);
+            scope.unfinished.clear();
+            scope.buffered.clear();
+            self.parts = RelayedParts::new(self.child, restart);
+            self.relayed = 0;
+            self.relayed_text = None;
+        }
+        Ok(())
+    }
+
+    /// Copies the child's stream. If the child discards output that has been copied, this returns the
+    /// sequence number at which the child has restarted.
+    async fn copy(&mut self) -> Result<Option<u64>> {
+        let Operation { attempt, key, .. } = self.operation;
         // `select!` drops the futures that do not win, and dropping an unfinished read would close
         // the connection. A `Stream` keeps its unfinished read between polls, so wrap the reader in
         // one.
@@ -154,20 +184,12 @@ impl Relay<'_> {
             }
 
             attempt.check_running()?;
-            // The child discarded output that this task has already copied. Only a new attempt can
-            // discard the copy, so record the restart and end this attempt.
-            if let Some(restart) = self.parts.restart {
-                attempt.change(|state| {
-                    let stored = &mut state.replay.record(key, RecordStatus::Waiting).state;
-                    stored.relayed = self.relayed;
-                    stored.restart = restart;
-                    stored.relayed_text.clone_from(&self.relayed_text);
-                });
-                return Err(attempt.park_for(0));
+            attempt.until_thawed().await?;
+            if self.parts.restart.is_some() {
+                return Ok(self.parts.restart);
             }
-
             if !self.is_running && self.is_deadlocked() {
-                return Err(attempt.park_for(YIELD_MS));
+                self.make_final(self.parts.taken_to).await?;
             }
 
             self.write().await?;
@@ -179,7 +201,7 @@ impl Relay<'_> {
             self.keep_slot(is_finishing || (is_live && !is_silent));
         }
 
-        Ok(())
+        Ok(None)
     }
 
     async fn read(&mut self, event: Event) -> Result {
@@ -280,19 +302,23 @@ impl Relay<'_> {
                 RelayedItem::Step
                     if attempt.state.lock().replay.scope(key).unfinished.is_empty() => {}
                 // The child's output up to here is final, so make the copy final too.
-                RelayedItem::Step => {
-                    let text = Some(self.parts.taken_text());
-                    let store = |Record { state, .. }: &mut Record| {
-                        state.relayed = seq;
-                        state.relayed_text.clone_from(&text);
-                    };
-                    self.operation.commit_wait(None, store).await?;
-                    self.relayed = seq;
-                    self.relayed_text = text;
-                }
+                RelayedItem::Step => self.make_final(seq).await?,
             }
         }
 
+        Ok(())
+    }
+
+    /// Makes the copy final, up to the child's chunk with this sequence number.
+    async fn make_final(&mut self, seq: u64) -> Result {
+        let text = Some(self.parts.taken_text());
+        let store = |Record { state, .. }: &mut Record| {
+            state.relayed = seq;
+            state.relayed_text.clone_from(&text);
+        };
+        self.operation.commit_wait(None, store).await?;
+        self.relayed = seq;
+        self.relayed_text = text;
         Ok(())
     }
 }

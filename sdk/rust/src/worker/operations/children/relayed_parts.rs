@@ -10,12 +10,12 @@ use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
-use super::text_digest::TextDigest;
 use crate::error::{Error, Result, TaskError};
 use crate::json::view;
 use crate::parts::{PartView, StreamEventData, Turn, answer_text};
 use crate::sse::Event;
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::text_digest::TextDigest;
 
 pub enum RelayedItem {
     Part(Value),
@@ -41,6 +41,8 @@ pub struct RelayedParts {
     /// Set if the child restarted its stream and discarded parts that the parent had already taken.
     /// The value is the sequence number of the first chunk after the restart.
     pub restart: Option<u64>,
+    /// Whether that restart has also discarded parts whose copy is final.
+    pub has_discarded_final: bool,
     pub has_ended: bool,
 }
 
@@ -65,10 +67,8 @@ impl RelayedParts {
             "stream.joined" => self.buffer_to = self.buffer_to.max(data.seq),
             // A restart discards all chunks after the sequence number `keep_seq`.
             "stream.restart" if data.keep_seq < relayed && relayed <= self.read_to => {
-                return self.unreadable(
-                    "restarted",
-                    "discarded output that this task already committed",
-                );
+                self.restart = Some(self.read_to + 1);
+                self.has_discarded_final = true;
             }
             "stream.restart" if self.taken_to > data.keep_seq => {
                 self.restart = Some(self.read_to + 1)
@@ -226,4 +226,26 @@ fn to_item(child: &str, part: Option<Value>, content: &str) -> Option<RelayedIte
         part["parent"] = child.into();
     }
     Some(RelayedItem::Part(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_may_restart_its_whole_stream_after_the_copy_has_become_final() {
+        let event = |name: &str, data: Value| Event {
+            name: name.into(),
+            data,
+            ..Event::default()
+        };
+        let mut parts = RelayedParts::new("child", 0);
+        let chunk = event("stream.chunk", json!({ "seq": 1, "content": "Hi" }));
+        parts.read(&chunk, 0).unwrap();
+        parts.take().unwrap();
+
+        let restart = event("stream.restart", json!({ "keep_seq": 0 }));
+        parts.read(&restart, 1).unwrap();
+        assert_eq!((parts.restart, parts.has_discarded_final), (Some(2), true));
+    }
 }

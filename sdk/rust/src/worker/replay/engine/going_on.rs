@@ -4,39 +4,25 @@
 //! A scope *goes on* when it begins an operation, writes output or returns. If the scope has caught
 //! a failure, the failed record then notes what came next.
 //!
-//! A failed operation may leave *partial output* in the stream. Only a new attempt can discard that
-//! output, so the scope must not go on in this attempt.
+//! A failed operation may leave *partial output* in the stream. Only a new claim can discard that
+//! output, so the task must be parked before the scope goes on.
 
 use std::mem::take;
 
 use super::Replay;
 use crate::error::{Error, Result};
+use crate::worker::replay::matching::RecordMatcher;
 use crate::worker::replay::recorded_path::{NEXT_RETURN, NEXT_WRITE, RecordedPath};
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
-use crate::worker::replay::scope::OperationIdentity;
-
-/// Describes a failed operation whose unfinished output is in the stream.
-pub struct PartialOutput {
-    /// The keys of the scopes from the handler down to the operation.
-    path: Vec<String>,
-    name: String,
-}
+use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
+use crate::worker::replay::stops;
 
 /// What must happen before a scope goes on.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct GoingOn {
-    /// True if the stream has partial output of an operation inside the scope.
-    pub needs_new_attempt: bool,
-    /// The names of the caught operations whose text can no longer be discarded.
-    pub permanent_failures: Vec<String>,
-}
-
-/// The recorded operations that a scope has ended without reaching.
-pub struct SkippedOperations {
-    /// The names of those that a replay of unchanged code would have reached.
-    pub expected_names: Vec<String>,
-    /// Whether a completed step or call is among them.
-    pub has_effects: bool,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GoingOn {
+    AtOnce,
+    /// The stream has output that readers must discard first.
+    AfterParking,
 }
 
 impl Replay {
@@ -117,24 +103,52 @@ impl Replay {
         let scope = self.scope_mut(key);
         scope.buffered.clear();
         if !take(&mut scope.unfinished).is_empty() {
-            let partial_output = PartialOutput {
-                path: scope.path.clone(),
-                name: scope.identity.label.clone(),
-            };
-            self.partial_outputs.push(partial_output);
+            let path = scope.path.clone();
+            self.partial_outputs.push(path);
             self.has_failed = true;
         }
     }
 
-    /// Returns whether the stream has partial output of an operation inside the scope.
-    pub fn has_partial_output(&self, key: &str) -> bool {
-        let is_inside = |output: &PartialOutput| output.path.iter().any(|outer| outer == key);
-        self.partial_outputs.iter().any(is_inside)
+    /// Leaves the final text of a failed operation out of its record, and so out of a restarted
+    /// stream.
+    pub fn take_back_text(&mut self, key: &str) {
+        let scope = self.scope_mut(key);
+        let part_count = scope.final_parts.len();
+        scope.final_parts.retain(|part| !part.is_text());
+        scope.has_permanent_text |= scope.final_parts.len() < part_count;
     }
 
-    /// Returns the name of a failed operation that has partial output in the stream.
-    pub fn partial_output_name(&self) -> Option<String> {
-        Some(self.partial_outputs.first()?.name.clone())
+    /// Returns whether the stream has partial output of an operation inside the scope.
+    pub fn has_partial_output(&self, key: &str) -> bool {
+        let mut keys = self.partial_outputs.iter().flatten();
+        keys.any(|outer| outer == key)
+    }
+
+    /// Goes on under the claim with this number, without replaying the handler.
+    pub fn begin_claim(&mut self, attempt: u64) {
+        self.attempt = attempt;
+
+        // Readers can discard only all of the unfinished output, and only what they already have.
+        let has_valid_output = self.has_root_written
+            || !self.unfinished_records.is_empty()
+            || self.scopes().any(|scope| !scope.unfinished.is_empty());
+        let may_discard = !has_valid_output && self.outbox.is_flushed();
+        self.outbox.begin_claim(!may_discard);
+        if may_discard {
+            self.partial_outputs.clear();
+            self.has_failed = false;
+        } else {
+            self.leave_partial_output();
+        }
+    }
+
+    /// Goes on although failed operations have left output in the stream. A later attempt restarts
+    /// the stream.
+    pub fn leave_partial_output(&mut self) {
+        let has_partial_output = !take(&mut self.partial_outputs).is_empty();
+        if has_partial_output {
+            self.mark_stream_outdated();
+        }
     }
 
     /// Returns whether an operation that has just begun may act without any of the checks below.
@@ -147,8 +161,10 @@ impl Replay {
             .is_none_or(|path| path.is_empty());
 
         (scope.is_restored || has_no_path)
+            && !scope.identity.is_question()
             && parent.caught_failures.is_empty()
             && self.partial_outputs.is_empty()
+            && !self.is_stream_outdated()
             && self.outbox.stored_commits >= self.failure_commit
     }
 
@@ -160,11 +176,19 @@ impl Replay {
         let next = self.scope(key).label_with_count.clone();
         let has_caught = !self.scope(&parent).caught_failures.is_empty();
 
-        let going_on = self.go_on(&parent, Some(&next));
+        self.note_caught_failures(&parent, Some(&next));
         if has_caught {
             self.failure_commit = self.save();
         }
-        going_on
+        self.going_on(&parent, false)
+    }
+
+    /// Returns whether the task must be parked before the operation `key` acts, so that a new
+    /// attempt restarts the stream.
+    pub fn going_on_with_work(&self, key: &str) -> GoingOn {
+        let record = self.records.get(key);
+        let is_finished = record.is_some_and(|record| record.status.is_finished());
+        self.going_on(key, !is_finished)
     }
 
     /// Notes that the scope is about to write output.
@@ -172,48 +196,102 @@ impl Replay {
         if let Some(path) = &mut self.scope_mut(key).recorded_path {
             path.go_on(NEXT_WRITE);
         }
-
-        if self.has_partial_output(key) && self.scope(key).open == 0 {
-            self.go_on(key, Some(NEXT_WRITE))
-        } else {
-            GoingOn::default()
+        if self.scope(key).open > 0 || !self.has_invalid_output(key) {
+            return GoingOn::AtOnce;
         }
+
+        self.note_caught_failures(key, Some(NEXT_WRITE));
+        self.going_on(key, true)
     }
 
     /// Notes that the scope has returned a result.
     ///
     /// # Errors
     ///
-    /// Fails if an earlier attempt did something else after a failure.
+    /// Fails if an earlier attempt did something else after a failure, or if the scope has skipped
+    /// recorded work.
     pub fn go_on_with_return(&mut self, key: &str) -> Result<GoingOn> {
-        if let Some(path) = &mut self.scope_mut(key).recorded_path {
-            path.go_on(NEXT_RETURN);
-            if let Some(copy) = path.owing_copies().last() {
-                return Err(copy.divergence.clone());
-            }
+        let path = self.recorded_path(key);
+        path.go_on(NEXT_RETURN);
+        if let Some(copy) = path.owing_copies().last() {
+            return Err(copy.divergence.clone());
         }
 
-        let next = self.has_partial_output(key).then_some(NEXT_RETURN);
-        Ok(self.go_on(key, next))
+        let next = self.has_invalid_output(key).then_some(NEXT_RETURN);
+        self.note_caught_failures(key, next);
+
+        let mut matchers = self.scope(key).matchers.values();
+        matchers.try_for_each(RecordMatcher::check_effects)?;
+        let skipped = self.recorded_path(key).skipped_effects();
+        if !skipped.is_empty() {
+            return Err(stops::step_not_replayed(&skipped));
+        }
+
+        self.leave_behind(key);
+        self.settle_mark(key);
+        Ok(self.going_on(key, key == ROOT))
     }
 
-    fn go_on(&mut self, key: &str, next: Option<&str>) -> GoingOn {
-        let mut permanent_failures = Vec::new();
+    /// Returns whether the stream has output of a failure that the scope has caught.
+    fn has_invalid_output(&self, key: &str) -> bool {
+        let mut failures = self.scope(key).caught_failures.iter();
+        self.has_partial_output(key) || failures.any(|failure| failure.has_permanent_text)
+    }
+
+    /// With `may_restart`, an outdated stream also parks the task, unless a step would run again.
+    fn going_on(&self, key: &str, may_restart: bool) -> GoingOn {
+        let restarts = may_restart && self.is_stream_outdated() && !self.has_unrepeatable_step();
+        if restarts || self.has_partial_output(key) {
+            GoingOn::AfterParking
+        } else {
+            GoingOn::AtOnce
+        }
+    }
+
+    /// Records what the scope does `next`, after the failures that it has just caught.
+    fn note_caught_failures(&mut self, key: &str, next: Option<&str>) {
         for failure in take(&mut self.scope_mut(key).caught_failures) {
-            let Some(record) = self.records.get(&failure.key) else {
-                continue;
-            };
-            if failure.has_permanent_text {
-                permanent_failures.push(record.name.clone());
-            }
-            if next.is_some() && matches!(record.kind, RecordKind::Step | RecordKind::Race) {
+            let kind = self.records.get(&failure.key).map(|record| record.kind);
+            if next.is_some() && matches!(kind, Some(RecordKind::Step | RecordKind::Race)) {
                 self.records.change(&failure.key).state.next = next.map(str::to_owned);
             }
+            if failure.has_permanent_text {
+                self.mark_stream_outdated();
+            }
+        }
+    }
+
+    /// Fails if a new record would show that the replay has left the recorded path. The operation
+    /// `key` is about to create that record, with the key `record_key` and this name.
+    pub fn check_new_record(&self, key: &str, record_key: &str, name: &str) -> Result {
+        let scope = self.scope(key);
+        let identity = &scope.identity;
+        let Some(path) = &self.scope(scope.parent()).recorded_path else {
+            return Ok(());
+        };
+
+        if let Some(target) = &identity.child_target
+            && path.has_unmatched_child_like(record_key)
+        {
+            return Err(stops::child_input_changed(target));
+        }
+        if let Some(copy) = path.owing_copies().last() {
+            return Err(copy.divergence.clone());
         }
 
-        GoingOn {
-            needs_new_attempt: self.has_partial_output(key),
-            permanent_failures,
+        // The operation may belong to a loop that visits its items in another order. A step then
+        // needs an id.
+        let may_be_other_item = path.has_name(identity.kind, name)
+            && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
+        if may_be_other_item {
+            return Ok(());
+        }
+
+        let skipped = path.skipped_effects();
+        if skipped.is_empty() {
+            Ok(())
+        } else {
+            Err(stops::step_not_replayed(&skipped))
         }
     }
 
@@ -238,24 +316,8 @@ impl Replay {
         })
     }
 
-    /// Call this when a scope ends. Returns `None` if the scope has reached all of its records.
-    pub fn skipped_operations(&mut self, key: &str) -> Option<SkippedOperations> {
-        self.skipped_records(key).next()?;
-        self.recorded_path(key);
-
-        let path = self.scope(key).recorded_path.as_ref()?;
-        let expected_names = self
-            .skipped_records(key)
-            .filter(|record| path.is_expected(record))
-            .map(|record| record.display_name().to_owned())
-            .collect();
-        Some(SkippedOperations {
-            expected_names,
-            has_effects: path.has_skipped_effects(),
-        })
-    }
-
-    /// Sets `left_behind` on the records that the scope has skipped, and returns their names.
+    /// Flags the records that a scope has ended without reaching, and withdraws the waits among
+    /// them. Returns their names.
     pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
         let skipped_keys: Vec<_> = self
             .skipped_records(key)
@@ -267,7 +329,48 @@ impl Replay {
             let record = self.records.change(&key);
             record.left_behind = true;
             names.push(record.display_name().to_owned());
+            if record.status == RecordStatus::Waiting {
+                self.withdraw(&key);
+            }
         }
         names
+    }
+
+    /// Call this before the task is parked.
+    ///
+    /// A scope that waits at a new operation gets no further in any replay, until that wait is over.
+    /// So a recorded question that the scope has not reached is withdrawn, and the scope's mark is
+    /// settled now.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a charge or a message may have been repeated.
+    pub fn check_waits(&mut self) -> Result {
+        let mut missed_questions = Vec::new();
+        let mut unsettled_scopes = Vec::new();
+        for scope in self.scopes() {
+            let mut matchers = scope.matchers.values();
+            matchers.try_for_each(RecordMatcher::check_effects)?;
+
+            if let Some(key) = scope.path.last().filter(|_| scope.has_new_operation) {
+                let missed = self.skipped_records(key).filter(|record| {
+                    record.question.is_some() && record.status == RecordStatus::Waiting
+                });
+                missed_questions.extend(missed.map(|record| record.key.clone()));
+            }
+            let is_waiting =
+                !matches!(scope.wait, None | Some(Wait::Backoff { .. } | Wait::Replay));
+            if is_waiting && !scope.is_restored {
+                unsettled_scopes.extend_from_slice(&scope.path);
+            }
+        }
+
+        for key in missed_questions {
+            self.withdraw(&key);
+        }
+        for key in unsettled_scopes {
+            self.settle_mark(&key);
+        }
+        Ok(())
     }
 }

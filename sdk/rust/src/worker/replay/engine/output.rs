@@ -20,6 +20,7 @@ use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 impl Replay {
     pub fn write(&mut self, key: &str, part: Part) -> Result {
         self.failures.record_write(key);
+        self.note_write(key, &part);
         let scope = self.scope(key);
 
         // A step keeps a copy of its output for its record. The handler itself (`ROOT`) keeps no
@@ -34,6 +35,7 @@ impl Replay {
             return Err(Error::fatal(message));
         } else if self.sends_at_once(key) {
             key.clone_into(&mut self.writer);
+            self.has_root_written |= key == ROOT;
             self.outbox.add(part);
             append_parts(&mut self.scope_mut(key).unfinished, for_record);
         } else {
@@ -186,8 +188,12 @@ impl Replay {
             self.records.set_marks(key, &path[..path.len() - 1]);
         }
 
+        // This commit makes the partial output of another branch's failed operation final.
+        if !take(&mut self.partial_outputs).is_empty() {
+            self.mark_stream_outdated();
+        }
         self.has_failed = false;
-        self.partial_outputs.clear();
+        self.has_root_written = false;
         self.writer = ROOT.into();
         self.send(true)
     }
@@ -214,10 +220,9 @@ impl Replay {
         }
     }
 
-    /// Queues the pending records, with a `step` part if `is_step` is true. Records that were
-    /// converted from a checkpoint (`imported`) go first.
+    /// Queues the pending records, with a `step` part if `is_step` is true.
     fn send(&mut self, is_step: bool) -> u64 {
-        for record in take(&mut self.imported) {
+        for record in take(&mut self.earlier_changes) {
             self.outbox.add_commit(false, vec![record], Vec::new());
         }
         self.outbox

@@ -9,8 +9,10 @@ use super::Replay;
 use crate::error::{Error, Result};
 use crate::worker::replay::failures::store_marks;
 use crate::worker::replay::outbox::{Part, append_parts};
-use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordState, RecordStatus};
-use crate::worker::replay::scope::{MatchBy, Scope};
+use crate::worker::replay::records::{
+    ROOT, Record, RecordKind, RecordState, RecordStatus, STARTED_KEY_PREFIX,
+};
+use crate::worker::replay::scope::{MatchBy, Scope, Wait};
 
 /// If a step's output would make its record larger than this, the record omits the output.
 const RECORD_BYTES_MAX: usize = 7 * 1024 * 1024;
@@ -38,6 +40,8 @@ impl Replay {
             failures: scope.failures,
             former_ids: scope.former_ids.clone(),
             idempotency_key: scope.idempotency_key.clone(),
+            reverses_nothing: identity.reverses_nothing,
+            written: scope.written_before_question.clone(),
             ..RecordState::default()
         };
 
@@ -137,6 +141,7 @@ impl Replay {
     /// Records that an operation has failed. If the handler catches the error and continues, a
     /// replay must get the same error.
     pub fn record_failure(&mut self, key: &str, error: &Error, is_exhausted: bool) {
+        self.take_back_text(key);
         self.drop_unfinished_output(key);
         self.finish(key, |record| {
             record.status = RecordStatus::Caught;
@@ -232,12 +237,58 @@ impl Replay {
             .map(|record| record.key.clone())
             .collect();
 
-        let now = self.now();
         for key in open {
-            let record = self.records.change(&key);
-            record.status = RecordStatus::Withdrawn;
-            record.ended_ms = Some(now);
+            self.withdraw(&key);
             self.withdraw_inside(&key);
+        }
+    }
+
+    pub(super) fn withdraw(&mut self, key: &str) {
+        let now = self.now();
+        let record = self.records.change(key);
+        record.status = RecordStatus::Withdrawn;
+        record.ended_ms = Some(now);
+    }
+
+    /// Makes the server cancel the children that the handler has stopped waiting for.
+    pub fn withdraw_open_calls(&mut self) {
+        let is_abandoned = |record: &&Record| {
+            // A map may be left early on purpose, and a child of `Task::start` is meant to keep running.
+            let is_detached =
+                record.key.contains("/map:") || record.key.starts_with(STARTED_KEY_PREFIX);
+            record.child.is_some() && record.status == RecordStatus::Waiting && !is_detached
+        };
+
+        let abandoned = self.records.all().iter().filter(is_abandoned);
+        for key in abandoned
+            .map(|record| record.key.clone())
+            .collect::<Vec<_>>()
+        {
+            self.withdraw(&key);
+        }
+    }
+
+    /// Records when each unfinished step of a race began, so that the time until the next worker
+    /// does not count. Call this before a shutdown stops the handler.
+    pub fn stop_race_clocks(&mut self) {
+        let mut starts = Vec::new();
+        for (key, scope) in &self.operations {
+            let is_between_tries = matches!(scope.wait, Some(Wait::Backoff { .. } | Wait::Replay));
+            let is_unfinished = scope.order.is_none() && !scope.is_held && !is_between_tries;
+            if let Some(operation) = self.races.get(key)
+                && operation.kind == RecordKind::Step
+                && is_unfinished
+                && !self
+                    .records
+                    .get(key)
+                    .is_some_and(|record| record.status.is_finished())
+            {
+                starts.push((key.clone(), operation.start_time()));
+            }
+        }
+
+        for (key, start) in starts {
+            self.record(&key, RecordStatus::Running).state.at = Some(start);
         }
     }
 

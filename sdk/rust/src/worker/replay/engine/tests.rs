@@ -1,6 +1,7 @@
 //! Runs the replay test cases that all three libraries share.
 
 mod caught_failures;
+mod changed_replays;
 mod paths;
 mod properties;
 mod server;
@@ -20,6 +21,9 @@ use crate::worker::replay::scope::Wait;
 const CASES: &str = include_str!("../../../../../tests/replay.json");
 
 fn label_of(request: &Value) -> String {
+    if request["restart"] == true {
+        return "<restart>".into();
+    }
     match (
         request["content"].as_str(),
         request["part"]["type"].as_str(),
@@ -104,8 +108,7 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
         "leave" => replay.leave(key),
         "prepare_retry" => assert_eq!(json!(replay.prepare_retry(&failure, ROOT).failed), *first),
         "leave_behind" => assert_eq!(json!(replay.leave_behind(key)), *second),
-        "check_output" => replay.check_output(key)?,
-        "check_waits" => replay.check_waits()?,
+        "settle_mark" => replay.settle_mark(key),
         "add" => replay.outbox.add(first.clone().into()),
         name @ ("fatal" | "diverged") => {
             let error = act(server, replay, second).unwrap_err();
@@ -129,6 +132,7 @@ fn check(server: &mut Server, replay: &mut Replay, action: &Value) {
         "cannot_commit" => assert!(!replay.may_commit(key)),
         "recorded" => assert_eq!(replay.value(key).unwrap(), *second),
         "may_leave" => assert_eq!(replay.may_leave(key), *second),
+        "outdated" => assert_eq!(replay.is_stream_outdated(), *first),
         "marks" => assert_eq!(json!(replay.records.marks), *first),
         "sent" => {
             let sent: Value = server

@@ -1,7 +1,8 @@
-//! Reads the progress that was saved before step records existed. `crate::old_records` has the
-//! values that differ between the formats of step records.
+//! Reads checkpoints, and finds step records of old formats. `crate::old_records` has the values
+//! that differ between those formats.
 
 pub mod checkpoint;
+pub mod questions;
 
 use super::records::Record;
 

@@ -8,33 +8,33 @@ use crate::worker::replay::engine::{GoingOn, Replay};
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::OperationIdentity;
 
-fn declined() -> Error {
+pub fn declined() -> Error {
     Error::new("declined")
 }
 
-fn begin(replay: &mut Replay, name: &str) -> String {
+pub fn begin(replay: &mut Replay, name: &str) -> String {
     replay.enter(ROOT, identity_of(name), true).unwrap()
 }
 
-fn write(replay: &mut Replay, key: &str, text: &str) {
+pub fn write(replay: &mut Replay, key: &str, text: &str) {
     let part = json!({ "type": "text", "text": text });
     replay.write(key, part.into()).unwrap();
 }
 
-fn complete(replay: &mut Replay, key: &str) {
+pub fn complete(replay: &mut Replay, key: &str) {
     replay.finish(key, |record| record.complete(Value::Null));
     replay.commit(key, &[key.to_owned()]);
     replay.leave(key);
 }
 
-fn next_attempt(server: &mut Server, mut replay: Replay) -> Replay {
+pub fn next_attempt(server: &mut Server, mut replay: Replay) -> Replay {
     replay.save_all();
     server.drain(&mut replay.outbox);
     server.claim()
 }
 
 /// Runs a charge that writes `text` and fails, or replays that charge.
-fn fail_charge(replay: &mut Replay, text: Option<&str>) {
+pub fn fail_charge(replay: &mut Replay, text: Option<&str>) {
     let charge = begin(replay, "step:charge");
     if replay.records.get(&charge).is_some() {
         replay.restore_output(&charge).unwrap();
@@ -55,7 +55,7 @@ fn replay_after_fallback() -> Replay {
     fail_charge(&mut replay, None);
     let invoice = begin(&mut replay, "step:invoice");
     assert!(!replay.may_act_at_once(&invoice));
-    assert_eq!(replay.go_on_with_operation(&invoice), GoingOn::default());
+    assert_eq!(replay.go_on_with_operation(&invoice), GoingOn::AtOnce);
     assert!(!replay.may_act_at_once(&invoice));
 
     server.drain(&mut replay.outbox);
@@ -124,22 +124,24 @@ fn the_partial_output_of_a_caught_step_is_taken_back() {
     let mut replay = server.claim();
     write(&mut replay, ROOT, "Hi. ");
     fail_charge(&mut replay, Some("Charg"));
-    assert!(replay.go_on_with_write(ROOT).needs_new_attempt);
+    assert_eq!(replay.go_on_with_write(ROOT), GoingOn::AfterParking);
 
     let mut replay = next_attempt(&mut server, replay);
     write(&mut replay, ROOT, "Hi. ");
     fail_charge(&mut replay, None);
-    assert_eq!(replay.go_on_with_write(ROOT), GoingOn::default());
+    assert_eq!(replay.go_on_with_write(ROOT), GoingOn::AtOnce);
     write(&mut replay, ROOT, "Sorry.");
-    assert_eq!(replay.go_on_with_return(ROOT), Ok(GoingOn::default()));
+    assert_eq!(replay.go_on_with_return(ROOT), Ok(GoingOn::AtOnce));
 
     server.drain(&mut replay.outbox);
     assert_eq!(server.text, "Hi. Sorry.");
 }
 
 #[test]
-fn permanent_text_of_a_caught_step_is_reported() {
-    let mut replay = Server::default().claim();
+fn permanent_text_of_a_caught_step_is_taken_back() {
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    write(&mut replay, ROOT, "Hi. ");
     let outer = begin(&mut replay, "step:draft");
     let inner = replay.enter(&outer, identity_of("step:a"), true).unwrap();
     write(&mut replay, &inner, "A");
@@ -147,9 +149,16 @@ fn permanent_text_of_a_caught_step_is_reported() {
     replay.record_failure(&outer, &declined(), false);
     replay.leave(&outer);
 
-    let going_on = replay.go_on_with_return(ROOT).unwrap();
-    assert_eq!(going_on.permanent_failures, ["draft"]);
-    assert!(!going_on.needs_new_attempt);
+    assert_eq!(replay.go_on_with_write(ROOT), GoingOn::AfterParking);
+
+    let mut replay = next_attempt(&mut server, replay);
+    write(&mut replay, ROOT, "Hi. ");
+    begin(&mut replay, "step:draft");
+    replay.restore_output(&outer).unwrap();
+    replay.leave(&outer);
+    write(&mut replay, ROOT, "Sorry.");
+    server.drain(&mut replay.outbox);
+    assert_eq!(server.text, "Hi. Sorry.");
 }
 
 #[test]
@@ -167,7 +176,7 @@ fn a_failed_childs_text_is_taken_back_but_not_the_text_before_it() {
         record.status = RecordStatus::Caught;
     });
     replay.leave(&call);
-    assert!(replay.go_on_with_return(ROOT).unwrap().needs_new_attempt);
+    assert_eq!(replay.go_on_with_return(ROOT), Ok(GoingOn::AfterParking));
 
     let mut replay = next_attempt(&mut server, replay);
     write(&mut replay, ROOT, "Hi. ");
@@ -192,18 +201,4 @@ fn a_step_that_is_named_after_the_task_finds_its_record_in_a_retry() {
     let mut replay = server.retried().claim();
     replay.task_ids = vec!["t1".into(), "t2".into()];
     assert_eq!(begin(&mut replay, "step:pay t2"), key);
-}
-
-#[test]
-fn a_skipped_step_is_reported_before_its_record_is_flagged() {
-    let mut server = Server::default();
-    let mut replay = server.claim();
-    let key = begin(&mut replay, "step:pay");
-    complete(&mut replay, &key);
-
-    let mut replay = next_attempt(&mut server, replay);
-    let skipped = replay.skipped_operations(ROOT).unwrap();
-    assert_eq!(skipped.expected_names, ["pay"]);
-    assert!(skipped.has_effects);
-    assert!(!replay.records.has_pending());
 }

@@ -152,7 +152,8 @@ impl Attempt<'_> {
         } else if let Some(number) = branch.commit {
             return self.replay.outbox.stored_commits >= number && self.replay.may_leave(key);
         } else {
-            self.replay.check_output(key).unwrap();
+            self.replay.settle_mark(key);
+            assert!(!self.replay.is_stream_outdated());
             assert!(self.replay.leave_behind(key).is_empty());
             if key == ROOT {
                 return true;

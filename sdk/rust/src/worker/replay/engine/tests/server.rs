@@ -65,6 +65,9 @@ impl Server {
     pub fn receive(&mut self, outbox: &mut Outbox) -> Option<Value> {
         let (action, request) = outbox.take()?;
         assert_eq!(action == "renew", request.get("idempotency_key").is_none());
+        if request["restart"] == true {
+            self.text.clear();
+        }
         self.text.push_str(text(&request["content"]));
         if request["part"]["type"] == "step" {
             self.final_bytes = self.text.len();

@@ -8,9 +8,13 @@ use sha2::{Digest, Sha256};
 
 use crate::client::files::file::without_signatures;
 
+const UNHASHED_PIECES_MAX: usize = 1_000;
+
 pub struct TextDigest {
     hash: Sha256,
     unhashed: String,
+    /// How many pieces have been added since the last compaction.
+    new_pieces: usize,
     length: usize,
 }
 
@@ -19,6 +23,7 @@ impl Default for TextDigest {
         Self {
             hash: Sha256::new_with_prefix("\""),
             unhashed: String::new(),
+            new_pieces: 0,
             length: 0,
         }
     }
@@ -28,6 +33,10 @@ impl TextDigest {
     pub fn add(&mut self, text: &str) {
         self.unhashed += text;
         self.length += text.len();
+        self.new_pieces += 1;
+        if self.new_pieces > UNHASHED_PIECES_MAX {
+            self.compact();
+        }
     }
 
     /// Moves the buffered text into the hash, to free memory.
@@ -36,6 +45,7 @@ impl TextDigest {
     /// URL is complete. So if the last word contains an `h` (as in `http`), the text from that `h`
     /// on stays in the buffer.
     pub fn compact(&mut self) {
+        self.new_pieces = 0;
         let word = self.unhashed.rfind(' ').unwrap_or(0);
         let end = self.unhashed[word..]
             .find('h')
