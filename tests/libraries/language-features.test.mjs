@@ -159,6 +159,28 @@ asyncio.run(main())`,
     assert.equal(await worker.kill("SIGTERM"), 0, worker.err);
   });
 
+  test("TypeScript: a step that waits runs once, whichever worker of its process claims the task next", async (t) => {
+    const project = await open(t);
+    const worker = await project.startFile(
+      "worker.mjs",
+      `import { Worker } from "muster-agents";
+      let runs = 0;
+      const serve = () => new Worker().task("script", { slots: 1 }, handler).serve();
+      function handler(task) {
+        if (task.text === "ask") return task.step("ask", async () => [++runs, await task.ask("Word?")]);
+        console.log("the first worker is full");
+        return serve();
+      }
+      await serve();`,
+    );
+    const task = await project.client.submit("script", "ask");
+    await project.parked(task);
+    await project.client.submit("script", "block");
+    await worker.says(/is full/);
+    await answer(task, "a");
+    assert.deepEqual(await task.result(), [1, "a"]);
+  });
+
   test("TypeScript: the client runs in a browser, with an end user's token", async (t) => {
     const project = await open(t, "rust");
     const stdin = { contents: 'export * from "muster-agents/client"', resolveDir: import.meta.dirname };

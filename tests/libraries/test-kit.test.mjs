@@ -75,19 +75,19 @@ test("the kit reports a warning that only a crash causes, and a mock whose step 
   const worker = new Worker().task("job", async (task) => {
     const isReplay = seen.has(task.id);
     seen.add(task.id);
-    await task.step(isReplay ? "renamed" : "charge", () => {});
+    await task.step("charge", () => {}, isReplay ? 2 : 1);
     await task.step("notify", () => {});
   });
   muster.serve(worker, { steps: { pay() {}, notify() {} } });
   const { warnings } = await muster.runWithCrashes("job");
   assert.deepEqual(
     warnings.map(({ code }) => code),
-    ["step_not_replayed"],
+    ["step_input_changed"],
   );
 
   const warn = t.mock.method(console, "warn", () => {});
   await muster.close();
-  assert.match(warn.mock.calls[0].arguments[0], /the mocks 'pay', and the steps 'charge', 'renamed' had no mock/);
+  assert.match(warn.mock.calls[0].arguments[0], /the mocks 'pay', and the steps 'charge' had no mock/);
 });
 
 test("skipped time ends sleeps and questions in their turn", async (t) => {
@@ -126,8 +126,9 @@ test("events are sent as they are awaited, through every crash, and a check know
     muster.run("job", null, { events: { paid: [1] } }),
     /waits for event, but nothing in this test can end/,
   );
-  const verdictOf = async (name) => (await muster.check(new Worker().task("job", awaiting(name))))[0].verdict;
-  assert.deepEqual([await verdictOf("paid"), await verdictOf("sent")], ["ok", "diverges"]);
+  const verdictOf = async (handler) => (await muster.check(new Worker().task("job", handler)))[0].verdict;
+  const withNewStep = (task) => task.step("new", () => {}).then(() => awaiting("paid")(task));
+  assert.deepEqual([await verdictOf(awaiting("paid")), await verdictOf(withNewStep)], ["ok", "diverges"]);
 });
 
 test("output before a receive that has timed out is written once", async (t) => {
@@ -217,7 +218,9 @@ test("new code is checked against the tasks that old code has parked", async (t)
   const verdicts = async (handler, options) =>
     (await muster.check(new Worker().task("job", handler), options)).map(({ verdict }) => verdict);
   assert.deepEqual(await verdicts(() => {}), ["diverges"]);
-  assert.deepEqual(await verdicts(withSteps("b", "a"), { added: { b: null } }), ["ok"]);
+  assert.deepEqual(await verdicts(withSteps()), ["diverges"]);
+  assert.deepEqual(await verdicts(withSteps("b", "a"), { added: { b: null } }), ["diverges"]);
+  assert.deepEqual(await verdicts(withSteps("a", "b"), { added: { b: null } }), ["ok"]);
 });
 
 test("agents of several owners deal with each other, and no crash changes what they pay", async (t) => {

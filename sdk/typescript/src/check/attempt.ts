@@ -43,9 +43,9 @@ export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind ===
 
 function mustBeReached(record: StepRecord): boolean {
   // Three kinds of record are optional: a message from the user, a record that an earlier replay has already skipped
-  // (`left_behind`), and an operation that ran in response to a failure (`cleanup`). The next try may not fail, and
-  // would then skip that operation.
-  if (record.kind === "message" || record.left_behind || record.cleanup) return false;
+  // (`left_behind`), and an operation that may have run in response to a failure (`cleanup`, `reverses_nothing`). The
+  // next try may not fail, and would then skip that operation.
+  if (record.kind === "message" || record.left_behind || record.cleanup || record.state?.reverses_nothing) return false;
   // A record with this prefix only stores the id of a background task from `task.start`. It belongs to no operation, so
   // a replay never reaches it.
   if (record.key.startsWith(STARTED_CHILD_PREFIX)) return false;

@@ -8,7 +8,7 @@
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { errorToJson, isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
 import type { StepRecord } from "../worker/replay/records.js";
-import { isMismatch } from "../worker/stops.js";
+import { isMismatch, stepNotReplayed } from "../worker/stops.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
 /**
@@ -120,12 +120,16 @@ function judgeError(attempt: CheckAttempt, error: Error, isStrict: boolean): Fin
  * Returns the error that a real worker would throw if it completed or parked the task at this point. Returns
  * `undefined` if the check stopped at a step, because a real worker would run that step and continue.
  */
-function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
+function errorAtEnd({ replay, hasReturned, hasStopped, stops }: CheckAttempt): Error | undefined {
+  if (!hasReturned && stops.some(hasFunction)) return undefined;
   try {
     if (hasReturned) replay.checkEnd(replay.root);
-    else if (!stops.some(hasFunction)) replay.checkWaits();
-    return undefined;
+    else replay.checkWaits();
   } catch (error) {
     return error as Error;
   }
+
+  // A worker stops the task for a skipped step only after the wait, at the next new operation or at the end.
+  const path = replay.pathOf(replay.root);
+  return hasStopped && path.hasSkippedEffects ? stepNotReplayed([...path.skippedEffects()]) : undefined;
 }
