@@ -3,8 +3,8 @@
 // A parked task resumes by replaying its handler against the recorded steps, so a code change can break it. The check
 // replays each task without running its steps, and reports the result as a `Finding`.
 //
-// A *claim* is what a worker receives when it takes a task. It holds the task and its recorded steps. The check reads the
-// claim that the next worker would get, but does not take the task.
+// A *claim* is what a worker receives when it takes a task. It holds the task and its recorded steps. The check reads
+// the claim that the next worker would get, but does not take the task.
 
 import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";

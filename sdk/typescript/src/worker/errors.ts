@@ -111,7 +111,7 @@ export class ReplayDiverged extends Fatal {
 export class StrictStop extends Fatal {
   override name = "strict_stop";
 
-  /** @param details The details of the task's error. `warning` is a code for the cause, and `step` names the operation. */
+  /** @param details The task error's details. `warning` is a code for the cause, and `step` names the operation. */
   constructor(
     message: string,
     readonly details: { warning: string; step?: string | undefined; cause?: unknown },

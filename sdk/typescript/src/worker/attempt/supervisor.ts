@@ -121,8 +121,8 @@ async function handBack(attempt: Attempt): Promise<void> {
 
 /**
  * Starts the handler, and watches it until it returns or until all its operations have been waiting for a while. In the
- * second case, the function interrupts the handler and returns the request that parks the task. Returns `undefined` if the
- * attempt was interrupted from outside, or if the task is to be handed over to another worker.
+ * second case, the function interrupts the handler and returns the request that parks the task. Returns `undefined` if
+ * the attempt was interrupted from outside, or if the task is to be handed over to another worker.
  */
 async function runHandler(
   attempt: Attempt,

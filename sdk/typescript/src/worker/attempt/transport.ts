@@ -36,8 +36,8 @@ export interface Transport {
    */
   keep?(attempt: Attempt, release: Fields): Promise<void>;
   /**
-   * Called just before the handler begins or continues. Returns `undefined` if it may do so at once. Otherwise it returns a
-   * promise, after which the caller must ask again.
+   * Called just before the handler begins or continues. Returns `undefined` if it may do so at once. Otherwise it
+   * returns a promise, after which the caller must ask again.
    */
   admit?(attempt: Attempt): Promise<unknown> | undefined;
   send(action: Action, payload: Fields): Promise<unknown>;

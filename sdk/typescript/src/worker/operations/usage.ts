@@ -3,8 +3,8 @@
 // worker). The exception is a task whose replay would repeat earlier work.
 //
 // A replay repeats the code outside steps, so a report from there counts in every attempt. Inside a step, a report that
-// follows a finished operation counts once. It is identified by `scope.lastOrder`, the number of the last operation that
-// ended before the report.
+// follows a finished operation counts once. It is identified by `scope.lastOrder`, the number of the last operation
+// that ended before the report.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";

@@ -249,7 +249,7 @@ export class Records {
     return this.#pending.size > 0;
   }
 
-  /** The defaults of a typed input. They are sent with the first record, because a task without records has no replay. */
+  /** The defaults of a typed input. They are sent with the first record, since only records are replayed. */
   get inputDefaults(): InputDefault[] {
     return this.#inputDefaults;
   }

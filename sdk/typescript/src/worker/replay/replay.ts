@@ -13,8 +13,8 @@
 // attempt sends its first chunk. In the example, that happens to the first "Done".
 //
 // A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
-// until it has reached that operation. If that differs from what readers have, the stream is outdated, and a new attempt
-// sends all output again (see `written-output.ts`).
+// until it has reached that operation. If that differs from what readers have, the stream is outdated, and a new
+// attempt sends all output again (see `written-output.ts`).
 //
 // Parallel steps hold back their output until they end, and their records store an `order`, so that they end in the
 // same order in every attempt.
@@ -385,8 +385,8 @@ export class Replay {
   }
 
   /**
-   * Lets the handler go on, without a replay, after failed operations have left output in the stream. Under a new claim,
-   * readers drop all unfinished output, which may include valid output too.
+   * Lets the handler go on, without a replay, after failed operations have left output in the stream. Under a new
+   * claim, readers drop all unfinished output, which may include valid output too.
    */
   discardPartialOutput(isDroppedByReaders: boolean): void {
     const openScopes = new Set([...this.working, ...this.#waiting].flatMap(({ path }) => path));
