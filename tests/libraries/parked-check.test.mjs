@@ -123,7 +123,7 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.equal(check.err.trim(), OUTSIDE_RAN);
       assert.deepEqual(await states(), before);
 
-      await project.worker(settings);
+      await project.worker({ ...settings, strict: true });
       const ending = cases.filter(({ ends }) => ends !== "never");
       const ends = {};
       for (const one of ending) ends[one.name] = await endOf(project, one);

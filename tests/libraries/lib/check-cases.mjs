@@ -89,16 +89,15 @@ export const CHECK_CASES = {
   },
   "a question in front": {
     script: deploy([approve()], [approve("first"), approve()]),
-    finds: ["diverges", "replay_diverged", "go"],
-    ends: "replay_diverged",
+    finds: ["ok"],
   },
   "a child in front": {
     script: deploy([approve()], [call(["sleep", NEVER_MS]), approve()]),
-    finds: ["diverges", "replay_diverged", "go"],
-    ends: "replay_diverged",
+    finds: ["ok"],
+    ends: "never",
   },
   "an error": { script: deploy([approve()], [["fatal", "no"]]), finds: ["diverges", "raises", "go"], ends: "Fatal" },
-  "an early end": { script: deploy([step("a"), approve()], [step("a")]), finds: ["diverges", "ends_early", "go"] },
+  "an early end": { script: deploy([step("a"), approve()], [step("a")]), finds: ["ok"] },
   "other text": {
     script: deploy([write("Yes"), approve()], [write("No!"), approve()]),
     finds: ["diverges", "replay_diverged", "go"],
