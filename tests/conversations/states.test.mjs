@@ -138,7 +138,7 @@ describe("turns", () => {
     await fleet.ok(fleet.client, `DELETE /${turns[1].id}`);
     assert.equal(await stateNow(), "first");
     const { warnings } = await fleet.show(turns[2]);
-    assert.match(`${warnings[0].code}: ${warnings[0].message}`, /^memory_conflict: An earlier turn was deleted/);
+    assert.match(`${warnings[0].code}: ${warnings[0].message}`, /^history_shortened: An earlier turn was deleted/);
     await chat.ok("DELETE");
     const ids = turns.map((task) => idIn(world.server, task));
     assert.equal(await query(world.server, `SELECT count(*) FROM turn_states WHERE task IN (${ids})`), "0");

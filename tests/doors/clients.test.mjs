@@ -67,15 +67,15 @@ describe("clients", () => {
     }
   });
 
-  test("a turn has a warning if its request had other new messages", async () => {
+  test("a turn gets all new messages of its request", async () => {
     const { doors, fleet, worker } = await setUp("ada");
-    const codes = async () => ((await fleet.show(worker.claims.at(-1).task)).warnings ?? []).map(({ code }) => code);
+    const text = () => worker.claims.at(-1).task.input.text;
     const agent = doors.agent();
-    for (const expected of [[], ["message_ignored"]]) {
+    for (const expected of ["two", "one\n\ntwo"]) {
       // The first turn takes the earlier messages as its history.
       agent.addMessage({ id: crypto.randomUUID(), role: "user", content: "one" });
       await say(agent, "two");
-      assert.deepEqual(await codes(), expected);
+      assert.equal(text(), expected);
     }
 
     // A message that has no answer is not a new message.
@@ -83,7 +83,7 @@ describe("clients", () => {
     await chat.sendMessage({ text: "one" });
     chat.messages = chat.messages.slice(0, 1);
     await chat.sendMessage({ text: "two" });
-    assert.deepEqual(await codes(), []);
+    assert.equal(text(), "two");
   });
 
   test("a new message after a repeated history cancels the task whose tool call or approval it ignores", async () => {
@@ -104,7 +104,7 @@ describe("clients", () => {
     assert.equal(await statusOfPrevious(), "cancelled");
   });
 
-  test("a changed history that starts a task again causes a warning, if the task had run a step", async () => {
+  test("a changed history is rejected if a new task would repeat a step", async () => {
     const fleet = await world.fleet();
     const doors = await doorsOf(fleet);
     const worker = await fleet.worker({ records: {} });
@@ -126,9 +126,9 @@ describe("clients", () => {
 
     for (const client of [completionsClient, responsesClient]) {
       for (const [hasStep, text, expected] of [
-        [true, "a summary", ["task_restarted"]],
-        [true, "pay", []],
-        [false, "a summary", []],
+        [true, "a summary", "rejected"],
+        [true, "pay", "continued"],
+        [false, "a summary", "restarted"],
       ]) {
         const calling = client();
         const first = await worker.next();
@@ -137,58 +137,56 @@ describe("clients", () => {
         await act(worker, "stream_chunk", first, { part });
         await act(worker, "release", first, { questions: [{ id: "run", kind: "tool", call: "c" }] });
 
-        const answering = (await calling)(text);
+        const answer = await calling;
+        if (expected === "rejected") await assert.rejects(answer(text), { status: 422, message: /could repeat/ });
+        const answering = answer(expected === "rejected" ? "pay" : text);
         const second = await worker.next();
         await act(worker, "complete", second, { output: "done" });
         await answering;
-        const { warnings = [] } = await fleet.show(second.task);
-        const codes = warnings.map(({ code }) => code);
-        assert.deepEqual(codes, expected, `${client.name}, ${hasStep}, ${text}`);
+        assert.equal(second.task.id !== first.task.id, expected === "restarted", `${client.name}, ${expected}`);
       }
     }
   });
 
-  test("a reply in the chat that cannot answer the waiting task causes a warning", async () => {
-    const { doors, fleet, worker } = await setUp("ada");
-    const { chat, responses } = doors.openai();
-    const warnings = async () => (await fleet.show(worker.claims.at(-1).task)).warnings ?? [];
-    await chat.completions.create(doors.completion("ask"));
-
-    await chat.completions.create(doors.completion("another chat", "Which city?", "Oslo"));
-    assert.deepEqual(await warnings(), []);
-    const { model, messages } = doors.completion("ask", "Which city?", "Oslo");
-    await chat.completions.create({ model, messages });
-    assert.match((await warnings())[0].message, new RegExp(`question of the task ${worker.claims[0].task.id}`));
-    await responses.create({ model, input: messages });
-    assert.equal((await warnings())[0].code, "task_restarted");
-  });
-
-  test("an automatic retry, or a reply after the task's end, causes a warning if the task had run a step", async () => {
+  test("a reply that cannot answer its task is rejected if a new task would repeat a step", async () => {
     const fleet = await world.fleet();
     const doors = await doorsOf(fleet);
     const worker = await fleet.worker({ records: {} });
-    const { responses } = doors.openai();
-    const request = { model: doors.target, input: "pay" };
-    async function warningsAfter(fields, headers) {
-      const creating = responses.create({ ...request, ...fields }, { headers });
-      const claim = await worker.next();
-      await act(worker, "complete", claim, { output: "done" });
-      await creating;
-      return ((await fleet.show(claim.task)).warnings ?? []).map(({ code }) => code);
-    }
-
-    const asking = responses.create(request);
-    const first = await worker.next();
-    await commit(worker, first, [record(1, "charge")]);
-    await act(worker, "release", first, { questions: [{ id: "city", kind: "input" }] });
+    const { chat, responses } = doors.openai();
+    const asking = responses.create({ model: doors.target, input: "pay" });
+    const claim = await worker.next();
+    await commit(worker, claim, [record(1, "charge")]);
+    await act(worker, "release", claim, { questions: [{ id: "city", kind: "input", prompt: "Which city?" }] });
     const { id } = await asking;
-    await fleet.ok(fleet.client, `POST /${first.task.id}/cancel`, {});
 
-    const retry = { "x-stainless-retry-count": "1" };
-    assert.deepEqual(await warningsAfter({}, retry), ["task_restarted"]);
-    assert.deepEqual(await warningsAfter({ input: "other" }, retry), []);
-    assert.deepEqual(await warningsAfter({}), []);
-    assert.deepEqual(await warningsAfter({ input: "Oslo", previous_response_id: id }), ["task_restarted"]);
+    const rejection = { status: 422, message: new RegExp(`task ${claim.task.id}`) };
+    const { model, messages } = doors.completion("pay", "Which city?", "Oslo");
+    await assert.rejects(chat.completions.create({ model, messages }), rejection);
+    await assert.rejects(responses.create({ model, input: messages }), rejection);
+    await fleet.ok(fleet.client, `POST /${claim.task.id}/cancel`, {});
+    await assert.rejects(responses.create({ model, input: "Oslo", previous_response_id: id }), rejection);
+  });
+
+  test("an OpenAI client's automatic retry joins the task whose connection has closed", async () => {
+    const fleet = await world.fleet();
+    const doors = await doorsOf(fleet);
+    const worker = await fleet.worker({ slots: 9 });
+    const { chat, responses } = doors.openai();
+    const clients = [
+      (options) => chat.completions.create(doors.completion("pay"), options).then(({ choices }) => choices[0].message.content),
+      (options) => responses.create({ model: doors.target, input: "pay" }, options).then(({ output_text }) => output_text),
+    ];
+
+    // Each client loses the connection of its first request, and retries it.
+    const answers = clients.map((create) => create({ timeout: 1_000, maxRetries: 3 }));
+    const claims = [await worker.next(), await worker.next()];
+    const abandoned = responses.create({ model: doors.target, input: "other" }, { timeout: 1_000, maxRetries: 0 });
+    const [unwanted] = await Promise.all([worker.next(), assert.rejects(abandoned)]);
+    await fleet.reaches(unwanted.task, "cancelled");
+
+    for (const claim of claims) await act(worker, "complete", claim, { output: "paid" });
+    assert.deepEqual(await Promise.all(answers), ["paid", "paid"]);
+    assert.deepEqual(worker.all("task.assigned"), []);
   });
 
   test("an AI SDK client is told if its decision came after a different one, or after the task's end", async () => {

@@ -52,7 +52,7 @@ test("every error code in the sources has a row in the page of errors", () => {
 const WARNING_SEARCHES = [
   ["sdk/python/src", /\bWorkerWarning\(\s*"(\w+)"/g, "step_after_failure"],
   ["sdk/typescript/src/worker/attempt", /\bcode: "(\w+)",\s*message:/g, "step_after_failure"],
-  ["protocol/src/admin", /"(no_worker\w*)"/g, "no_worker_own_key"],
+  ["protocol/src/admin", /"(no_worker\w*)"/g, "no_worker_price"],
 ];
 
 test("every warning has a row in the page of warnings, and a series in the metric", () => {
@@ -65,7 +65,7 @@ test("every warning has a row in the page of warnings, and a series in the metri
 
   const [knownCodes] = /const KNOWN_CODES[^;]+/.exec(read("protocol/src/tasks/record/warnings.rs"));
   const counted = [...knownCodes.matchAll(/"(\w+)"/g)].map(([, code]) => code);
-  // The reasons for which a task is queued or overdue are not stored, so the metric does not count them.
-  const stored = rows.filter((code) => !code.startsWith("no_worker") && code !== "no_deadline");
+  // The reasons for which a task is queued are not stored, so the metric does not count them.
+  const stored = rows.filter((code) => !code.startsWith("no_worker"));
   assert.deepEqual(stored.sort(), counted.sort());
 });

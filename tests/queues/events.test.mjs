@@ -354,6 +354,27 @@ describe("events", () => {
     assert.match(warnings[0].message, /'Paid'.*'paid'/);
   });
 
+  test("that were sent by tags pass to one later child that has those tags", async () => {
+    const { fleet, worker, claimed, park } = await working();
+    const parent = await claimed({ tags: { order: "7" } });
+    const body = { tags: { order: "7" }, name: "paid", body: "by tags" };
+    await world.server.ok("POST", "/api/v1/events", { ...credentialOf(fleet.client), body });
+    async function waitingChild() {
+      await delegate(worker, parent);
+      const child = await worker.next();
+      await park(child, { paid: 0 });
+      return child.task;
+    }
+    const bodiesOf = async ({ id }) => (await fleet.ok(worker.agent, `GET /${id}/events`)).map(({ body }) => body);
+
+    const first = await waitingChild();
+    const woken = await worker.next();
+    assert.deepEqual([woken.task.id, await bodiesOf(first)], [first.id, ["by tags"]]);
+    await act(worker, "renew", woken, { records: [taking(1, 1)] });
+    await act(worker, "complete", woken);
+    assert.deepEqual(await bodiesOf(await waitingChild()), []);
+  });
+
   test("that reached the parent before a waiting child existed give the child a warning", async () => {
     const { fleet, worker, claimed, send, park } = await working();
     const parent = await claimed();

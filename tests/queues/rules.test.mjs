@@ -149,17 +149,27 @@ describe("rules", () => {
     assert.match(text, /for a rule[^]*Zoë/);
   });
 
-  test("hold a task that names its provider only if that provider has a pool", async () => {
+  test("hold a task that names its provider, and count it from its announcement if the provider has no pool", async () => {
     const { fleet, rules, isHeld } = await ruled({ stop: { running: 0 } });
     const [told, pooled] = [await fleet.line(await fleet.agent()), await fleet.worker()];
-    const named = ({ agent }) => fleet.give({ provider_agent_id: agent.id, deadline_ms: 600_000 });
-    const { id } = await named(told);
-    await told.next("task.created");
-    await fleet.ok(told.agent, `POST /${id}/chunk`, { content: "a" });
+    const named = ({ agent }, terms) => fleet.give({ provider_agent_id: agent.id, ...terms });
     await isHeld(await named(pooled), "stop");
-    await rules.delete("stop");
-    await pooled.next();
+    await rules.set("stop", { running: 1 });
+    const claim = await pooled.next();
+
+    const tasks = [await named(told), await named(told, { deadline_ms: 600_000 })];
+    for (const task of tasks) await isHeld(task, "stop");
     assert.deepEqual(told.all("task.created"), []);
+    await act(pooled, "complete", claim);
+
+    for (const { id } of tasks) {
+      assert.equal((await told.next("task.created")).id, id);
+      assert.equal((await rules.use("stop")).running, 1);
+      await fleet.ok(told.agent, `POST /${id}/chunk`, { content: "a" });
+      assert.deepEqual(told.all("task.created"), []);
+      await fleet.ok(told.agent, `PUT /${id}/complete`, { output: 1 });
+    }
+    assert.equal((await rules.use("stop")).running, 0);
   });
 
   test("let the values of a tag take turns, however many end users each has", async () => {
@@ -260,19 +270,40 @@ describe("rules", () => {
     assert.equal((await rules.set("budget", { ...budget, per: "org" })).warnings, undefined);
   });
 
-  test("warn a seller that they do not pause the orders of other owners", async () => {
-    const [{ fleet, rules }, buyers] = [await ruled({}), await world.fleet()];
-    const order = { capability: fleet.capability, provider_agent_id: (await fleet.agent()).id };
-    const pause = async (capability) => (await rules.set("pause", { match: { capability }, running: 0 })).warnings;
-    await fleet.give(order);
-    assert.equal(await pause(fleet.capability), undefined);
+  test("of a seller hold each buyer's orders, without telling the buyer their names", async () => {
+    const { fleet, rules } = await ruled({ secret: { per: "buyer", running: 1 } });
+    const worker = await fleet.worker({ slots: 9 });
+    const [busy, other] = [await world.fleet(), await world.fleet()];
+    const order = (buyers) => buyers.give({ capability: fleet.capability, provider_agent_id: worker.agent.id });
 
-    await buyers.give(order);
-    assert.match((await pause(fleet.capability))[0], /other owners/);
-    assert.equal(await pause("another"), undefined);
-    const headers = { cookie: await cookieOf(world.server, fleet.owner.token), origin: world.server.url };
-    const page = await submit(world.server, "rules/pause", { capability: fleet.capability }, headers);
-    assert.match(await page.text(), /other owners/);
+    await order(busy);
+    const first = await worker.next();
+    const waiting = await order(busy);
+    await becomes(async () => (await busy.show(waiting)).held_by, "@provider");
+    const unaffected = await order(other);
+    assert.equal((await worker.next()).task.id, unaffected.id);
+    assert.equal((await rules.use("secret", busy.owner.id)).running, 1);
+
+    await act(worker, "complete", first);
+    assert.equal((await worker.next()).task.id, waiting.id);
+  });
+
+  test("of a seller leave a public task to other sellers, until the seller has room", async () => {
+    const { fleet, rules } = await ruled({});
+    const [limited, buyers] = [await fleet.worker({ slots: 9 }), await world.fleet()];
+    const offer = () => buyers.give({ capability: fleet.capability, audience: "anybody" });
+    await offer();
+    const first = await limited.next();
+    await rules.set("one", { running: 1 });
+
+    const [second, third] = [await offer(), await offer()];
+    assert.equal(await fleet.refusal(limited.agent, `POST /${second.id}/claim`), "HELD_BY_RULE");
+    const rival = await (await world.fleet(fleet.capability)).worker();
+    assert.equal((await rival.next()).task.id, second.id);
+    assert.deepEqual(limited.all("task.assigned"), []);
+
+    await act(limited, "complete", first);
+    assert.equal((await limited.next()).task.id, third.id);
   });
 
   test("are refused if they would not do what they say", async () => {

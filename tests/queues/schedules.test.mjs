@@ -375,22 +375,7 @@ describe("schedules", () => {
     assert.equal((await schedules.show("reminder")).task.input, "b");
   });
 
-  test("a task that bypasses the queues is warned too, and can still complete", async () => {
-    const fleet = await world.fleet();
-    const [provider, recipient] = [await fleet.agent(), await fleet.agent()];
-    const task = await fleet.give({ provider_agent_id: provider.id });
-    await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
-
-    const payload = { task_id: task.id };
-    await world.server.ok("POST", "/api/v1/messages", {
-      ...credentialOf(fleet.client),
-      body: { to_agent_id: recipient.id, type: "task_handoff", payload },
-    });
-    assert.deepEqual(await warningsOf(fleet, task), ["handoff_overlaps"]);
-    assert.equal((await fleet.ok(provider, `PUT /${task.id}/complete`, { output: 1 })).status, "completed");
-  });
-
-  test("a background child is warned if it asks the end user and its turn has completed", async () => {
+  test("a background child's question for the end user appears as a turn, which ends with the question", async () => {
     const { fleet, chat } = await chatting();
     const worker = await fleet.worker({ slots: 4 });
     await chat.send("research");
@@ -399,12 +384,49 @@ describe("schedules", () => {
     const [early, late, forStaff] = [await started(), await started(), await started()];
 
     await act(worker, "release", early, { questions: [approval("q")] });
-    assert.deepEqual(await warningsOf(fleet, early.task), []);
     await act(worker, "complete", turn);
     await act(worker, "release", late, { questions: [approval("q")] });
     await act(worker, "release", forStaff, { questions: [approval("q", { to: "owner" })] });
-    for (const { task } of [early, late]) assert.deepEqual(await warningsOf(fleet, task), ["question_not_in_chat"]);
-    assert.deepEqual(await warningsOf(fleet, forStaff.task), []);
+    const [, first, second, ...others] = await chat.turns();
+    const questionsOf = async (shown) => (await fleet.show(shown)).questions.map(({ id }) => id);
+    assert.deepEqual(
+      [await questionsOf(first), await questionsOf(second), others],
+      [[`${early.task.id}:q`], [`${late.task.id}:q`], []],
+    );
+    await becomes(async () => (await chat.turns())[1].parts.map(({ type }) => type), ["wait"]);
+
+    // An answer in the chat reaches the child, and an answer to the child closes the turn.
+    await fleet.ok(fleet.client, `POST /${first.id}/answers`, answers(`${early.task.id}:q`, true));
+    assert.equal((await worker.next()).task.id, early.task.id);
+    await fleet.ok(fleet.client, `POST /${late.task.id}/answers`, answers("q", true));
+    assert.equal((await worker.next()).task.id, late.task.id);
+    for (const shown of [first, second]) await fleet.reaches(shown, "completed");
+
+    await act(worker, "release", { ...late, attempt: 2 }, { questions: [approval("again")] });
+    const { id } = await chat.send("never mind");
+    assert.equal((await worker.next()).task.id, id);
+  });
+
+  test("a post, a scheduled run and the backend's next turn get the app's task options", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ slots: 4 });
+    const app = await appFor(fleet, { task: { tries_max: 7, priority: "idle", tags: { plan: "free" } } });
+    await new Chat(fleet, "chat", app.user("ada")).send("hi");
+    const turn = await worker.next();
+    const optionsOf = async (task) => {
+      const { tries_max, priority, tags } = await fleet.show(task);
+      return [tries_max, priority, tags.plan];
+    };
+
+    const post = (more) => fleet.ok(worker.agent, `POST /${turn.task.id}/turns`, { instruction: "tell", ...more });
+    assert.deepEqual(await optionsOf(await post()), [7, "idle", "free"]);
+    assert.deepEqual(await optionsOf(await post({ tries_max: 2 })), [2, "idle", "free"]);
+    const next = await new Chat(fleet).send("more", { external_client: "ada" });
+    assert.deepEqual(await optionsOf(next), [7, "idle", "free"]);
+
+    const reminder = { after_ms: 60_000, task: { capability: fleet.capability, input: "remind" } };
+    const { task } = await fleet.ok(worker.agent, `PUT /${turn.task.id}/schedules/reminder`, reminder);
+    assert.deepEqual([task.tries_max, task.priority], [7, "idle"]);
   });
 
   test("a chat shows that its turn's budget has stopped a child, which fails with advice after the turn", async () => {

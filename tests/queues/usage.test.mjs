@@ -16,7 +16,7 @@ const SPENT = { wait_ms: 0, is_spent: true };
 let reports = 0;
 
 describe("usage", () => {
-  const world = onQueues();
+  const world = onQueues(["alerts.every_ms=100"]);
   async function working(fleet) {
     fleet ??= await world.fleet();
     const worker = await fleet.worker({ slots: 9, records: {} });
@@ -96,38 +96,53 @@ describe("usage", () => {
     assert.match(await page(`tasks/${acme.task.id}`), /Usage<[^]*cost 0\.3/);
   });
 
-  test("of a deleted task makes the totals of its days incomplete, for its owner and the operator", async () => {
+  test("of a deleted task stays in the totals and the budgets, without an erased end user's tags", async () => {
+    const { fleet, worker, rules, claimed, use } = await working();
+    await rules.set("cap", { per: "org", use: { cost: 99 }, every: "month", then: "fail" });
+    const tasks = [];
+    for (const name of ["ada", "ada", "bob", "eve"]) {
+      const claim = await claimed({ external_client: name, tags: { org: "acme", mail: `${name}@acme` } });
+      await use(claim, { cost: 5 });
+      await act(worker, "complete", claim);
+      tasks.push(claim.task);
+    }
+    const costs = async (params) =>
+      Object.fromEntries((await sums(fleet.owner, params)).map(({ value, amounts }) => [value, amounts.cost]));
+
+    for (const { id } of tasks.slice(0, 3)) await fleet.ok(fleet.client, `DELETE /${id}`);
+    assert.deepEqual(await costs({ per: "user" }), { ada: "10", bob: "5", eve: "5" });
+    assert.deepEqual(await costs({ per: "capability", tags: "mail=ada@acme" }), { [fleet.capability]: "10" });
+
+    const erase = (path) => world.server.ok("DELETE", `/api/v1/external-clients/${path}`, credentialOf(fleet.client));
+    await erase("ada?usage_tags=mail");
+    await erase("eve");
+    assert.deepEqual(await costs({ per: "org" }), { acme: "20" });
+    assert.deepEqual(await costs({ per: "user" }), { null: "15", bob: "5" });
+    assert.deepEqual(await costs({ per: "mail" }), { null: "10", "bob@acme": "5", "eve@acme": "5" });
+    assert.deepEqual((await rules.use("cap", "acme")).used, { cost: "20" });
+    assert.deepEqual(await costs({ before: "2d" }), {});
+  });
+
+  test("of a deleted order stays in the seller's totals for 400 days, and says if it has lost its tags", async () => {
     const [buyer, seller] = [await working(), await working()];
-    const sell = async () => {
-      await buyer.fleet.give({ capability: seller.fleet.capability, audience: "anybody" });
-      const claim = await seller.worker.next();
-      await seller.use(claim, { cost: 1 });
-      await act(seller.worker, "complete", claim);
-      return claim.task;
-    };
-    const [first, second] = [await sell(), await sell()];
+    await buyer.fleet.give({ capability: seller.fleet.capability, audience: "anybody", tags: { org: "acme" } });
+    const claim = await seller.worker.next();
+    await seller.use(claim, { cost: 1 });
+    await act(seller.worker, "complete", claim);
+    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${claim.task.id}`);
+    const { owner } = seller.fleet;
+    assert.deepEqual(await sums(owner, { per: "org" }), [{ at: null, value: null, amounts: { cost: "1" } }]);
+    assert.deepEqual(await sums(buyer.fleet.owner), []);
 
-    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${first.id}`);
-    const totals = async (who, params) => {
-      const url = `${world.server.url}/api/v1/usage?${new URLSearchParams(params)}`;
-      const response = await fetch(url, { headers: { authorization: `Bearer ${who.token}` } });
-      const { data, incomplete } = await response.json();
-      return [data, incomplete];
-    };
-    assert.deepEqual(await totals(seller.fleet.owner), [[{ at: null, value: null, amounts: { cost: "1" } }], true]);
-    assert.equal((await totals({ token: world.server.adminToken }))[1], true);
-    assert.deepEqual(await totals(buyer.fleet.owner), [[], undefined]);
+    // A total looks like this if its hour had no room for its tags.
+    await query(world.server, `UPDATE deleted_usage SET capability = NULL WHERE capability = '${claim.task.capability}'`);
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: owner.token };
+    assert.match((await muster(["usage", "--per", "org"], { env })).stderr, /may be too low/);
+    const headers = { cookie: await cookieOf(world.server, owner.token) };
+    assert.match((await world.server.request("GET", "/console/usage?per=org", { headers })).text, /may be too low/);
 
-    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${second.id}`);
-    assert.deepEqual(await totals(seller.fleet.owner), [[], true]);
-    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: seller.fleet.owner.token };
-    assert.match((await muster(["usage"], { env })).stderr, /may be too low/);
-    const headers = { cookie: await cookieOf(world.server, seller.fleet.owner.token) };
-    assert.match((await world.server.request("GET", "/console/usage", { headers })).text, /may be too low/);
-
-    assert.deepEqual(await totals(seller.fleet.owner, { before: "2d" }), [[], undefined]);
-    await world.advance(120_000);
-    assert.deepEqual(await totals(seller.fleet.owner, { since: "1m" }), [[], undefined]);
+    await world.server.advanceClock(401 * DAY_MS, { purge: true });
+    assert.deepEqual(await sums(owner, { since: "500d" }), []);
   });
 
   test("is added up exactly over several pages, for an owner, a tag and the operator", async () => {
@@ -278,25 +293,31 @@ describe("usage", () => {
     assert.deepEqual(await acquire("b"), SPENT);
   });
 
-  test("is not limited by a rule for running tasks without a claim, which the task reports", async () => {
-    const { fleet, rules, worker } = await working();
-    const provider = await fleet.agent();
-    const order = ({ id }, terms) =>
-      fleet.ok(fleet.client, "POST", { provider_agent_id: id, capability: fleet.capability, ...terms });
-    const tasks = [];
-    for (const terms of [{}, { deadline_ms: 60_000 }, { lease_ms: 60_000 }]) {
-      const task = await order(provider, terms);
-      await fleet.ok(provider, `POST /${task.id}/chunk`, { content: "a" });
-      tasks.push(task);
-    }
-    tasks.push(await order(worker.agent, { deadline_ms: 60_000 }));
-    await worker.next();
-    const codesOf = async (task) => ((await fleet.show(task)).warnings ?? []).map(({ code }) => code).join();
-    assert.deepEqual(await Promise.all(tasks.map(codesOf)), ["", "", "", ""]);
+  test("on a meter that a rule has misspelt raises an alert", async () => {
+    const { fleet, rules, claimed, use } = await working();
+    const isAlerted = async () => {
+      const alerts = await world.server.ok("GET", "/api/v1/admin/alerts", credentialOf(fleet.owner));
+      return alerts.some(({ type }) => type === "misspelt_rule");
+    };
+    await rules.set("cap", { use: { tokns: 9 }, every: "day", then: "fail" });
+    await use(await claimed(), { tokens: 1 });
+    await becomes(isAlerted, true);
+    assert.match((await rules.ask("GET", "cap")).data.warnings[0], /`tokns`.*`tokens`/);
 
-    await rules.set("paused", { running: 0 });
-    const code = "rule_not_enforced";
-    assert.deepEqual(await Promise.all(tasks.map(codesOf)), [code, code, code, ""]);
+    await rules.set("cap", { use: { tokens: 9 }, every: "day", then: "fail" });
+    await becomes(isAlerted, false);
+  });
+
+  test("of another owner's order spends the seller's budget for that buyer", async () => {
+    const { fleet, worker, rules, use, acquire } = await working();
+    await rules.set("cap", { per: "buyer", use: { cost: 1 }, every: "day", then: "fail" });
+    const order = async (buyers) => {
+      await buyers.give({ capability: fleet.capability, provider_agent_id: worker.agent.id });
+      return worker.next();
+    };
+    const [spender, other] = [await order(await world.fleet()), await order(await world.fleet())];
+    await use(spender, { cost: 1 });
+    assert.deepEqual([await acquire(spender, {}), await acquire(other, {})], ["BUDGET_SPENT", GO]);
   });
 
   test("of a tree waits until its client raises the budget, which also closes a question", async () => {

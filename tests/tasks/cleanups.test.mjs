@@ -128,7 +128,7 @@ describe("cleanups", () => {
     assert.equal((await cancel({ capability: RELEASE })).done, 1);
   });
 
-  test("a withdrawn child that had one starts again with a warning", async () => {
+  test("a withdrawn child that had one does not repeat its finished steps", async () => {
     const { fleet, agent, worker, claimed, defer, cleanUp } = await setUp();
     const parent = await claimed();
     const { id } = await delegate(worker, parent);
@@ -140,8 +140,8 @@ describe("cleanups", () => {
     await cleanUp();
 
     const children = [{ task: { capability: fleet.capability, key: "again" }, record: 1 }];
-    await fleet.ok(agent, `POST /${parent.task.id}/children`, { children });
-    assert.deepEqual(await warningsOf(fleet, (await worker.next()).task), ["task_restarted"]);
+    const [{ refusal }] = await fleet.ok(agent, `POST /${parent.task.id}/children`, { children });
+    assert.match(refusal.message, /has already run a cleanup.*`from`/);
   });
 
   test("a retry needs `from`, and keeps the cleanups and withdrawals whose steps it keeps", async () => {

@@ -227,7 +227,7 @@ describe("a task that is handed over", () => {
     assert.deepEqual([status, error.field], [422, "payload.parent_task_id"]);
   });
 
-  test("a client that hands off a copy of its open task is warned, but a provider that delegates is not", async () => {
+  test("a client cannot hand off a copy of its open task, but a provider can delegate", async () => {
     const [from, to] = await pair();
     const other = await server.agent();
     const order = (client, { id }) => api.ok("POST", "/tasks", client, { provider_agent_id: id, capability: "code" });
@@ -237,19 +237,10 @@ describe("a task that is handed over", () => {
       await order(other, from),
     ];
     await api.ok("POST", `/tasks/${cancelled.id}/cancel`, from);
-    const codesOf = async ({ id }) => (await api.ok("GET", `/tasks/${id}`, from)).warnings?.map(({ code }) => code);
 
-    const unaffordable = await api.offer(from, to, { task: undefined, task_id: ordered.id, price: "11" });
-    assertRefused(unaffordable, 422, "INSUFFICIENT_BALANCE");
-    assert.equal(await codesOf(ordered), undefined);
-
-    const codes = [];
-    for (const task of [ordered, cancelled, delegated]) {
-      await api.hand(from, to, { task: undefined, task_id: task.id });
-      codes.push(await codesOf(task));
-    }
-    assert.deepEqual(codes, [["handoff_overlaps"], undefined, undefined]);
-    assert.equal((await api.ok("PUT", `/tasks/${ordered.id}/complete`, other, { output: 1 })).status, "completed");
+    const overlapping = await api.offer(from, to, { task: undefined, task_id: ordered.id });
+    assertRefused(overlapping, 422, "INVALID_PAYLOAD", { field: "payload.task_id" });
+    for (const task of [cancelled, delegated]) await api.hand(from, to, { task: undefined, task_id: task.id });
   });
 
   test("task_id and parent_task_id must name tasks of the sender", async () => {

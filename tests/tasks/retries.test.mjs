@@ -65,7 +65,7 @@ describe("retries", () => {
     assert.ok(error.message.includes(data.id), error.message);
   });
 
-  test("a continued background child is warned if somebody had cancelled it", async () => {
+  test("a retry continues a background child, unless somebody had cancelled that child", async () => {
     for (const isCancelled of [true, false]) {
       const { fleet, worker, claim, retry } = await claimed();
       const child = await call(worker, claim, 1, { key: "/started:mail#1" });
@@ -76,12 +76,53 @@ describe("retries", () => {
       await retry();
       const { task } = await worker.next();
       const children = [{ task: { capability: fleet.capability, key: "mail" }, record: 1 }];
-      await fleet.ok(worker.agent, `POST /${task.id}/children`, { children });
-      const { retry_of, warnings = [] } = await fleet.show((await worker.next()).task);
-      assert.deepEqual(
-        [retry_of, warnings.map(({ code }) => code)],
-        [child.task.id, isCancelled ? ["task_restarted"] : []],
-      );
+      const [created] = await fleet.ok(worker.agent, `POST /${task.id}/children`, { children });
+      if (isCancelled) assert.deepEqual([created.child.id, created.child.status], [child.task.id, "cancelled"]);
+      else assert.equal((await worker.next()).task.retry_of, child.task.id);
+    }
+  });
+
+  test("a buyer cannot get a seller's step records by addressing the continued child to its own agent", async () => {
+    const { fleet, worker, claim, retry } = await claimed();
+    const sellers = await world.fleet();
+    const seller = await sellers.worker({ records: {} });
+    const order = { capability: sellers.capability, provider_agent_id: seller.agent.id };
+    const { id } = await delegate(worker, claim, order);
+    await commit(worker, claim, [record(1, "child", { kind: "call", status: "waiting", order: undefined, child: id })]);
+    const sold = await seller.next();
+    await commit(seller, sold, [record(1, "secret", { result: "recipe" })]);
+    await act(seller, "fail", sold, { error: "no", retry: false });
+    await act(worker, "fail", claim, { error: "no", retry: false });
+
+    await retry();
+    const parent = (await worker.next()).task;
+    const create = (task) => fleet.ok(worker.agent, `POST /${parent.id}/children`, { children: [{ task, record: 1 }] });
+    for (const provider_agent_id of [worker.agent.id, undefined]) {
+      const [{ refusal }] = await create({ capability: fleet.capability, provider_agent_id });
+      assert.match(refusal?.message ?? "", /another owner's workers/);
+    }
+    await create(order);
+    assert.equal((await seller.next()).records.records[0].result, "recipe");
+  });
+
+  test("of simultaneous retries of a grandparent's retry and of an earlier grandchild, only one starts", async () => {
+    const { fleet, worker } = await claimed();
+    const fail = (claim) => act(worker, "fail", claim, { error: "no", retry: false });
+    const retry = (agent, { task }) => fleet.ask(agent, `POST /${task.id}/retry`);
+
+    for (let round = 0; round < 5; round += 1) {
+      await fleet.give();
+      const first = await worker.next();
+      const child = await call(worker, first, 1);
+      const grandchild = await call(worker, child, 1);
+      for (const claim of [grandchild, child, first]) await fail(claim);
+      await retry(fleet.client, first);
+      const second = await worker.next();
+      await fail(second);
+
+      const results = await Promise.all([retry(fleet.client, second), retry(worker.agent, grandchild)]);
+      assert.deepEqual(results.map(({ status }) => status).sort(), [201, 409]);
+      await fail(await worker.next());
     }
   });
 

@@ -243,41 +243,57 @@ describe("step records", () => {
     }
   });
 
-  test("a plain cancellation warns only of a descendant that it does not reach", async () => {
-    for (const isDetached of [true, false]) {
+  test("a cancellation or a failure reaches below a completed child, but not into a seller's finished work", async () => {
+    for (const ending of ["cancel", "fail"]) {
       const { fleet, worker, task, claim } = await claimed();
       await worker.push("work.ready", { slots: 3 });
       await delegate(worker, claim);
       const child = await worker.next();
       const grandchild = await delegate(worker, child);
-      if (isDetached) await act(worker, "complete", child);
+      await act(worker, "complete", child);
 
-      const cancelled = await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
-      assert.deepEqual(codesOf(cancelled), isDetached ? ["descendant_not_cancelled"] : []);
-      if (isDetached) assert.ok(cancelled.warnings[0].message.includes(grandchild.id));
+      const sellers = await world.fleet();
+      const seller = await sellers.worker({ slots: 2 });
+      await delegate(worker, claim, { capability: sellers.capability, audience: "anybody" });
+      const order = await seller.next();
+      const sellersOwn = await delegate(seller, order);
+      await act(seller, "complete", order);
+
+      if (ending === "cancel") await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+      else await act(worker, "fail", claim, { error: "no", retry: false });
+      await fleet.reaches(grandchild, "cancelled");
+      assert.deepEqual(codesOf(await fleet.show(task)), []);
+      assert.equal((await sellers.ok(seller.agent, `GET /${sellersOwn.id}`)).status, "in_progress");
+
+      // A retry would skip the completed child, and so lose the grandchild's work.
+      const retry = ({ id }, agent = fleet.client) => fleet.ask(agent, `POST /${id}/retry`);
+      assert.ok((await retry(task)).error.message.includes(grandchild.id));
+      assert.equal((await retry(grandchild, worker.agent)).status, 201);
+      assert.equal((await retry(task)).status, 201);
     }
   });
 
-  test("a failed task is warned of a descendant that keeps running", async () => {
+  test("a steering message is marked as unread once the worker has reported it", async () => {
     const { fleet, worker, task, claim } = await claimed();
-    await worker.push("work.ready", { slots: 3 });
-    await delegate(worker, claim);
-    const child = await worker.next();
-    await delegate(worker, child);
-    await act(worker, "complete", child);
-    await act(worker, "fail", claim, { error: "no", retry: false });
-    assert.deepEqual(codesOf(await fleet.show(task)), ["descendant_not_cancelled"]);
+    const send = (content) => fleet.ok(fleet.client, `POST /${task.id}/messages`, { content });
+    const read = await send("read");
+    await act(worker, "stream_chunk", claim, { part: { type: "message", id: read.id, text: "read" } });
+    await send("late");
+    await act(worker, "renew", claim, { warnings: [{ code: "message_unread", message: "m", remedy: "r" }] });
+    await act(worker, "complete", claim);
+
+    const messages = await fleet.ok(fleet.client, `GET /${task.id}/messages`);
+    assert.deepEqual(
+      messages.map(({ unread }) => unread),
+      [undefined, true],
+    );
   });
 
-  test("cancelling with descendants reaches below a completed child", async () => {
+  test("cancelling a completed task with descendants reaches its open child", async () => {
     const { fleet, worker, task, claim } = await claimed();
-    await worker.push("work.ready", { slots: 3 });
-    await delegate(worker, claim);
-    const child = await worker.next();
-    const grandchild = await delegate(worker, child);
-    await act(worker, "complete", child);
-    assert.deepEqual(codesOf(await fleet.ok(fleet.client, `POST /${task.id}/cancel`, { descendants: true })), []);
-    const statusOf = async ({ id }) => (await fleet.ok(fleet.owner, `GET /${id}`)).status;
-    assert.deepEqual([await statusOf(child.task), await statusOf(grandchild)], ["completed", "cancelled"]);
+    const child = await delegate(worker, claim);
+    await act(worker, "complete", claim);
+    await fleet.ok(fleet.client, `POST /${task.id}/cancel`, { descendants: true });
+    assert.equal((await fleet.ok(fleet.owner, `GET /${child.id}`)).status, "cancelled");
   });
 });

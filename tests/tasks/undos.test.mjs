@@ -14,7 +14,7 @@ const DAY_MS = 24 * HOUR_MS;
 const namesOf = (claim) => (claim.records?.records ?? []).map(({ name }) => name);
 
 describe("undos and ordered cleanups", () => {
-  const world = onQueues();
+  const world = onQueues(["alerts.every_ms=100"]);
   const newSaga = async (options) => sagaOf(await world.fleet(), options);
 
   /** Runs "quote" without an undo and "charge" with one, and fails the task during "ship". */
@@ -334,7 +334,7 @@ describe("undos and ordered cleanups", () => {
     for (const task of [running, idle]) await warned(saga, task, "cleanup_started_early");
   });
 
-  test("a retry after an undo is warned if the client pays for the work again", async () => {
+  test("a metered retry after an undo gets only what is left of up_to", async () => {
     const saga = await newSaga();
     await credit(world.server, saga.fleet.client, "10");
     const claim = await saga.claimed({ provider_agent_id: saga.agent.id, up_to: "3" });
@@ -343,9 +343,8 @@ describe("undos and ordered cleanups", () => {
     await saga.fail(saga.worker, claim);
     await saga.undo();
 
-    const { warnings } = (await saga.retry(claim.task)).data;
-    assert.equal(warnings[0].code, "task_restarted");
-    assert.match(warnings[0].message, /already charged 2\b/);
+    const { up_to, warnings } = (await saga.retry(claim.task)).data;
+    assert.deepEqual([up_to, warnings], ["1", undefined]);
   });
 
   test("a child that a retried parent continues waits for its undos, and repeats the undone step", async () => {
@@ -369,31 +368,128 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual([continued.task.retry_of, namesOf(continued)], [child.task.id, ["quote"]]);
   });
 
-  test("a parent is warned of a completed descendant's undos, unless its own undo encloses the call", async () => {
-    for (const [variant, codes] of [
-      ["child", ["undo_not_run"]],
-      ["grandchild", ["undo_not_run"]],
-      ["enclosed", []],
-      ["no undo", []],
-    ]) {
-      const saga = await newSaga();
-      const parent = await saga.claimed();
-      if (variant === "enclosed") await saga.begin(parent, 1, "order");
-      const { id } = await delegate(saga.worker, parent);
-      const call = { kind: "call", status: "waiting", order: undefined, child: id, revision: 9 };
-      if (variant === "enclosed") call.parent = 1;
-      await saga.post(parent, "renew", { records: [record(2, "child", call)] });
+  /** Runs a child to completion, and records the call as the parent's step `number`. */
+  async function callChild(saga, parent, number, work, more) {
+    const children = [{ task: { capability: saga.fleet.capability, key: `call ${number}` } }];
+    await saga.fleet.ok(saga.worker.agent, `POST /${parent.task.id}/children`, { children });
+    const child = await saga.worker.next();
+    await work(child);
+    await act(saga.worker, "complete", child);
+    const call = record(number, `call ${number}`, { kind: "call", child: child.task.id, revision: 100 + number, ...more });
+    await saga.post(parent, "renew", { records: [call] });
+    return child.task;
+  }
 
-      const descendants = [await saga.worker.next()];
-      if (variant === "grandchild") {
-        await delegate(saga.worker, descendants[0]);
-        descendants.unshift(await saga.worker.next());
-      }
-      if (variant !== "no undo") await saga.run(descendants[0], 1, "charge");
-      for (const claim of descendants) await act(saga.worker, "complete", claim);
+  test("a parent's end runs the undos of its completed descendants in order, and its retry repeats their steps", async () => {
+    const saga = await newSaga();
+    const parent = await saga.claimed();
+    await saga.finish(parent, 1, "quote");
+    const child = await callChild(saga, parent, 2, async (claim) => {
+      await saga.finish(claim, 1, "look");
+      await callChild(saga, claim, 2, (grandchild) => saga.run(grandchild, 1, "reserve"));
+      await saga.run(claim, 3, "charge");
+    });
+    await saga.run(parent, 3, "ship");
+    await callChild(saga, parent, 4, (claim) => saga.run(claim, 1, "left to ship"), { parent: 3 });
+    await callChild(saga, parent, 5, (claim) => saga.run(claim, 1, "notify"));
+    assert.equal((await saga.cleanups(child))[0].status, "pending");
+    await saga.fail(saga.worker, parent);
 
-      await (variant === "grandchild" ? saga.cancel(parent.task) : saga.fail(saga.worker, parent));
-      assert.deepEqual(await saga.warnings(parent.task), codes, variant);
+    const retry = (await saga.retry(parent.task)).data;
+    assert.equal((await saga.undo()).step, "notify");
+    assert.equal((await saga.undo()).step, "ship");
+    assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: "charge" });
+    assert.ok(await saga.isHeld(retry.id));
+    assert.equal((await saga.undo()).result, "reserve");
+    assert.deepEqual(await saga.warnings(parent.task), []);
+
+    // Each level keeps the steps before its first undone one, and continues the child of that call.
+    let claim = await saga.worker.next();
+    for (const keptStep of ["quote", "look"]) {
+      const statuses = claim.records.records.map(({ name, status }) => `${name} ${status}`);
+      assert.deepEqual(statuses, [`${keptStep} completed`, "call 2 pending"]);
+      const children = [{ task: { capability: saga.fleet.capability, key: "call 2" }, record: 2 }];
+      await saga.fleet.ok(saga.worker.agent, `POST /${claim.task.id}/children`, { children });
+      claim = await saga.worker.next();
+    }
+    assert.deepEqual(namesOf(claim), []);
+    assert.deepEqual(saga.undoer.all("task.assigned"), []);
+  });
+
+  test("a completed child keeps its undos while its parent is open, and a failed one blocks the retry", async () => {
+    const saga = await newSaga();
+    const { fleet } = saga;
+    const parent = await saga.claimed({ external_client: "ada" });
+    const child = await callChild(saga, parent, 1, (claim) => saga.run(claim, 1, "charge"));
+    assertNeeded(await remove(saga, "external-clients/ada"), child);
+    const erasure = await fleet.node.request("DELETE", `/api/v1/agents/${saga.agent.id}`, { token: fleet.owner.token });
+    assert.deepEqual(erasure.error.details.open_tasks, [parent.task.id]);
+    await world.server.advanceClock(2 * DAY_MS, { purge: true });
+
+    await saga.cancel(parent.task);
+    await world.advance(61_000);
+    const undo = await saga.undoer.next();
+    assert.deepEqual([undo.task.outcome.status, undo.task.outcome.undoing.result], ["cancelled", "charge"]);
+    await saga.fail(saga.undoer, undo);
+    assert.ok((await saga.warnings(parent.task)).includes("cleanup_failed"));
+    assert.match((await saga.retry(parent.task)).error.message, /undo of the step 'charge' did not complete/);
+
+    const isAlerted = async () => {
+      const alerts = await fleet.node.ok("GET", "/api/v1/admin/alerts", { token: fleet.owner.token });
+      return alerts.some(({ type }) => type === "cleanup_failed");
+    };
+    await until("the alert", isAlerted);
+    await fleet.ok(saga.agent, `POST /${undo.task.id}/retry`);
+    await until("the alert's end", async () => !(await isAlerted()));
+  });
+
+  test("a seller's completed order is not undone when its buyer fails", async () => {
+    const [buyer, seller] = [await newSaga(), await newSaga()];
+    const parent = await buyer.claimed();
+    await delegate(buyer.worker, parent, { capability: seller.fleet.capability, audience: "anybody" });
+    const order = await seller.worker.next();
+    await seller.run(order, 1, "charge");
+    await act(seller.worker, "complete", order);
+    await buyer.fail(buyer.worker, parent);
+    assert.deepEqual(await buyer.cleanups(parent.task), []);
+    assert.equal((await seller.fleet.ok(seller.agent, `GET /${order.task.id}/cleanups`)).cleanups[0].status, "skipped");
+  });
+
+  test("a task, its earlier undos and its retry say that they wait for an undo without a worker", async () => {
+    const saga = await newSaga();
+    const claim = await saga.claimed();
+    await saga.run(claim, 1, "charge");
+    await saga.finish(claim, 2, "ship");
+    await saga.post(claim, "undos", { step: record(2, "ship").key, key: "key", capability: "recal" });
+    await saga.fail(saga.worker, claim);
+    const retry = (await saga.retry(claim.task)).data;
+    await world.advance(2_000);
+
+    const [waiting, stuck] = (await saga.cleanups(claim.task)).map(({ task_id }) => task_id);
+    for (const id of [claim.task.id, waiting, retry.id]) {
+      const [{ code, message }] = (await saga.fleet.ok(saga.fleet.owner, `GET /${id}`)).warnings;
+      assert.equal(code, "no_worker");
+      assert.match(message, new RegExp(`undo of the step "ship", which is the task ${stuck}. No worker for "recal"`));
+    }
+  });
+
+  test("a turn waits up to a minute for the cleanups of the previous turn", async () => {
+    const saga = await newSaga();
+    const chat = new Chat(saga.fleet);
+    await chat.send("first");
+    let turn = await saga.worker.next();
+
+    for (const variant of ["sent before the end", "sent after the end", "stuck"]) {
+      await saga.post(turn, "cleanups", { step: "defer", capability: UNDO });
+      const early = variant === "sent before the end" && (await chat.send(variant));
+      await act(saga.worker, "complete", turn);
+      const { id } = early || (await chat.send(variant));
+      const cleanup = await saga.undoer.next();
+      assert.ok(await saga.isHeld(id), variant);
+
+      await (variant === "stuck" ? world.advance(60_000) : act(saga.undoer, "complete", cleanup));
+      turn = await saga.worker.next();
+      assert.equal(turn.task.id, id);
     }
   });
 

@@ -148,8 +148,8 @@ describe("why a task has no worker", () => {
     await connect({ agent: await fleet.agent({ capabilities }), capabilities: ["another"] }, "no_worker");
     assert.equal(codesOf(await fleet.show(delayed)), "");
     await connect({ agent: await strangers.agent({ capabilities }) }, "no_worker_other_owner");
-    const { warnings } = await connect({ agent: fleet.client }, "no_worker_own_key");
-    assert.match(warnings[0].remedy, /MUSTER_CLIENT_KEY/);
+    // The client leaves its own task to the other agent that has the capability.
+    await connect({ agent: fleet.client }, "no_worker_other_owner");
     await connect({ min_price: "2" }, "no_worker_price");
 
     assert.equal((await connect({}, "")).status, "pending");
@@ -289,35 +289,34 @@ describe("warnings about work that changes hands or never ends", () => {
     assert.equal(await statusOf(paid), "acknowledged");
   });
 
-  test("a task without a deadline is reported after a week in one run, or in a wait without a timeout", async () => {
+  test("a task that names a provider fails after the default deadline, also if it bypasses the queues", async () => {
     const fleet = await world.fleet();
-    const agent = await fleet.agent();
-    async function begin(options, wait) {
-      const task = await fleet.give({ provider_agent_id: agent.id, ...options });
-      if (wait) {
-        const { attempt } = await fleet.ok(agent, `POST /${task.id}/claim`);
-        await fleet.ok(agent, `POST /${task.id}/release`, { attempt, ...wait });
-      } else {
-        await fleet.ok(agent, `POST /${task.id}/chunk`, { content: "a" });
-      }
-      return task;
+    const { agent } = await fleet.line(await fleet.agent());
+    const order = (terms) => fleet.give({ provider_agent_id: agent.id, ...terms });
+    const [pending, running, waiting] = [await order(), await order(), await order()];
+    const longer = await order({ deadline_ms: 30 * DAY_MS });
+    await fleet.ok(agent, `POST /${running.id}/chunk`, { content: "a" });
+    const { attempt } = await fleet.ok(agent, `POST /${waiting.id}/claim`);
+    await fleet.ok(agent, `POST /${waiting.id}/release`, { attempt, events: { go: 0 } });
+    assert.equal(pending.attempt, undefined, "the task is direct");
+
+    await world.advance(7 * DAY_MS - 60_000);
+    assert.equal((await fleet.show(running)).status, "in_progress");
+    await world.advance(60_000);
+    for (const task of [pending, running, waiting]) {
+      assert.equal((await fleet.reaches(task, "failed")).error.type, "deadline_exceeded");
     }
-    const events = { go: 0 };
-    const endless = [await begin(), await begin({}, { events })];
-    const limited = [
-      await begin({ deadline_ms: 30 * DAY_MS }, { events }),
-      await begin({}, { events, sleep_ms: 30 * DAY_MS }),
-    ];
+    assert.equal((await fleet.show(longer)).status, "pending");
+  });
 
-    await fleet.line(agent);
-    await world.advance(6 * DAY_MS);
-    for (const task of endless) assert.equal(codesOf(await fleet.show(task)), "");
-    await world.advance(DAY_MS + 1_000);
-    for (const task of endless) assert.equal(codesOf(await fleet.show(task)), "no_deadline");
-    for (const task of limited) assert.equal(codesOf(await fleet.show(task)), "");
-
-    await fleet.ok(fleet.client, `POST /${endless[1].id}/events`, { name: "go" });
-    assert.doesNotMatch(codesOf(await fleet.show(endless[1])), /no_deadline/);
+  test("an agent runs its own task if no other agent of its owner has the capability", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const task = await fleet.ok(worker.agent, "POST", { capability: fleet.capability });
+    const claim = await worker.next();
+    assert.equal(claim.task.id, task.id);
+    assert.equal((await worker.say("complete", claim, { output: 1 })).reason, undefined);
+    assert.equal((await fleet.ok(worker.agent, `GET /${task.id}`)).status, "completed");
   });
 });
 

@@ -27,13 +27,18 @@ const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
 /// The kinds of alerts that are computed from the store. Every node would compute the same alerts,
 /// so only one node raises them.
-const STORE_ALERT_KINDS: &[AlertKind] =
-    &[AlertKind::NoWorker, AlertKind::StuckTasks, AlertKind::Quota];
+const STORE_ALERT_KINDS: &[AlertKind] = &[
+    AlertKind::NoWorker,
+    AlertKind::StuckTasks,
+    AlertKind::Quota,
+    AlertKind::MisspeltRule,
+];
 
 #[derive(Default)]
 pub(super) struct BacklogWatch {
     without_worker: SustainedConditions<BacklogQueue>,
     next_check_ms: u64,
+    next_rule_check_ms: u64,
 }
 
 impl Admin {
@@ -56,7 +61,35 @@ impl Admin {
         let ended_ms = self.core.environment.monotonic_ms();
         self.backlog_watch.lock().next_check_ms =
             ended_ms + ((ended_ms - began_ms) * PAUSE_PER_CHECK).min(PAUSE_MS_MAX);
-        result
+        self.check_rules().await.and(result)
+    }
+
+    /// Raises an alert for each owner that seems to have misspelt a name in a rule.
+    async fn check_rules(&self) -> StoreResult<()> {
+        let began_ms = self.core.environment.monotonic_ms();
+        if began_ms < self.backlog_watch.lock().next_rule_check_ms {
+            return Ok(());
+        }
+
+        let rulebook = self.core.store.rulebook().await?;
+        let mut active_alerts = HashMap::new();
+        for (owner, rules) in rulebook.rules_by_owner.iter().take(SUBJECTS_MAX) {
+            let sample = self.core.store.recent_tasks(*owner).await?;
+            if rules
+                .values()
+                .any(|rule| rule.misspelling_warning(&sample).is_some())
+            {
+                active_alerts.insert(AlertSubject::Owner(Some(*owner)), AlertSeverity::Warning);
+            }
+        }
+        self.core
+            .alerts
+            .replace(AlertKind::MisspeltRule, &active_alerts);
+
+        let ended_ms = self.core.environment.monotonic_ms();
+        self.backlog_watch.lock().next_rule_check_ms =
+            ended_ms + (ended_ms - began_ms) * PAUSE_PER_CHECK;
+        Ok(())
     }
 
     async fn check_queues(&self) -> StoreResult<()> {

@@ -10,16 +10,15 @@ use std::sync::Arc;
 
 use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
-    AgentWorkers, ClaimObstacle, OnlineAgents, is_overdue_direct_task, may_report_offline_provider,
-    record_if_overdue,
+    AgentWorkers, ClaimObstacle, OnlineAgents, about_awaited_cleanup, is_overdue_direct_task,
+    may_report_offline_provider, record_if_overdue,
 };
 use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::DiscoveryQuery;
-use muster_protocol::base::ids::AgentId;
-use muster_protocol::rules::rulebook::bypassed_rule_warning;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::warnings::WarningView;
-use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
@@ -62,40 +61,32 @@ impl Default for OnlineAgentsCache {
     }
 }
 
-fn has_unreported_run_without_claim(task: &Task) -> bool {
-    if task.status != TaskStatus::InProgress {
-        return false;
-    }
-    // A claim would have given the task a queue record.
-    let Some(record) = &task.queue else {
-        return true;
-    };
-
-    // A hosted agent stores the warning itself.
-    let is_reported = record
-        .warnings
-        .iter()
-        .any(|warning| warning.code() == "rule_not_enforced");
-    record.unclaimed_attempt == Some(record.attempt) && !is_reported
-}
-
 impl Admin {
     /// Returns the warnings that depend on the time or on other records, and so are not stored with the task.
     pub async fn current_warnings(&self, task: &Task) -> StoreResult<Vec<WarningView>> {
         let mut warnings = Vec::from_iter(self.explain_unclaimed(task).await?);
-        warnings.extend(task.no_deadline_warning(self.core.environment.now()));
-
-        if has_unreported_run_without_claim(task)
-            && let Some(owner) = task.client_owner
-        {
-            let rules = self.core.store.rules(owner).await?;
-            warnings.extend(bypassed_rule_warning(
-                &rules,
-                task,
-                self.core.environment.now(),
-            ));
+        for ended_task in task.tasks_with_awaited_cleanups() {
+            warnings.extend(Box::pin(self.explain_stuck_cleanup(ended_task, task.id)).await?);
         }
         Ok(warnings)
+    }
+
+    /// Returns a warning for `waiting_task` if no worker may claim the next cleanup of `ended_task`.
+    async fn explain_stuck_cleanup(
+        &self,
+        ended_task: TaskId,
+        waiting_task: TaskId,
+    ) -> StoreResult<Option<WarningView>> {
+        let store = &self.core.store;
+        let Some(id) = store.next_cleanup(ended_task, waiting_task).await? else {
+            return Ok(None);
+        };
+        let Some(cleanup) = if_found(store.task_without_input(id).await)? else {
+            return Ok(None);
+        };
+
+        let warning = self.explain_unclaimed(&cleanup).await?;
+        Ok(warning.map(|warning| about_awaited_cleanup(warning, &cleanup)))
     }
 
     /// Returns a warning if the task is waiting in a queue and no connected worker may claim it. The

@@ -3,6 +3,7 @@
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::limits::rate_limiter::Rate;
+use muster_protocol::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use serde::{Deserialize, Serialize};
 
 /// When the writer of a chunk receives its acknowledgement.
@@ -42,7 +43,7 @@ impl Default for LedgerSettings {
 }
 
 /// Settings of tasks, under `[tasks]`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
     /// Whether an agent that declares no handlers can receive tasks only for the capabilities that
@@ -52,14 +53,23 @@ pub struct TaskSettings {
     pub verify_capabilities: bool,
     /// How long a task has to finish if the client does not specify `deadline_ms`. This default
     /// applies only when the client sends the task to a specific agent, or hires that agent. Use 0
-    /// for no deadline. A running task without a deadline gets the warning `no_deadline` if it does
-    /// not change for 7 days.
+    /// for no deadline. A change applies only to new tasks.
     pub deadline_default_ms: u64,
     /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a
     /// conversation is stored until the conversation is deleted. A child task is not deleted while
     /// its parent is open. With less than a day, a repeated request can create a second task, so
     /// the node and `muster doctor` warn.
     pub retention_ms: u64,
+}
+
+impl Default for TaskSettings {
+    fn default() -> Self {
+        Self {
+            verify_capabilities: false,
+            deadline_default_ms: DEADLINE_MS_DEFAULT.unsigned_abs(),
+            retention_ms: 0,
+        }
+    }
 }
 
 /// Settings of conversations, under `[conversations]`.

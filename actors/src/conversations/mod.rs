@@ -26,6 +26,7 @@
 //! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
 //!   remove the last copies of erased data.
 
+mod earlier_turns;
 pub mod events;
 mod history;
 pub mod listing;

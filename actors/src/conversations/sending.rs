@@ -20,7 +20,6 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnPlacement, TurnSelector, hash_turn_key,
-    no_such_turn,
 };
 use muster_protocol::conversations::end_user::{
     DEFAULT_CAPABILITY, EndUser, inherit_backend_fields,
@@ -33,15 +32,15 @@ use muster_protocol::outsiders::end_user::task_for_end_user;
 use muster_protocol::protocol_endpoints::context::restored_context;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::budget::Budget;
+use muster_protocol::tasks::record::app_options::AppOptions;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Conversations;
+use crate::ports::store::StoreError;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{StoreError, if_found};
 use crate::tasks::access::{TaskRequester, TurnSender};
 use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;
@@ -376,10 +375,21 @@ impl Conversations {
             request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
 
-        let previous = request.previous_task_id.flatten();
+        let earlier = Box::pin(self.earlier_turns(id, request.previous_task_id.flatten())).await?;
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
-            self.inherit_target(id, previous, sender.end_user(), &mut task)
-                .await?;
+            earlier.pass_target_to(&mut task, sender.end_user())?;
+        }
+
+        // An end user's request already has the app's options.
+        let app_options = match sender.end_user() {
+            Some(_) => AppOptions::of(&task),
+            None => request
+                .app_options
+                .clone()
+                .or_else(|| earlier.app_options()),
+        };
+        if let Some(options) = &app_options {
+            options.pass_on_to(&mut task);
         }
 
         let is_from_page = sender.end_user().is_some() || request.is_forwarded;
@@ -391,7 +401,7 @@ impl Conversations {
         // A turn that replaces another one gets that turn's budget, further below.
         let has_budget =
             task.budget.is_some() || replaced.as_ref().and_then(Task::budget).is_some();
-        if !has_budget && let Some(budget) = Box::pin(self.previous_budget(id, previous)).await? {
+        if !has_budget && let Some(budget) = earlier.budget() {
             budget.pass_on_to(&mut task);
         }
 
@@ -415,6 +425,7 @@ impl Conversations {
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
             record.post_chain = post_chain.map(Box::new);
+            record.app_options = app_options;
             // Record who set the turn's options: the backend (`Owner`) or the end user (`Client`).
             if has_backend_options {
                 record.set_options_source(Some(Respondent::Owner), false);
@@ -453,11 +464,7 @@ impl Conversations {
             self.warn_if_context_shortened(&mut task, sender, &request);
         }
 
-        let mut job = Job::new_task(Arc::new(task));
-        if request.has_ignored_messages {
-            job.warn_of_ignored_messages();
-        }
-
+        let job = Job::new_task(Arc::new(task));
         let if_busy = request.busy_policy();
         let turn = NewTurn {
             previous: request.previous_task_id,
@@ -523,82 +530,6 @@ impl Conversations {
                 }
             }
             (None, None) => Ok(None),
-        }
-    }
-
-    async fn named_turn_or_head(
-        &self,
-        id: ConversationId,
-        named: Option<TaskId>,
-    ) -> Result<Option<TaskId>, Refusal> {
-        if named.is_some() {
-            return Ok(named);
-        }
-        let conversation = self.store().conversation(id).await?;
-        Ok(conversation.and_then(|conversation| Some(conversation.head?.task)))
-    }
-
-    /// Returns the budget of the turn `previous`, or else of the conversation's last turn.
-    /// Instructions are skipped, because their budgets were not chosen for the user's chat.
-    async fn previous_budget(
-        &self,
-        id: ConversationId,
-        previous: Option<TaskId>,
-    ) -> Result<Option<Budget>, Refusal> {
-        let Some(previous) = self.named_turn_or_head(id, previous).await? else {
-            return Ok(None);
-        };
-
-        // The store rejects an unknown previous turn when the new turn is added.
-        let mut turn = if_found(self.context.store.task_without_input(previous).await)?
-            .filter(|turn| turn.conversation_if_turn() == Some(id));
-        if turn.as_ref().is_some_and(Task::is_instruction) {
-            turn = self.store().last_user_turn(previous).await?;
-        }
-        Ok(turn.as_ref().and_then(Task::original_budget))
-    }
-
-    /// Copies the target (the capability or agent) of the turn `previous` into `task`. If
-    /// `previous` is `None`, copies the target of the conversation's last turn.
-    async fn inherit_target(
-        &self,
-        id: ConversationId,
-        previous: Option<TaskId>,
-        user: Option<&EndUser>,
-        task: &mut TaskRequest,
-    ) -> Result<(), Refusal> {
-        let Some(previous) = self.named_turn_or_head(id, previous).await? else {
-            let message = "is missing. The first turn of a conversation must specify `capability` or `provider_agent_id`";
-            let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
-            let (capability, provider) =
-                user.and_then(EndUser::default_target).ok_or_else(missing)?;
-            task.capability = capability;
-            task.provider_agent_id = provider;
-            return Ok(());
-        };
-
-        match self.context.store.task_without_input(previous).await {
-            Ok(previous) if previous.conversation_if_turn() == Some(id) => {
-                // The previous turn may be one that the backend started, such as a digest. The
-                // user's reply then goes to the agent that the user last talked to.
-                let last_user_turn = if previous.is_instruction() {
-                    self.store().last_user_turn(previous.id).await?
-                } else {
-                    Some(previous.clone())
-                };
-                match (last_user_turn, user.and_then(EndUser::default_target)) {
-                    (None, Some((capability, provider))) => {
-                        task.capability = capability;
-                        task.provider_agent_id = provider;
-                    }
-                    (last_user_turn, _) => {
-                        task.copy_target_from(last_user_turn.unwrap_or(previous))
-                    }
-                }
-                Ok(())
-            }
-            Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),
-            Err(error) => Err(error.into()),
         }
     }
 }

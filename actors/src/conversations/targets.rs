@@ -84,7 +84,7 @@ impl Conversations {
             }
         }
 
-        let message = "none of your other agents has this capability. Check the spelling, or start a worker \
+        let message = "none of your agents has this capability. Check the spelling, or start a worker \
             that handles the capability";
         Err(Refusal::with_message(ErrorCode::NotFound, message))
     }

@@ -40,7 +40,7 @@ impl Conversations {
     pub async fn request_for_message(
         &self,
         id: ConversationId,
-        message: NewUserMessage,
+        mut message: NewUserMessage,
     ) -> Result<TurnRequest, Refusal> {
         let conversation = self.store().conversation(id).await?;
         let mut replaced = None;
@@ -63,12 +63,11 @@ impl Conversations {
             None
         };
 
-        // Several new messages are not joined, because a backend that forwards the request may have
-        // checked only the last one. A page also keeps sending a message that was rejected.
-        let has_ignored_messages = match message.preceding_user_turn() {
-            Some(turn) if !is_first_turn => self.find_turn(id, [turn]).await?.is_none(),
-            _ => false,
-        };
+        // A first turn has imported the other new messages as its context.
+        if !is_first_turn {
+            let new_count = self.count_new_messages(id, &message).await?;
+            message.include_preceding(new_count);
+        }
 
         let has_new_system_message =
             !is_first_turn && Box::pin(self.has_new_system_message(id, &message)).await?;
@@ -77,12 +76,31 @@ impl Conversations {
         if has_new_system_message {
             request.warnings.push(TurnWarning::SystemMessageChanged);
         }
-        request.has_ignored_messages = has_ignored_messages;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
         request.context = context;
         request.if_busy.get_or_insert(if_busy);
         Ok(request)
+    }
+
+    /// Returns how many of the user messages directly before the new one have no turn yet.
+    async fn count_new_messages(
+        &self,
+        id: ConversationId,
+        message: &NewUserMessage,
+    ) -> StoreResult<usize> {
+        let selectors = message.preceding_user_turns();
+        if selectors.is_empty() {
+            return Ok(0);
+        }
+
+        let newest_turn = self.find_turn(id, selectors.clone()).await?;
+        let is_new = |selector: &&TurnSelector| match (selector, &newest_turn) {
+            (TurnSelector::Task(task), Some(turn)) => *task != turn.position.task,
+            (TurnSelector::Message(id), Some(turn)) => turn.message_id.as_ref() != Some(id),
+            _ => true,
+        };
+        Ok(selectors.iter().take_while(is_new).count())
     }
 
     /// Returns whether the request has a system message that the first turn has not stored. The

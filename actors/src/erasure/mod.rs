@@ -171,10 +171,12 @@ impl Erasure {
         })
     }
 
-    /// Erases an end user, an agent or a user.
+    /// Erases an end user, an agent or a user. `usage_tags` names the tags to remove from an end
+    /// user's usage totals.
     pub async fn erase(
         self: &Arc<Self>,
         subject: ErasureSubject,
+        usage_tags: Vec<String>,
     ) -> Result<ErasureReport, Refusal> {
         // Much of the report is found through the tasks, so read it first.
         let report = if let ErasureSubject::EndUser(client, name) = &subject {
@@ -189,7 +191,7 @@ impl Erasure {
         let begun = self
             .core
             .store
-            .begin_erasure(subject.clone(), self.core.environment.now())
+            .begin_erasure(subject.clone(), usage_tags, self.core.environment.now())
             .await?;
         let revoked =
             begun.map_err(|unsettled| unsettled_money_error(MUST_SETTLE_FIRST, &unsettled))?;

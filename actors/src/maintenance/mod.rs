@@ -23,6 +23,7 @@ use futures_util::future::BoxFuture;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
+use muster_protocol::usage;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -131,13 +132,17 @@ impl Maintenance {
                 store.purge_interventions(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
-            [webhooks, credentials, keys, messages, questions]
+            let (usage, _) = purge_all(stop, || {
+                store.purge_deleted_usage(before(usage::deleted::RETENTION_MS), PURGE_ROWS_MAX)
+            })
+            .await;
+            [webhooks, credentials, keys, messages, questions, usage]
         };
 
         // Purging a backlog of streams can take hours, so the other tables are purged concurrently.
-        let (chunks, [webhooks, credentials, keys, messages, questions]) =
+        let (chunks, [webhooks, credentials, keys, messages, questions, usage]) =
             tokio::join!(streams, others);
-        if chunks + webhooks + credentials + keys + messages + questions > 0 {
+        if chunks + webhooks + credentials + keys + messages + questions + usage > 0 {
             tracing::info!(
                 chunks,
                 webhooks,
@@ -145,6 +150,7 @@ impl Maintenance {
                 keys,
                 messages,
                 questions,
+                usage,
                 "purged expired rows"
             );
         }

@@ -90,15 +90,10 @@ impl MessageWriter {
     ) -> Result<MessageReceipt, Refusal> {
         let receipt = receipt_of(&new);
         let notifications = self.build_notifications(&new.message);
-        let payload = new.message.payload.clone();
         let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff.clone())).await?;
         self.publish_notifications(vec![notifications], std::slice::from_ref(&accepted));
         if accepted == MessageAcceptance::New {
             self.handoffs.announce_created(&task, &handoff);
-            if let Some(payload) = &payload {
-                // The handoff is stored, so its sender must get a receipt even without the warning.
-                let _ = Box::pin(self.handoffs.warn_open_original(payload, &handoff)).await;
-            }
         }
         self.on_stored(vec![receipt], vec![accepted])
             .pop()

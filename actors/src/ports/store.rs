@@ -533,8 +533,20 @@ pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 pub trait TaskStore: Send + Sync + 'static {
     /// Atomically adds a task and its hiring, if any, and moves its price into escrow
     /// (`Task::entries_at_creation`). Fails with `AlreadyExists` if its idempotency key has already
-    /// created a task.
+    /// created a task. A direct task without a hiring is refused with `held_by_rule` if only the queue can
+    /// enforce a rule that applies to it.
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()>;
+    /// Returns up to `limit` open direct tasks whose default deadline has passed.
+    async fn overdue_direct_tasks(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TaskId>>;
+    /// Marks a task whose request has lost its connection. `mark` identifies that request.
+    async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> StoreResult<()>;
+    /// Removes the mark from `task`, or else from the newest task that has it, and returns that task.
+    /// Of several simultaneous calls, only one gets each task.
+    async fn take_abandoned(
+        &self,
+        mark: [u8; 16],
+        task: Option<TaskId>,
+    ) -> StoreResult<Option<TaskId>>;
     async fn task(&self, id: TaskId) -> StoreResult<Task>;
     /// Reads a task without its input, which may be large. Use this unless the task is sent to a
     /// client or worker.

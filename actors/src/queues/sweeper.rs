@@ -142,6 +142,18 @@ impl Sweeper {
         self.handle_changed_agents().await.and(recovery_result)
     }
 
+    /// Fails the direct tasks whose default deadline has passed. The tick moves such a task to the
+    /// queue, which applies the deadline.
+    pub async fn expire_direct_tasks(&self) -> StoreResult<()> {
+        let store = &self.state.context.store;
+        let overdue = store
+            .overdue_direct_tasks(self.state.now(), BATCH_MAX)
+            .await?;
+        let ticks = overdue.into_iter().map(|task| (task, JobEvent::Tick));
+        self.queues.calls.apply_all(ticks.collect()).await;
+        Ok(())
+    }
+
     /// Drops stale cached counts, and reads the consumer groups that other nodes have used.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;

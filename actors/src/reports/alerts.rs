@@ -147,12 +147,15 @@ const SEARCH_PAUSE_FACTOR: u64 = 20;
 const OVERFLOW_LOG_PAUSE_MS: u64 = 600_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
+/// How long a failed cleanup raises an alert. Nothing shows whether somebody has done its work by hand.
+const FAILED_CLEANUP_ALERT_MS: i64 = 7 * DAY_MS;
 /// Alerts derived from the stores, which are the same on all nodes.
 const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::FailureRate,
     AlertKind::Stalled,
     AlertKind::DeadLetters,
     AlertKind::FailingSchedules,
+    AlertKind::CleanupFailed,
     AlertKind::PaymentDispute,
     AlertKind::StrandedMoney,
     AlertKind::WebhookBehind,
@@ -373,6 +376,7 @@ impl Alerts {
             self.check_disputes().await?;
             self.check_stranded_money().await?;
             self.check_schedules().await?;
+            self.check_cleanups().await?;
             self.check_recent_activity().await
         } else {
             self.forget(CLUSTER_WIDE_KINDS);
@@ -422,29 +426,53 @@ impl Alerts {
             return Ok(());
         }
 
-        let kind = AlertKind::FailingSchedules;
         let now = self.context.environment.now();
         let store = &self.context.store;
         let clients = store
             .clients_with_failing_schedules(now, AGENTS_MAX)
             .await?;
-        let clients: HashSet<AgentId> = clients.into_iter().collect();
 
         let ended_ms = self.context.environment.monotonic_ms();
         let pause_ms = (ended_ms - started_ms) * SEARCH_PAUSE_FACTOR;
         self.state.lock().schedule_search_due_ms = ended_ms + pause_ms;
 
+        self.replace_agent_alerts(AlertKind::FailingSchedules, clients, AlertSeverity::Warning)
+            .await;
+        Ok(())
+    }
+
+    async fn check_cleanups(&self) -> StoreResult<()> {
+        let since = self
+            .context
+            .environment
+            .now()
+            .plus_ms(-FAILED_CLEANUP_ALERT_MS);
+        let store = &self.context.store;
+        let clients = store
+            .clients_with_failed_cleanups(since, AGENTS_MAX)
+            .await?;
+        self.replace_agent_alerts(AlertKind::CleanupFailed, clients, AlertSeverity::Error)
+            .await;
+        Ok(())
+    }
+
+    /// Raises an alert of this kind for each of `agents`, and clears it for the others.
+    async fn replace_agent_alerts(
+        &self,
+        kind: AlertKind,
+        agents: Vec<AgentId>,
+        severity: AlertSeverity,
+    ) {
+        let agents: HashSet<AgentId> = agents.into_iter().collect();
         let alerted_agents = self.state.lock().active.agents(kind);
         for agent in alerted_agents {
-            if !clients.contains(&agent) {
+            if !agents.contains(&agent) {
                 self.update_agent_alert(agent, kind, None).await;
             }
         }
-        for agent in clients {
-            self.update_agent_alert(agent, kind, Some(AlertSeverity::Warning))
-                .await;
+        for agent in agents {
+            self.update_agent_alert(agent, kind, Some(severity)).await;
         }
-        Ok(())
     }
 
     async fn check_stranded_money(&self) -> StoreResult<()> {

@@ -21,8 +21,7 @@ pub struct RuleService {
 }
 
 impl RuleService {
-    /// Creates or replaces a rule. The view also warns if the change resets the rule's usage, or if
-    /// other owners' tasks bypass the rule.
+    /// Creates or replaces a rule. The view also warns if the change resets the rule's usage.
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
         let rule = rule.validated()?;
@@ -33,10 +32,6 @@ impl RuleService {
                 .as_ref()
                 .and_then(|stored| rule.reset_warning(stored)),
         );
-        if rule.seems_to_limit_orders() {
-            let ordered = self.context.store.capabilities_ordered_from(owner).await?;
-            warnings.extend(rule.orders_warning(&ordered));
-        }
 
         // Skip the write if the rule is unchanged. That is common, because programs declare their
         // rules at every start. A write is expensive, because every node must then repeat its next
@@ -106,11 +101,12 @@ impl RuleService {
         rule: (String, Rule),
         value: Option<String>,
     ) -> Result<RuleView, Refusal> {
-        Ok(self
-            .context
-            .store
-            .rule_view(owner, rule, value, self.context.environment.now())
-            .await?)
+        let store = &self.context.store;
+        let now = self.context.environment.now();
+        let mut view = store.rule_view(owner, rule, value, now).await?;
+        let sample = store.recent_tasks(owner).await?;
+        view.warnings.extend(view.rule.misspelling_warning(&sample));
+        Ok(view)
     }
 
     async fn change_rule(

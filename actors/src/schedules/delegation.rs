@@ -13,12 +13,15 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::parse_object;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::schedules::request::ScheduleRequest;
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::position::{owner_of, owner_of_client};
+use muster_protocol::tasks::record::TaskRequest;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::tasks::record::app_options::AppOptions;
 use muster_protocol::tasks::record::budget::Budget;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
@@ -35,6 +38,7 @@ pub struct Delegation {
     pub conversation: Option<String>,
     task_id: TaskId,
     tags: Tags,
+    app_options: Option<Box<AppOptions>>,
     purchase_max: Option<Amount>,
 }
 
@@ -50,13 +54,15 @@ impl Delegation {
             }),
         }
     }
+}
 
+impl Schedules {
     /// Validates a worker's request to post a turn, and fills in the end user and the inherited
-    /// tags and budget.
-    pub fn turn_request(
+    /// tags, options and budget.
+    pub async fn turn_request(
         &self,
+        delegation: &Delegation,
         mut request: TurnRequest,
-        budget: Option<Budget>,
     ) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
             let message = "is missing. To add a conversation turn from a worker, put the text in \
@@ -69,7 +75,7 @@ impl Delegation {
         }
 
         if request.external_client.is_some()
-            && request.external_client != self.owner.external_client
+            && request.external_client != delegation.owner.external_client
         {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
@@ -81,10 +87,18 @@ impl Delegation {
 
         request
             .external_client
-            .clone_from(&self.owner.external_client);
-        request.tags = Some(request.tags.unwrap_or_default().inherit_from(&self.tags)?);
+            .clone_from(&delegation.owner.external_client);
+        request.tags = Some(
+            request
+                .tags
+                .unwrap_or_default()
+                .inherit_from(&delegation.tags)?,
+        );
+        request.app_options.clone_from(&delegation.app_options);
 
-        if let Some(budget) = budget {
+        if request.budget.is_none()
+            && let Some(budget) = Box::pin(self.budget_to_inherit(delegation)).await?
+        {
             let mut task = request.task();
             budget.pass_on_to(&mut task);
             request.budget = task.budget;
@@ -93,9 +107,7 @@ impl Delegation {
         }
         Ok(request)
     }
-}
 
-impl Schedules {
     /// Declares a schedule for the end user of a worker's task. Its runs take place in the task's
     /// conversation, unless the request says otherwise.
     pub async fn declare_for(
@@ -107,12 +119,21 @@ impl Schedules {
         request
             .conversation
             .get_or_insert_with(|| delegation.conversation.clone());
-        let budget = Box::pin(self.budget_to_inherit(delegation)).await?;
-        if let Some(budget) = budget
-            && let Some(task) = &mut request.task
-            && let Some(limited_task) = budget.added_to_json(task)
-        {
-            *task = limited_task;
+        if let Some(task) = &mut request.task {
+            if let Some(options) = &delegation.app_options
+                && let Some(task_with_options) = options.added_to_json(task)
+            {
+                *task = task_with_options;
+            }
+
+            let lacks_budget =
+                parse_object::<TaskRequest>(task.as_str()).is_ok_and(|task| task.budget.is_none());
+            if lacks_budget
+                && let Some(budget) = Box::pin(self.budget_to_inherit(delegation)).await?
+                && let Some(limited_task) = budget.added_to_json(task)
+            {
+                *task = limited_task;
+            }
         }
 
         Box::pin(self.declare(delegation.declarer(), name, request)).await
@@ -120,10 +141,7 @@ impl Schedules {
 
     /// Returns the budget for the work that a worker posts or schedules without one. Budgets that
     /// other owners have set are ignored, because the new work is not theirs.
-    pub async fn budget_to_inherit(
-        &self,
-        delegation: &Delegation,
-    ) -> Result<Option<Budget>, Refusal> {
+    async fn budget_to_inherit(&self, delegation: &Delegation) -> Result<Option<Budget>, Refusal> {
         let owner = owner_of_client(delegation.client.id, delegation.client.owner);
         let mut budgets = Vec::new();
         let mut next_id = Some(delegation.task_id);
@@ -226,6 +244,7 @@ impl Schedules {
             conversation,
             task_id,
             tags: root.tags,
+            app_options: root.queue.and_then(|record| record.app_options),
             purchase_max,
         })
     }

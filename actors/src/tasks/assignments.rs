@@ -150,13 +150,14 @@ impl Assignments {
         let Some(cleanup) = task.cleanup() else {
             return Ok(task);
         };
-        let undone_step = cleanup.undoes.as_ref().map(|step| step.number);
+        let undone_step = cleanup.undoes.as_ref();
+        let undone_step = undone_step.map(|step| step.record_location(cleanup.task_id));
         let Some(original) = Box::pin(self.load_original(cleanup.task_id, &task)).await? else {
             return Ok(task);
         };
 
         let step_record = match undone_step {
-            Some(number) => if_found(self.context.store.step_record(original.id, number).await)?,
+            Some((task, number)) => if_found(self.context.store.step_record(task, number).await)?,
             None => None,
         };
         let reader = TaskReader::Account(task.client_viewer());

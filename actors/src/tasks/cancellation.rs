@@ -12,7 +12,6 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::departures::outlives_banned_client;
 use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::access::{TaskAccess, TaskRequester};
@@ -20,7 +19,6 @@ use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
-use crate::streams::queued::WorkClaims;
 
 /// How many of a banned client's tasks are cancelled concurrently. Concurrent cancellations share
 /// transactions.
@@ -46,6 +44,21 @@ pub struct TaskCancellation {
 }
 
 impl TaskCancellation {
+    /// Marks a task whose request has lost its connection, and which is about to be cancelled.
+    /// `mark` identifies that request.
+    pub async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> Result<(), Refusal> {
+        Ok(self.context.store.mark_abandoned(mark, task).await?)
+    }
+
+    /// Removes the mark from `task`, or else from the newest task that has it, and returns that task.
+    pub async fn take_abandoned(
+        &self,
+        mark: [u8; 16],
+        task: Option<TaskId>,
+    ) -> Result<Option<TaskId>, Refusal> {
+        Ok(self.context.store.take_abandoned(mark, task).await?)
+    }
+
     /// Cancels the open tasks of a banned client, so that no worker spends time on them. The cleanups
     /// that another agent can run stay open.
     ///
@@ -103,8 +116,7 @@ impl TaskCancellation {
         id: TaskId,
         reason: Option<&str>,
     ) -> Result<Task, Refusal> {
-        let task = self.access.load_as_client(requester, id).await?;
-        Box::pin(self.warn_of_detached_descendant(&task)).await;
+        self.access.load_as_client(requester, id).await?;
         self.completion
             .finish(id, TaskOutcome::cancelled(reason), requester.agent(), None)
             .await
@@ -137,10 +149,6 @@ impl TaskCancellation {
     ) -> Result<Task, Refusal> {
         let id = task.id;
         let includes_descendants = request.includes_descendants();
-        if !includes_descendants {
-            Box::pin(self.warn_of_detached_descendant(task)).await;
-        }
-
         let task = match self
             .completion
             .finish(
@@ -188,34 +196,6 @@ impl TaskCancellation {
             refusal.message = Some(message);
         }
         refusal
-    }
-
-    /// Warns a task that is about to be cancelled if one of its descendants will keep running. Errors
-    /// are ignored, because the cancellation matters more than its warning.
-    async fn warn_of_detached_descendant(&self, task: &Task) {
-        // Most tasks have no descendants, and their cancellation must not cost a query.
-        let may_have_descendants = task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.links.has_children || record.retry_of.is_some());
-        if task.status.is_final() || !may_have_descendants {
-            return;
-        }
-
-        let Ok(Some(descendant)) = self.context.store.detached_descendant(task.id).await else {
-            return;
-        };
-
-        let warning = TaskWarning::from_server(
-            "descendant_not_cancelled",
-            format!(
-                "Cancelling this task does not cancel its descendant {descendant}, because a task \
-                 between the two has completed."
-            ),
-            "To stop all descendants, cancel this task again with `descendants` set to true.",
-            self.context.environment.now(),
-        );
-        let _ = self.queues.calls.warn(task.id, warning).await;
     }
 
     /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.

@@ -5,8 +5,8 @@
 //! child's idempotency key, or for the child's id in a step record (the stored result of one step
 //! of the handler).
 //!
-//! A completed child is reused. A failed or cancelled child is *continued*, which means that a new
-//! task inherits its finished steps.
+//! A completed child is reused, unless its undos have run. Such a child, and a failed or cancelled
+//! one, is *continued*, which means that a new task inherits its finished steps.
 //!
 //! Terms used here:
 //!
@@ -30,6 +30,7 @@ use muster_protocol::limit;
 use muster_protocol::outsiders::child::outline_of_child;
 use muster_protocol::outsiders::user::user_for_child;
 use muster_protocol::step_records::record::StepStatus;
+use muster_protocol::tasks::cleanups::progress::undone_steps;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
@@ -39,12 +40,11 @@ use muster_protocol::tasks::steps::approvals::is_background_call;
 use muster_protocol::tasks::steps::children::{
     ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
 };
-use muster_protocol::tasks::steps::restarts::revived_child_warning;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::TaskAccess;
 use super::admission::TaskAdmission;
-use super::continuation::TaskContinuation;
+use super::continuation::{EarlierWork, TaskContinuation};
 use super::factory::{CreatedTask, TaskFactory};
 use super::traces::TaskTraces;
 use crate::context::Context;
@@ -83,8 +83,8 @@ struct ChildTaskSpec {
 
 enum PreparedChild {
     New(Submission),
-    /// An earlier run of the parent has already completed this child.
-    Completed(Box<Task>),
+    /// The child of an earlier run of the parent stands.
+    Existing(Box<Task>),
 }
 
 impl PreparedChild {
@@ -228,7 +228,7 @@ impl ChildTasks {
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
             children.push(match child {
-                Ok(PreparedChild::Completed(task)) => Ok(CreatedTask {
+                Ok(PreparedChild::Existing(task)) => Ok(CreatedTask {
                     task: *task,
                     existed: true,
                 }),
@@ -336,62 +336,60 @@ impl ChildTasks {
         Err(refusal)
     }
 
-    /// Decides how to satisfy one request for a child. If an earlier run created the child and it
-    /// has completed, the child is reused. If it failed or was cancelled, a new task continues it.
-    /// Otherwise, a new child is built.
+    /// Decides whether a request for a child reuses an earlier child, continues it, or builds a new
+    /// one.
     async fn prepare_child(
         &self,
         worker: &Agent,
         parent: &Task,
         spec: ChildTaskSpec,
     ) -> Result<PreparedChild, Refusal> {
-        let may_have_previous = parent.is_retry() || spec.step_number.is_some();
-        let previous = if may_have_previous {
+        let step_number = spec.step_number;
+        let previous = if parent.is_retry() || step_number.is_some() {
             Box::pin(self.find_previous_child(parent, &spec)).await?
         } else {
             None
         };
-        match previous {
-            None => Ok(PreparedChild::New(
-                self.build_child(worker, parent, spec).await?.into(),
-            )),
-            Some(previous) if previous.status == TaskStatus::Completed => {
-                Ok(PreparedChild::Completed(Box::new(previous)))
-            }
-            // The previous child has not ended yet. Either it is about to be cancelled, or a client
-            // has retried both the child and its parent. Ask the worker to try again shortly.
-            Some(previous) if !previous.status.is_final() => Err(ErrorCode::Overloaded.into()),
-            Some(previous) => {
-                let step_number = spec.step_number;
-                let mut child = self.build_child(worker, parent, spec).await?;
-                if self
-                    .is_stopped_background_child(parent, step_number, &previous)
-                    .await?
-                {
-                    let warning = revived_child_warning(&child, &previous);
-                    self.context.warn_new_task(&mut child, warning);
-                }
+        let Some(previous) = previous else {
+            let child = self.build_child(worker, parent, spec).await?;
+            return Ok(PreparedChild::New(child.into()));
+        };
 
-                let reason = match Box::pin(self.continue_child(worker, &child, &previous)).await? {
-                    Ok(continued) => return Ok(continued),
-                    Err(reason) => reason,
-                };
-                let is_cancelled_by_handler = previous.parent() == Some(parent.id)
-                    || match step_number {
-                        Some(record) => self.withdrawn_child(parent, record).await?.is_some(),
-                        None => false,
-                    };
-                if !is_cancelled_by_handler {
-                    return Err(cannot_resume_error(previous.id, &reason));
-                }
-
-                // A client would have to choose the step to restart from (`from`). No client is
-                // involved when a handler repeats a call that it has cancelled, so start the new
-                // child from the beginning.
-                let restart = self.continuation.prepare_restart(child, &previous);
-                Ok(PreparedChild::New(Box::pin(restart).await?))
-            }
+        // The previous child has not ended yet. Either it is about to be cancelled, or a client
+        // has retried both the child and its parent. Ask the worker to try again shortly.
+        if !previous.status.is_final() {
+            return Err(ErrorCode::Overloaded.into());
         }
+        let stands = if previous.status == TaskStatus::Completed {
+            undone_steps(&self.context.store.cleanups(previous.id).await?).is_empty()
+        } else {
+            self.is_stopped_background_child(parent, step_number, &previous)
+                .await?
+        };
+        if stands {
+            return Ok(PreparedChild::Existing(Box::new(previous)));
+        }
+
+        let child = self.build_child(worker, parent, spec).await?;
+        let earlier = Box::pin(self.continuation.load(&previous)).await?;
+        let continued = self.continue_child(worker, &child, &previous, &earlier);
+        let reason = match Box::pin(continued).await? {
+            Ok(continued) => return Ok(PreparedChild::New(continued)),
+            Err(reason) => reason,
+        };
+
+        // A handler may repeat a call that it has cancelled. That child can start from the
+        // beginning, unless it would repeat finished work.
+        let is_cancelled_by_handler = previous.parent() == Some(parent.id)
+            || match step_number {
+                Some(record) => self.withdrawn_child(parent, record).await?.is_some(),
+                None => false,
+            };
+        if !is_cancelled_by_handler || earlier.has_finished_work() {
+            return Err(cannot_resume_error(previous.id, &reason));
+        }
+        let restart = self.continuation.prepare_restart(child, &previous);
+        Ok(PreparedChild::New(Box::pin(restart).await?))
     }
 
     /// Prepares `child` to continue `previous`. The inner error says why that is not possible.
@@ -400,26 +398,33 @@ impl ChildTasks {
         worker: &Agent,
         child: &Task,
         previous: &Task,
-    ) -> Result<Result<PreparedChild, String>, Refusal> {
-        if let Some(obstacle) = Box::pin(self.continuation.obstacle_to_continuing(previous)).await?
-        {
+        earlier: &EarlierWork<'_>,
+    ) -> Result<Result<Submission, String>, Refusal> {
+        let continuation = &self.continuation;
+        if let Some(obstacle) = Box::pin(continuation.obstacle_to_continuing(earlier)).await? {
             // The obstacle may name a seller's own child, which a buyer must not learn of.
             if previous.last_working_agent() != Some(worker.id) {
                 return Ok(Err("has begun work that a new task cannot continue".into()));
             }
             return Ok(Err(obstacle));
         }
-        if Box::pin(self.moves_checkpoint(child, previous)).await? {
-            return Ok(Err(
-                "saved a checkpoint, and the new child is for other workers".into(),
-            ));
+
+        // A buyer could otherwise get a seller's records, checkpoint and callback URLs by addressing
+        // the new child to its own agent.
+        if Box::pin(continuation.changes_side(child, previous)).await? {
+            if earlier.has_progress() {
+                let reason = "has saved progress, and the new child is for another owner's workers";
+                return Ok(Err(reason.into()));
+            }
+            let restart = continuation.prepare_restart(child.clone(), previous);
+            return Box::pin(restart).await.map(Ok);
         }
 
         let request = RetryRequest::default();
-        match Box::pin(self.continuation.prepare(child.clone(), previous, &request)).await {
+        match Box::pin(continuation.prepare(child.clone(), earlier, &request)).await {
             Ok((new, copied_bytes)) => {
                 self.context.quotas.add(new.task.client_owner, copied_bytes);
-                Ok(Ok(PreparedChild::New(new)))
+                Ok(Ok(new))
             }
             Err(refusal) if refusal.field.as_deref() != Some("from") => Err(refusal),
             Err(_) if previous.has_cleanups() => Ok(Err("has already run a cleanup".into())),
@@ -427,24 +432,8 @@ impl ChildTasks {
         }
     }
 
-    /// Returns whether `child` would take the checkpoint of `previous` to other workers. A buyer could
-    /// then read a seller's checkpoint by addressing the new child to its own agent.
-    async fn moves_checkpoint(&self, child: &Task, previous: &Task) -> StoreResult<bool> {
-        let new_audience = child.queue.as_ref().map(|record| &record.options.audience);
-        let old_audience = previous
-            .queue
-            .as_ref()
-            .map(|record| &record.options.audience);
-        if new_audience == old_audience {
-            return Ok(false);
-        }
-
-        let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
-        Ok(checkpoint.is_some())
-    }
-
-    /// Returns whether `previous` is a background child that somebody has cancelled on purpose. A
-    /// child that the parent waits for is different, because the parent's retry needs its result.
+    /// Returns whether `previous` is a background child that somebody has cancelled on purpose. It stays
+    /// cancelled. A child that the parent waits for is different, because the parent needs its result.
     async fn is_stopped_background_child(
         &self,
         parent: &Task,

@@ -16,18 +16,17 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::steering::is_steering;
-use muster_protocol::step_records::record::{StepKind, StepStatus};
+use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::cleanups::progress::{
-    check_only_undos_submitted, repeat_warning, undone_steps,
+    StoredCleanup, check_only_undos_submitted, repeat_warning, undone_steps,
 };
 use muster_protocol::tasks::damage::is_placeholder;
-use muster_protocol::tasks::record::Side;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
 use muster_protocol::tasks::record::progress::Checkpoint;
-use muster_protocol::tasks::record::queue_record::QueueRecord;
-use muster_protocol::tasks::steps::restarts::{repeated_charges_warning, restarted_child_warning};
+use muster_protocol::tasks::record::queue_record::{QueueAudience, QueueRecord};
+use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::files::TaskFiles;
@@ -41,6 +40,46 @@ fn is_lost(checkpoint: &Checkpoint) -> bool {
     checkpoint.state.as_str() == "null" || is_placeholder(&checkpoint.state)
 }
 
+/// An ended task, with the progress that it has saved.
+pub(crate) struct EarlierWork<'a> {
+    task: &'a Task,
+    /// The step records, without their results.
+    records: Vec<StepRecord>,
+    cleanups: Vec<StoredCleanup>,
+    checkpoint: Option<Checkpoint>,
+}
+
+impl EarlierWork<'_> {
+    pub(crate) const fn has_progress(&self) -> bool {
+        !self.records.is_empty() || self.checkpoint.is_some()
+    }
+
+    /// Returns whether a task that starts from the beginning would repeat a step or a child.
+    pub(crate) fn has_finished_work(&self) -> bool {
+        self.records.iter().any(|record| {
+            matches!(record.kind, StepKind::Step | StepKind::Call)
+                && record.status == StepStatus::Completed
+        })
+    }
+
+    /// Returns the completed children whose work a plain retry does again.
+    fn repeated_children(&self) -> Vec<TaskId> {
+        let undone = undone_steps(&self.cleanups);
+        let plan =
+            RetryRequest::default().plan(self.task.id, self.task.status, &self.records, &undone);
+        let inheritance = plan.ok().flatten();
+
+        let is_repeated = |record: &&StepRecord| {
+            let is_dropped = inheritance
+                .as_ref()
+                .is_none_or(|inherited| inherited.dropped.binary_search(&record.number).is_ok());
+            is_dropped || undone.contains(&record.number)
+        };
+        let repeated_calls = self.records.iter().filter(is_repeated);
+        repeated_calls.filter_map(|record| record.child).collect()
+    }
+}
+
 pub struct TaskContinuation {
     pub(crate) context: Arc<Context>,
     pub(crate) task_files: Arc<TaskFiles>,
@@ -48,39 +87,54 @@ pub struct TaskContinuation {
 }
 
 impl TaskContinuation {
-    /// Prepares `task` to continue from the step records of `previous`. Returns the submission, and
-    /// the approximate number of bytes that storing it will copy.
-    pub(crate) async fn prepare(
-        &self,
-        mut task: Task,
-        previous: &Task,
-        request: &RetryRequest,
-    ) -> Result<(Submission, usize), Refusal> {
-        Box::pin(self.wait_for_cleanups(&mut task, previous, request)).await?;
-        let cleanups = if previous.has_cleanups() {
-            self.context.store.cleanups(previous.id).await?
+    pub(crate) async fn load<'a>(&self, task: &'a Task) -> Result<EarlierWork<'a>, Refusal> {
+        let store = &self.context.store;
+        // A completed task may have adopted undos without noting that in its record.
+        let cleanups = if task.has_cleanups() || task.status == TaskStatus::Completed {
+            store.cleanups(task.id).await?
         } else {
             Vec::new()
         };
 
-        // Decide which step records the new task inherits. An outline is a record without its
-        // result.
-        let records = self.context.store.step_outlines(previous.id).await?;
-        let undone = undone_steps(&cleanups);
-        let inheritance = request.plan(previous.id, previous.status, &records, &undone)?;
+        Ok(EarlierWork {
+            task,
+            records: store.step_outlines(task.id).await?,
+            cleanups,
+            checkpoint: store.worker_checkpoint(task.id).await?,
+        })
+    }
+
+    /// Prepares `task` to continue the `earlier` work. Returns the submission, and the approximate
+    /// number of bytes that storing it will copy.
+    pub(crate) async fn prepare(
+        &self,
+        mut task: Task,
+        earlier: &EarlierWork<'_>,
+        request: &RetryRequest,
+    ) -> Result<(Submission, usize), Refusal> {
+        let EarlierWork {
+            task: previous,
+            records,
+            cleanups,
+            checkpoint,
+        } = earlier;
+        Box::pin(self.wait_for_cleanups(&mut task, previous, request)).await?;
+
+        let undone = undone_steps(cleanups);
+        let inheritance = request.plan(previous.id, previous.status, records, &undone)?;
 
         // Any other cleanup may have reversed steps too, so the client must choose the step to
         // restart from. The exception is a retry in which the undos make all work run again.
         let relies_on_earlier_work = inheritance
             .as_ref()
-            .is_some_and(|inherited| inherited.relies_on_earlier_work(&records));
+            .is_some_and(|inherited| inherited.relies_on_earlier_work(records));
         if request.from.is_none() && (undone.is_empty() || relies_on_earlier_work) {
-            check_only_undos_submitted(&cleanups)?;
+            check_only_undos_submitted(cleanups)?;
         }
 
         if let Some(inherited) = &inheritance {
             let kept_records = records.iter().filter(|step| inherited.reuses(step));
-            if let Some(warning) = repeat_warning(&cleanups, kept_records, task.created_at) {
+            if let Some(warning) = repeat_warning(cleanups, kept_records, task.created_at) {
                 self.context.warn_new_task(&mut task, warning);
             }
         }
@@ -92,12 +146,8 @@ impl TaskContinuation {
 
         // The store copies the checkpoint unless there is a retry point. A checkpoint describes all
         // the work so far, and cannot be cut back to an earlier step.
-        let checkpoint_bytes = if has_retry_point {
-            None
-        } else {
-            let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
-            checkpoint.map(|saved| saved.state.as_bytes().len())
-        };
+        let copied_checkpoint = checkpoint.as_ref().filter(|_| !has_retry_point);
+        let checkpoint_bytes = copied_checkpoint.map(|saved| saved.state.as_bytes().len());
         let inherits_progress = inheritance.is_some() || checkpoint_bytes.is_some();
         if inherits_progress
             && let Some(record) = &mut task.queue
@@ -105,14 +155,7 @@ impl TaskContinuation {
         {
             record.progress_owner = Box::pin(self.progress_owner_of(previous)).await?;
         }
-        // The new task does not repeat the earlier work, so it must not charge for that work again.
-        if !has_retry_point {
-            task.deduct_charges_of(previous);
-        } else if request.from.is_none()
-            && let Some(warning) = repeated_charges_warning(&task, previous)
-        {
-            self.context.warn_new_task(&mut task, warning);
-        }
+        task.deduct_charges_of(previous);
 
         Box::pin(self.check_retry_chain_length(&task, previous)).await?;
 
@@ -152,6 +195,24 @@ impl TaskContinuation {
         }
     }
 
+    /// Returns whether `task` is reserved for workers of another side than the one that has worked on
+    /// `previous`. A shared queue does not count, because it keeps a task for the side that began it.
+    pub(crate) async fn changes_side(&self, task: &Task, previous: &Task) -> Result<bool, Refusal> {
+        let audience_of = |task: &Task| task.queue.as_ref().map(|record| record.options.audience);
+        if audience_of(task) == audience_of(previous) {
+            return Ok(false);
+        }
+        let Some(earlier_side) = self.progress_owner_of(previous).await? else {
+            return Ok(false);
+        };
+
+        Ok(match audience_of(task) {
+            Some(QueueAudience::Anybody | QueueAudience::Team(_)) => false,
+            Some(QueueAudience::Owner(owner)) => earlier_side.owner != Some(owner),
+            _ => !earlier_side.trusts(&self.context.side_of(task.provider).await?.viewer()),
+        })
+    }
+
     /// Prepares `child` to replace the child `previous` without continuing from its step records.
     pub(crate) async fn prepare_restart(
         &self,
@@ -160,41 +221,44 @@ impl TaskContinuation {
     ) -> Result<Submission, Refusal> {
         child.deduct_charges_of(previous);
         Box::pin(self.wait_for_cleanups(&mut child, previous, &RetryRequest::default())).await?;
-
-        let records = self.context.store.step_outlines(previous.id).await?;
-        let repeats_work = records.iter().any(|record| {
-            matches!(record.kind, StepKind::Step | StepKind::Call)
-                && record.status == StepStatus::Completed
-        });
-        if repeats_work {
-            let warning = restarted_child_warning(&child, previous);
-            self.context.warn_new_task(&mut child, warning);
-        }
         Ok(child.into())
     }
 
-    /// Returns why `previous` cannot simply be continued, as the end of the sentence "because it ...".
-    /// A client can overrule the reason by setting `from`.
+    /// Returns why the `earlier` work cannot simply be continued, as the end of the sentence
+    /// "because it ...". A client can overrule the reason by setting `from`.
     pub(crate) async fn obstacle_to_continuing(
         &self,
-        previous: &Task,
+        earlier: &EarlierWork<'_>,
     ) -> Result<Option<String>, Refusal> {
-        // No step record names a hiring or handoff, so a replay does not continue such a child.
+        if earlier.checkpoint.as_ref().is_some_and(is_lost) {
+            let obstacle = "saved its progress in a checkpoint that has expired or is damaged";
+            return Ok(Some(obstacle.to_owned()));
+        }
+
+        let store = &self.context.store;
+        let previous = earlier.task;
         let record = previous.queue.as_ref();
-        if record.is_some_and(|record| record.links.has_children)
-            && let Some(child) = self.context.store.unfinished_order(previous.id).await?
-        {
+        if !record.is_some_and(|record| record.links.has_children || record.retry_of.is_some()) {
+            return Ok(None);
+        }
+
+        // No step record names a hiring or handoff, so a replay does not continue such a child.
+        if let Some(child) = store.unfinished_order(previous.id).await? {
             return Ok(Some(format!(
                 "has the unfinished hiring or handoff {child}, which only a retry of that child can resume"
             )));
         }
 
-        let checkpoint = self.context.store.worker_checkpoint(previous.id).await?;
-        if checkpoint.is_some_and(|saved| is_lost(&saved)) {
-            let obstacle = "saved its progress in a checkpoint that has expired or is damaged";
-            return Ok(Some(obstacle.to_owned()));
-        }
-        Ok(None)
+        // A replay skips a completed child, and so never reaches that child's own children.
+        let cancelled = store
+            .cancelled_below_completed_child(previous.id, earlier.repeated_children())
+            .await?;
+        Ok(cancelled.map(|task| {
+            format!(
+                "has a completed child whose background task {task} was cancelled, and only a retry of that \
+                 task can resume it"
+            )
+        }))
     }
 
     /// Keeps `task` from starting until the cleanups of the task `previous` have ended. A cleanup

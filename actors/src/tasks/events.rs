@@ -162,6 +162,7 @@ impl TaskEvents {
         let key = event.key.unwrap_or_else(|| context.environment.random());
         let event = Arc::new(NewEvent {
             key: Some(key),
+            tags: Some(recipients.tags.clone()),
             ..event
         });
         let files = files_of(&event, sender);

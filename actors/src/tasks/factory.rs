@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::links::TaskLinks;
@@ -29,7 +29,7 @@ use super::admission::TaskAdmission;
 use super::traces::TaskTraces;
 use crate::context::Context;
 use crate::context::settings::TaskSettings;
-use crate::queues::Queues;
+use crate::queues::{Queues, pool_topic};
 
 /// The task that a request has created. If an earlier request had the same idempotency key, this is
 /// the earlier task and `existed` is true.
@@ -131,7 +131,10 @@ impl TaskFactory {
                 .links = links;
         }
 
-        if let Some(queue_record) = queue_record {
+        if let Some(mut queue_record) = queue_record {
+            queue_record.options.policy.may_run_unclaimed = provider
+                .as_ref()
+                .is_some_and(|provider| self.may_run_unclaimed(provider));
             self.set_queue_record(&mut task, queue_record).await?;
         }
 
@@ -193,7 +196,6 @@ impl TaskFactory {
         // for the recipient's workers yet.
         Ok(Task {
             payment,
-            queue: None,
             ..self.new_task(client, request, self.context.environment.now())
         })
     }
@@ -206,23 +208,36 @@ impl TaskFactory {
         let mut task = request.into_task(self.new_id(now), client.id, client.owner, now);
         self.traces.begin(&mut task);
         Task {
-            queue: self.default_queue_record(task.provider, now),
+            direct_deadline_at: self.default_deadline(now),
             ..task
         }
     }
 
-    /// Returns a queue record that gives a task the default deadline, or `None` if the settings
-    /// have no default deadline.
-    pub(crate) fn default_queue_record(
-        &self,
-        provider: AgentId,
-        now: Timestamp,
-    ) -> Option<Box<QueueRecord>> {
+    /// Returns the deadline of a task that names a provider and can start at `start`, or `None` if
+    /// the settings have no default deadline.
+    pub(crate) fn default_deadline(&self, start: Timestamp) -> Option<Timestamp> {
         let deadline_ms = i64::try_from(self.settings.deadline_default_ms)
             .unwrap_or(i64::MAX)
             .min(DEADLINE_MS_MAX);
-        (deadline_ms > 0)
-            .then(|| QueueRecord::for_named_provider(provider, now, Some(now.plus_ms(deadline_ms))))
+        (deadline_ms > 0).then(|| start.plus_ms(deadline_ms))
+    }
+
+    /// Returns whether an agent is not known to ask for claims, as the libraries' workers do.
+    fn may_run_unclaimed(&self, provider: &Agent) -> bool {
+        provider.handlers.is_empty()
+            && !self
+                .context
+                .pubsub
+                .has_subscribers(&pool_topic(provider.id))
+    }
+
+    /// Turns a new direct task into a queued one.
+    pub(crate) async fn with_queue_record(&self, mut task: Task) -> Result<Task, Refusal> {
+        let provider = self.context.store.agent(task.provider).await?;
+        let mut record = QueueRecord::for_named_provider(provider.id, task.created_at, None);
+        record.options.policy.may_run_unclaimed = self.may_run_unclaimed(&provider);
+        self.set_queue_record(&mut task, record).await?;
+        Ok(task)
     }
 
     /// Checks the queue options that the client requested, and attaches them to the task.
@@ -247,9 +262,7 @@ impl TaskFactory {
 
         self.queues.quota.admit(position::quota_key(task)).await?;
 
-        let default_deadline = self
-            .default_queue_record(task.provider, requested.available_at)
-            .and_then(|default_deadline| default_deadline.options.policy.deadline_at);
+        let default_deadline = self.default_deadline(requested.available_at);
         requested.options.policy.deadline_at =
             requested.options.policy.deadline_at.or(default_deadline);
         task.queue = Some(requested);

@@ -18,12 +18,9 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::{AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
-use muster_protocol::base::json::Json;
-use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
 use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::queue_record::HandoffStage;
-use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::admission::TaskAdmission;
@@ -35,23 +32,23 @@ use super::files::TaskFiles;
 use crate::context::Context;
 use crate::ports::store::{ChildOrigin, MessageAcceptance, MessageToStore, StoreError, if_found};
 use crate::queues::Queues;
-use crate::streams::queued::WorkClaims;
 
 /// How many tasks of declined handoffs one run of the periodic job cancels.
 const CANCELLATIONS_PER_SWEEP: usize = 100;
 
-/// Returns the warning for an open task whose client has handed off a copy of it.
-fn overlap_warning(copy: TaskId, now: Timestamp) -> TaskWarning {
-    TaskWarning::from_server(
-        "handoff_overlaps",
-        format!(
-            "A handoff has copied this task as {copy} while it was open, so both tasks may run and be \
-             paid for."
-        ),
-        "Unless you want both, cancel one of them. To move a task, cancel it before you hand it off, or \
-         reassign it.",
-        now,
-    )
+/// Rejects a client's handoff of its own open order, because both tasks could run and be paid for. A
+/// provider that hands off its task only delegates the work.
+fn check_may_copy(original: &Task, sender: AgentId) -> Result<(), Refusal> {
+    if original.provider == sender || original.status.is_final() {
+        return Ok(());
+    }
+
+    Err(Refusal::field(
+        ErrorCode::InvalidPayload,
+        "payload.task_id",
+        "names a task that is still open, so the work could be done and paid for twice. Cancel that task \
+         before you hand it off, or reassign it instead",
+    ))
 }
 
 pub struct Handoffs {
@@ -72,7 +69,7 @@ impl Handoffs {
     /// Fails if:
     /// * The payload is invalid.
     /// * The recipient is the sender, is inactive or lacks a required capability.
-    /// * The payload refers to a task that is not the sender's.
+    /// * The payload refers to a task that is not the sender's, or copies the sender's open order.
     /// * The price exceeds the sender's maximum.
     pub(crate) async fn prepare(
         &self,
@@ -120,6 +117,10 @@ impl Handoffs {
             if request.task_id == Some(id) {
                 referenced_task = Some(task);
             }
+        }
+
+        if let (Some(original), None) = (&referenced_task, &request.task) {
+            check_may_copy(original, sender.id)?;
         }
 
         let task_request = request.new_task(recipient.id, referenced_task.as_ref(), limits)?;
@@ -209,29 +210,6 @@ impl Handoffs {
             .await?
             .pop()
             .ok_or(ErrorCode::Internal)?)
-    }
-
-    /// Warns the task that a stored handoff has copied, if another agent may still run that task. A
-    /// provider that hands off its own task only delegates the work, and gets no warning.
-    pub(crate) async fn warn_open_original(
-        &self,
-        payload: &Json,
-        handoff: &Handoff,
-    ) -> Result<(), Refusal> {
-        let request = HandoffRequest::parse(payload, &self.context.limits)?;
-        let (Some(id), None) = (request.task_id, &request.task) else {
-            return Ok(());
-        };
-
-        let original = self.context.store.task_without_input(id).await?;
-        let is_senders_order = original.client == handoff.from && original.provider != handoff.from;
-        if !is_senders_order || original.status.is_final() {
-            return Ok(());
-        }
-
-        let warning = overlap_warning(handoff.task, handoff.created_at);
-        let warning = warning.private_to(original.client_side());
-        self.queues.calls.warn(id, warning).await
     }
 
     async fn is_duplicate(&self, new_message: &MessageToStore) -> Result<bool, StoreError> {

@@ -204,12 +204,9 @@ impl Hirings {
             .await?;
 
         let now = self.context.environment.now();
-        let queue_record = self
-            .factory
-            .default_queue_record(previous_task.provider, now);
         let mut task = Task {
             payment,
-            queue: queue_record,
+            direct_deadline_at: self.factory.default_deadline(now),
             ..previous_task.retry(self.factory.new_id(now), now)
         };
         self.admission.require_price(&agent, &task)?;

@@ -162,6 +162,7 @@ impl TaskNotes {
             from_user_id: user,
             content,
             inserted_at: now,
+            unread: false,
         })
     }
 

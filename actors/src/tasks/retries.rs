@@ -32,7 +32,7 @@ use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::admission::TaskAdmission;
-use super::continuation::TaskContinuation;
+use super::continuation::{EarlierWork, TaskContinuation};
 use super::factory::{CreatedTask, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
@@ -193,8 +193,9 @@ impl TaskRetries {
             QueueRecord::for_named_provider(original.provider, original.created_at, None)
         });
         Box::pin(self.checks.check_task(&original)).await?;
+        let earlier = Box::pin(self.continuation.load(&original)).await?;
         if request.from.is_none() {
-            Box::pin(self.check_can_continue(&original)).await?;
+            Box::pin(self.check_can_continue(&earlier)).await?;
         }
         let parent = self.checks.parent_to_join(&original).await?;
         // A child or a cleanup may have its own client as its provider. `load_optional_provider`
@@ -263,7 +264,7 @@ impl TaskRetries {
         }
 
         let (mut submission, copied_bytes) =
-            self.continuation.prepare(task, &original, request).await?;
+            self.continuation.prepare(task, &earlier, request).await?;
         submission.is_requested_retry = true;
         if let Some(failure) = submission.task.hold().and_then(Hold::undo_failure) {
             let message = format!("is required for this retry, because {failure}");
@@ -297,9 +298,9 @@ impl TaskRetries {
         })
     }
 
-    /// Rejects a retry without `from` that would skip or repeat work of `original`.
-    async fn check_can_continue(&self, original: &Task) -> Result<(), Refusal> {
-        let Some(obstacle) = self.continuation.obstacle_to_continuing(original).await? else {
+    /// Rejects a retry without `from` that would skip or repeat some of the `earlier` work.
+    async fn check_can_continue(&self, earlier: &EarlierWork<'_>) -> Result<(), Refusal> {
+        let Some(obstacle) = self.continuation.obstacle_to_continuing(earlier).await? else {
             return Ok(());
         };
 

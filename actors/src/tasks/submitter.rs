@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
@@ -138,6 +138,14 @@ impl Submitter {
                 .await
                 .map(|()| notify()),
         };
+
+        if let Err(StoreError::Refused(refusal)) = &stored
+            && refusal.code == ErrorCode::HeldByRule
+            && task.queue.is_none()
+        {
+            let queued_task = Box::pin(self.factory.with_queue_record(Task::clone(task))).await?;
+            return Box::pin(self.store_and_announce(queued_task.into())).await;
+        }
 
         self.existing_task_on_conflict(task, stored).await
     }

@@ -481,7 +481,9 @@ async fn change_account(
 
             // Report an error if no end user has this name. Otherwise a mistyped name would look
             // like a successful deletion.
-            let erased = erasure::remove_external_client(app.clone(), caller, Id(name)).await?;
+            let params = extract::Params(erasure::EndUserErasureParams::default());
+            let erased =
+                erasure::remove_external_client(app.clone(), caller, Id(name), params).await?;
             if erased.data()["found"] == false {
                 let not_found =
                     "This agent has no data for that end user. Check the spelling of the name.";

@@ -83,6 +83,9 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // crashed.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
+        // Fails the tasks that bypass the queues, once their default deadline has passed.
+        job!("direct deadlines", EveryMs(1_000), |app| app.core.sweeper.expire_direct_tasks().await?)
+            .skipping(skips_unless_first_node),
         // Reports the open tasks whose agent has been absent for too long.
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
         // Stores which task notifications each agent and user has received, so that a client that

@@ -18,7 +18,6 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput, TurnRequest};
 use muster_protocol::conversations::view::TurnView;
-use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::limit;
 use muster_protocol::protocol_endpoints::extra::ProtocolName;
 use muster_protocol::protocol_endpoints::follower::TaskOutput;
@@ -220,10 +219,6 @@ impl EndpointClient {
         }
 
         let mut request = target.apply_to(request);
-        if let Some(task) = Box::pin(self.find_retried_task(target, &request)).await? {
-            request.warnings.push(TurnWarning::RequestRetried(task));
-        }
-
         request
             .external_client
             .clone_from(&self.owner.external_client);

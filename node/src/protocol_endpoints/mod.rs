@@ -6,7 +6,7 @@
 //!   [`crate::mcp`].
 //! * [`client`] identifies the caller, and has the task operations that all endpoints share.
 //! * `files` handles the files that a client sends and receives.
-//! * `restarts` finds the task whose work a new request starts again.
+//! * `restarts` keeps a request from starting work again that an earlier task has begun.
 //! * [`task_stream`] reads a task's stream for one HTTP response.
 
 mod a2a;

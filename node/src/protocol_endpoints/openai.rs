@@ -15,7 +15,6 @@ use axum::response::Response;
 use http::HeaderValue;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::protocol_endpoints::follower::{Encoder, SilentEncoder, TaskOutput};
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::openai;
@@ -69,7 +68,12 @@ pub async fn complete(
     let body = Box::pin(client.read_with_files(body)).await?;
     let permit = client.store_permit(Some(body.len())).await?;
     let request = CompletionRequest::parse(&client.parse_body(&body)?)?;
-    let (start, after_seq) = Box::pin(find_or_create_task(&client, &request)).await?;
+    let repeatable = client.repeatable_request(&body);
+    let (start, after_seq) = match Box::pin(client.take_over_task(repeatable)).await? {
+        Some(task) => (client.load_start(&client.get_task(task).await?).await?, 0),
+        None => Box::pin(find_or_create_task(&client, &request)).await?,
+    };
+    let has_created_task = request.continued_task_id() != Some(start.task_id);
     let mut encoder = CompletionEncoder::new(
         &request,
         start.task_id,
@@ -90,7 +94,7 @@ pub async fn complete(
     let task_id = start.task_id;
     let wait_for_output = async {
         let output = TaskStreamReader::new(client.clone(), start, SilentEncoder)
-            .cancel_on_drop()
+            .abandon_on_drop(repeatable, has_created_task)
             .wait_for_output(hung_up.cancelled())
             .await?;
         load_usage(&client, task_id, &output, &mut encoder).await?;
@@ -179,19 +183,15 @@ async fn find_or_create_task(
         }
     }
 
-    let mut turn = request.to_turn_request(is_trusted)?;
-    if let Some(task) = request.continued_task_id()
-        && Box::pin(client.has_work_to_repeat(task)).await?
-    {
-        turn.warnings.push(TurnWarning::AnswerRestarted(task));
+    let turn = request.to_turn_request(is_trusted)?;
+    if let Some(task) = request.continued_task_id() {
+        Box::pin(client.check_may_restart(task, "messages")).await?;
     }
     if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
     }
-    if let Some(reply) = request.text_reply()
-        && let Some(task) = Box::pin(client.find_asking_task(&target, &reply)).await
-    {
-        turn.warnings.push(TurnWarning::QuestionUnanswered(task));
+    if let Some(reply) = request.text_reply() {
+        Box::pin(client.check_text_reply(&target, &reply, "messages")).await?;
     }
 
     let start = client.send_standalone(&target, turn).await?;
@@ -230,6 +230,7 @@ async fn answer_tool_calls(
             return Err(Refusal::invalid(message).for_field("messages"));
         }
 
+        Box::pin(client.check_may_restart(id, "messages")).await?;
         if !task.status.is_final() {
             client.cancel(id).await?;
         }

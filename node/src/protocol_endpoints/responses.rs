@@ -19,7 +19,6 @@ use axum::response::Response;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnRequest};
-use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::limit;
 use muster_protocol::protocol_endpoints::follower::TaskOutput;
 use muster_protocol::protocol_endpoints::history::Turn;
@@ -64,7 +63,11 @@ pub async fn create(
     )?;
     Box::pin(client.describe_files(&mut request)).await?;
 
-    let response_id = Box::pin(create_or_continue_task(&client, &request)).await?;
+    let repeatable = client.repeatable_request(&body);
+    let response_id = match Box::pin(client.take_over_task(repeatable)).await? {
+        Some(task) => ResponseId::first(task),
+        None => Box::pin(create_or_continue_task(&client, &request)).await?,
+    };
     let task = client.get_task(response_id.task_id).await?;
     let head = load_head(&client, &task, response_id).await?;
 
@@ -100,8 +103,9 @@ pub async fn create(
             from_first_chunk(response_id),
             ResponseEncoder::silent(head.clone()),
         );
+        let has_created_task = response_id == ResponseId::first(response_id.task_id);
         let output = reader
-            .cancel_on_drop()
+            .abandon_on_drop(repeatable, has_created_task)
             .wait_for_output(hung_up.cancelled())
             .await?;
         response_object(&client, head, response_id, &output).await
@@ -452,21 +456,17 @@ async fn handle_full_history(
         }
     }
 
-    let mut turn = request.first_turn(client.is_trusted())?;
-    if let Some(task) = request.answered_task_id()
-        && Box::pin(client.has_work_to_repeat(task)).await?
-    {
-        turn.warnings.push(TurnWarning::AnswerRestarted(task));
+    let turn = request.first_turn(client.is_trusted())?;
+    if let Some(task) = request.answered_task_id() {
+        Box::pin(client.check_may_restart(task, "input")).await?;
     }
 
     if let Some(task) = abandoned_task {
         client.cancel_if_open(&task).await?;
     } else if let Some(task) = request.interrupted_task_id() {
         Box::pin(client.cancel_if_waiting(task)).await?;
-    } else if let Some(reply) = request.text_reply()
-        && let Some(task) = Box::pin(client.find_asking_task(target, &reply)).await
-    {
-        turn.warnings.push(TurnWarning::QuestionUnanswered(task));
+    } else if let Some(reply) = request.text_reply() {
+        Box::pin(client.check_text_reply(target, &reply, "input")).await?;
     }
 
     let start = match request.begins_conversation() {
@@ -510,8 +510,9 @@ async fn handle_new_items(
     }
 
     let name = conversation_name(client, &task).await?;
-    let is_restart = is_missed_reply && Box::pin(client.has_work_to_repeat(task.id)).await?;
-    let restart_warning = is_restart.then_some(TurnWarning::ReplyRestarted(task.id));
+    if is_missed_reply {
+        Box::pin(client.check_may_restart(task.id, "input")).await?;
+    }
 
     // The request starts a new turn, but it can also carry tool results for the old task. Those
     // results are stored so that they appear in the history. The new turn then interrupts the old
@@ -519,18 +520,16 @@ async fn handle_new_items(
     let has_answered =
         !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
     let Some(name) = name else {
-        let mut turn = request.later_turn(
+        let turn = request.later_turn(
             is_trusted,
             Some(Box::pin(standalone_task_as_turn(client, task)).await?),
         );
-        turn.warnings.extend(restart_warning);
         return Ok(ResponseId::first(
             client.start_conversation(target, turn).await?.task_id,
         ));
     };
 
     let mut turn = request.later_turn(is_trusted, None);
-    turn.warnings.extend(restart_warning);
     turn.previous_task_id = request
         .previous_response_id
         .map(|previous| Some(previous.task_id));

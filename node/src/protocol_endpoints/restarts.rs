@@ -1,17 +1,19 @@
-//! Finds the earlier task whose work a new request of an OpenAI client starts again. The new task
-//! then gets the warning `task_restarted`.
+//! Keeps the requests of OpenAI's clients from starting work again that an earlier task has begun.
 //!
-//! Some of these requests name no task, so they are matched by their text. Such a match is only
-//! likely, and must never be used to answer or cancel a task.
+//! Those clients repeat a request automatically if its connection closes before the response. The
+//! task of such a request is therefore *abandoned* for a few seconds before it is cancelled, and a
+//! repeat of the request takes it over. A reply that cannot continue its task is rejected.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use muster_actors::ports::store::{PageRequest, TaskFilter};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::request::{TurnInput, TurnRequest};
-use muster_protocol::protocol_endpoints::history::ChatMessage;
 use muster_protocol::protocol_endpoints::openai::text_reply::TextReply;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
-use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::record::TaskStatus;
 
 use super::client::EndpointClient;
 
@@ -19,14 +21,152 @@ use super::client::EndpointClient;
 const SEARCHED_TASKS_MAX: usize = 20;
 /// OpenAI's clients count their automatic retries in this header.
 const RETRY_COUNT_HEADER: &str = "x-stainless-retry-count";
-/// OpenAI's clients wait at most a minute before they retry.
-const RETRY_DELAY_MS_MAX: i64 = 70_000;
+/// The clients wait this long before their first retry, and twice as long before each further one.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY_DELAY_DOUBLINGS_MAX: u32 = 4;
+/// The time that a retry may take to arrive, beyond the client's delay.
+const RETRY_ARRIVAL_TIME: Duration = Duration::from_secs(3);
+
+/// A request that its client may repeat automatically.
+#[derive(Clone, Copy)]
+pub(super) struct RepeatableRequest {
+    fingerprint: [u8; 16],
+    retry_count: u32,
+}
+
+impl RepeatableRequest {
+    /// Returns the mark of a task that this request has abandoned. The mark tells whether the
+    /// request created the task, or only continued it.
+    fn mark(self, has_created_task: bool) -> [u8; 16] {
+        derive_id(&[&self.fingerprint, &[u8::from(has_created_task)]])
+    }
+
+    /// Abandons `task`, and cancels it unless a retry of this request takes it over in time.
+    pub(super) async fn abandon(
+        self,
+        client: Arc<EndpointClient>,
+        task: TaskId,
+        has_created_task: bool,
+    ) -> Result<(), Refusal> {
+        let cancellation = &client.app.core.tasks.cancellation;
+        let mark = self.mark(has_created_task);
+        if cancellation.mark_abandoned(mark, task).await.is_ok() {
+            let doublings = self.retry_count.min(RETRY_DELAY_DOUBLINGS_MAX);
+            let wait = FIRST_RETRY_DELAY * 2_u32.pow(doublings) + RETRY_ARRIVAL_TIME;
+            let closing = &client.app.closing;
+            closing.run_until_cancelled(tokio::time::sleep(wait)).await;
+
+            // A node that shuts down cancels no task, but must not leave the mark behind.
+            if cancellation
+                .take_abandoned(mark, Some(task))
+                .await?
+                .is_none()
+                || closing.is_cancelled()
+            {
+                return Ok(());
+            }
+        }
+        client.cancel(task).await.map(drop)
+    }
+}
 
 impl EndpointClient {
+    /// Returns `None` unless the request comes from a client that retries automatically.
+    pub(super) fn repeatable_request(&self, body: &[u8]) -> Option<RepeatableRequest> {
+        let retry_count = self.headers.get(RETRY_COUNT_HEADER)?.to_str().ok()?;
+        Some(RepeatableRequest {
+            fingerprint: derive_id(&[b"abandoned", &self.owner.id(), body]),
+            retry_count: retry_count.parse().ok()?,
+        })
+    }
+
+    /// If the request is a retry, takes over the task that an earlier try has abandoned. Returns that
+    /// task if the earlier try created it. A request that continues a task can simply be repeated.
+    pub(super) async fn take_over_task(
+        &self,
+        request: Option<RepeatableRequest>,
+    ) -> Result<Option<TaskId>, Refusal> {
+        let Some(request) = request.filter(|request| request.retry_count > 0) else {
+            return Ok(None);
+        };
+
+        let cancellation = &self.app.core.tasks.cancellation;
+        let created_task = cancellation
+            .take_abandoned(request.mark(true), None)
+            .await?;
+        if created_task.is_none() {
+            cancellation
+                .take_abandoned(request.mark(false), None)
+                .await?;
+        }
+        Ok(created_task)
+    }
+
+    /// Rejects a request that answers the task `id` but cannot continue it, if a new task could
+    /// repeat that task's effects. `field` is the request's field that refers to the task.
+    pub(super) async fn check_may_restart(
+        &self,
+        id: TaskId,
+        field: &'static str,
+    ) -> Result<(), Refusal> {
+        if !self.has_work_to_repeat(id).await? {
+            return Ok(());
+        }
+
+        let message = format!(
+            "answers the task {id}, but that task has ended, or the request has changed its model or its \
+             earlier messages. A new task could repeat that task's steps. Send the answer with the same \
+             model and messages, or leave the answered response out to start again"
+        );
+        Err(Refusal::field(ErrorCode::InvalidPayload, field, message).with_detail("task_id", &id))
+    }
+
+    /// Rejects a message that replies in the chat to the question of a waiting task, if a new task
+    /// could repeat that task's effects. Such a message names no task, so it is matched by its text.
+    /// The match is only likely, and must never be used to answer or cancel a task.
+    pub(super) async fn check_text_reply(
+        &self,
+        target: &TaskTarget,
+        reply: &TextReply,
+        field: &'static str,
+    ) -> Result<(), Refusal> {
+        let filter = TaskFilter {
+            client: Some(self.owner.client),
+            external_client: self.owner.external_client.clone(),
+            status: Some(TaskStatus::Pending),
+            ..TaskFilter::default()
+        };
+        let page = PageRequest {
+            limit: SEARCHED_TASKS_MAX,
+            after: None,
+        };
+        let waiting_tasks = self.app.core.tasks.queries.list(filter, page).await?.items;
+        let asking_task = waiting_tasks.iter().find(|task| {
+            task.has_chat_input()
+                && self.requester().is_task_listed(task)
+                && task.external_client == self.owner.external_client
+                && target.is_target_of(task)
+                && reply.is_meant_for(task, self.respondent())
+        });
+
+        let Some(id) = asking_task.map(|task| task.id) else {
+            return Ok(());
+        };
+        if !self.has_work_to_repeat(id).await? {
+            return Ok(());
+        }
+        let message = format!(
+            "replies to a question of the task {id}, but a message without the question's id is not an answer. \
+             A new task could repeat that task's steps. Answer the task with POST /api/v1/tasks/{id}/answers, \
+             or cancel it. To answer in the chat, use the Responses endpoint with `previous_response_id`"
+        );
+        Err(Refusal::field(ErrorCode::InvalidPayload, field, message).with_detail("task_id", &id))
+    }
+
     /// Returns whether a new task that takes the place of this one could repeat its effects. A task
     /// without steps or children, such as a relayed model's, loses nothing when it starts again. The
     /// id comes from the client's history, so the task may not exist.
-    pub(super) async fn has_work_to_repeat(&self, id: TaskId) -> Result<bool, Refusal> {
+    async fn has_work_to_repeat(&self, id: TaskId) -> Result<bool, Refusal> {
         let task = match self.get_task(id).await {
             Err(refusal) if refusal.code == ErrorCode::NotFound => return Ok(false),
             task => task?,
@@ -37,85 +177,5 @@ impl EndpointClient {
         }
 
         Ok(self.app.core.tasks.queries.has_steps_or_calls(id).await?)
-    }
-
-    /// Returns the waiting task whose question the user has replied to in the chat.
-    pub(super) async fn find_asking_task(
-        &self,
-        target: &TaskTarget,
-        reply: &TextReply,
-    ) -> Option<TaskId> {
-        let waiting = self.newest_tasks(target, TaskStatus::Pending).await;
-        let asking = waiting
-            .iter()
-            .find(|task| reply.is_meant_for(task, self.respondent()));
-        asking.map(|task| task.id)
-    }
-
-    /// If the request is an automatic retry, returns the task that was cancelled when the earlier
-    /// try lost its connection. A task that has no work to repeat does not count.
-    pub(super) async fn find_retried_task(
-        &self,
-        target: &TaskTarget,
-        request: &TurnRequest,
-    ) -> Result<Option<TaskId>, Refusal> {
-        let retry_count = self.headers.get(RETRY_COUNT_HEADER);
-        if retry_count.is_none_or(|count| count == "0") {
-            return Ok(None);
-        }
-        let Some(Ok(message)) = request
-            .message
-            .as_ref()
-            .map(|sent| sent.parse::<ChatMessage>())
-        else {
-            return Ok(None);
-        };
-
-        let text = message.text();
-        let now = self.app.core.environment.now();
-        for task in self.newest_tasks(target, TaskStatus::Cancelled).await {
-            let is_recent = task
-                .ended_at
-                .is_some_and(|at| now.ms_since(at) <= RETRY_DELAY_MS_MAX);
-            if is_recent
-                && TurnInput::from_task(&task).text == text
-                && self.has_work_to_repeat(task.id).await?
-            {
-                return Ok(Some(task.id));
-            }
-        }
-
-        Ok(None)
-    }
-
-    /// Returns the newest chat tasks that this caller has given to the target, with their inputs.
-    /// A failure is only logged, because a search for a warning must not fail the request.
-    async fn newest_tasks(&self, target: &TaskTarget, status: TaskStatus) -> Vec<Task> {
-        let filter = TaskFilter {
-            client: Some(self.owner.client),
-            external_client: self.owner.external_client.clone(),
-            status: Some(status),
-            ..TaskFilter::default()
-        };
-        let page = PageRequest {
-            limit: SEARCHED_TASKS_MAX,
-            after: None,
-        };
-
-        let mut tasks = match self.app.core.tasks.queries.list(filter, page).await {
-            Ok(page) => page.items,
-            Err(error) => {
-                tracing::warn!(%error, "cannot search for the task that a request restarts");
-                return Vec::new();
-            }
-        };
-
-        tasks.retain(|task| {
-            task.has_chat_input()
-                && self.requester().is_task_listed(task)
-                && task.external_client == self.owner.external_client
-                && target.is_target_of(task)
-        });
-        tasks
     }
 }

@@ -36,6 +36,7 @@ use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::wire::topic::task_stream_topic;
 
 use super::client::{EndpointClient, ResponseStart};
+use super::restarts::RepeatableRequest;
 use crate::admission::SMALL_BYTES;
 use crate::http::event_stream::KeepAlive;
 use crate::rest::streams::events;
@@ -57,6 +58,8 @@ pub struct TaskStreamReader<E> {
     /// Reserves memory for a large output, which stays in memory until the response ends.
     memory_permit: Option<FairPermit<Tenant>>,
     cancels_on_drop: bool,
+    /// The request whose retry may take the task over, and whether that request created the task.
+    repeatable_request: Option<(RepeatableRequest, bool)>,
 }
 
 fn interruption_error(cause: &str) -> Refusal {
@@ -102,6 +105,7 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
             batches: None,
             memory_permit: None,
             cancels_on_drop: false,
+            repeatable_request: None,
         })
     }
 
@@ -120,6 +124,17 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
     pub fn cancel_on_drop(mut self: Box<Self>) -> Box<Self> {
         self.cancels_on_drop = true;
         self
+    }
+
+    /// Like [`Self::cancel_on_drop`], but first gives a retry of `request` time to take the task over.
+    #[must_use]
+    pub(super) fn abandon_on_drop(
+        mut self: Box<Self>,
+        request: Option<RepeatableRequest>,
+        has_created_task: bool,
+    ) -> Box<Self> {
+        self.repeatable_request = request.map(|request| (request, has_created_task));
+        self.cancel_on_drop()
     }
 
     /// Returns the next encoded events, and whether they are the last.
@@ -346,10 +361,16 @@ impl<E> Drop for TaskStreamReader<E> {
         {
             let client = self.client.clone();
             let task = self.task_id;
-            self.client
-                .app
-                .handlers
-                .spawn(async move { client.cancel(task).await.is_ok() });
+            let repeatable_request = self.repeatable_request;
+            self.client.app.handlers.spawn(async move {
+                match repeatable_request {
+                    Some((request, has_created_task)) => {
+                        let abandonment = request.abandon(client, task, has_created_task);
+                        Box::pin(abandonment).await.is_ok()
+                    }
+                    None => client.cancel(task).await.is_ok(),
+                }
+            });
         }
     }
 }

@@ -133,6 +133,7 @@ pub const TABLES: &[CatalogTable] = &[
     // A row that marks deleted usage has its owner's id in the column `task`.
     table("task_usage", &[of_task(Clear("step")), WithAccount("task, report, meter", "task = ANY(?1)")],
         PerTask(&["step"])),
+    table("deleted_usage", &[WithAccount("owner, hour, id", OF_OWNER)], NotCounted),
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
     table("handled_messages", &[of_task(Keep)], NotCounted),

@@ -54,7 +54,6 @@ pub enum ClaimObstacle {
     /// Another owner's worker has saved progress in the task.
     BegunElsewhere,
     NotAllowed,
-    OwnKey,
     Price,
     Version,
 }
@@ -82,6 +81,25 @@ pub fn is_overdue_direct_task(task: &Task, now: Timestamp) -> bool {
 #[must_use]
 pub fn may_report_offline_provider(task: &Task, now: Timestamp) -> bool {
     now.ms_since(task.created_at) >= USUAL_OFFLINE_WAIT_MS
+}
+
+/// Rewords the warning of a cleanup that no worker claims, for a task that waits for that cleanup.
+#[must_use]
+pub fn about_awaited_cleanup(warning: WarningView, cleanup: &Task) -> WarningView {
+    let undone_step = cleanup.cleanup().and_then(|of| of.undoes.as_ref());
+    let name = match undone_step {
+        Some(step) => format!("undo of the step {:?}", step.name),
+        None => "cleanup".to_owned(),
+    };
+
+    WarningView {
+        message: format!(
+            "This task waits for the {name}, which is the task {}. {}",
+            cleanup.id, warning.message
+        ),
+        remedy: format!("{} To go on without that task, cancel it.", warning.remedy),
+        ..warning
+    }
 }
 
 impl OnlineAgents {
@@ -150,8 +168,8 @@ fn name_refusal(
         .takes_work_from
         .includes(agent.id, agent.owner, &client);
 
-    if agent.id == task.client && !task.may_run_on_own_client() {
-        ClaimObstacle::OwnKey
+    if agent.id == task.client && !candidate.may_run_own(task) {
+        ClaimObstacle::NoWorker
     } else if !task.may_continue_with(&agent.viewer()) {
         ClaimObstacle::BegunElsewhere
     } else if !takes_clients_work {
@@ -217,15 +235,6 @@ impl ClaimObstacle {
                 format!("No online worker for {capability:?} is allowed to claim this task."),
                 "Check the task's `agents` and `min_reputation`, and whether the worker's agent is blocked \
                  or barred from public tasks.",
-            ),
-            Self::OwnKey => (
-                "no_worker_own_key",
-                format!(
-                    "The worker for {capability:?} uses the same agent as the client, and an agent may not \
-                     claim its own task."
-                ),
-                "Submit the task with the key of a second agent of the same owner. Clients read that key \
-                 from MUSTER_CLIENT_KEY.",
             ),
             Self::Price => (
                 "no_worker_price",

@@ -26,12 +26,15 @@ use crate::limits::Limits;
 use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
+use crate::tasks::record::hold::{EndedTurn, Hold};
 use crate::tasks::record::last_worker::LastWorker;
 
 const NAME_CHARS_MAX: usize = 128;
 /// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
 /// needed because the conversation's row lists all open turns, and is rewritten for each new turn.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
+/// How long the next turn waits for the cleanups of a turn.
+const CLEANUPS_WAIT_MS: i64 = 60_000;
 /// When the store is restored from a backup, every conversation's version jumps to a higher
 /// multiple of this number. To tell whether a client got its version before the restore, divide
 /// that version by this number.
@@ -131,6 +134,8 @@ pub struct Conversation {
     pub is_deleted: bool,
     /// The last worker that took one of the conversation's turns from the queue.
     pub last_worker: Option<Box<LastWorker>>,
+    /// The last turn that may have left cleanups when it ended.
+    pub turn_with_cleanups: Option<EndedTurn>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
 }
@@ -298,6 +303,7 @@ impl Conversation {
             patched_version: 0,
             is_deleted: false,
             last_worker: None,
+            turn_with_cleanups: None,
             created_at: first_turn.created_at,
             updated_at: first_turn.created_at,
         }
@@ -456,7 +462,16 @@ impl Conversation {
             depth: previous.map_or(0, |previous| previous.depth) + 1,
         };
         let previous = previous.map(|previous| previous.task);
-        job.make_turn(self.id, previous, !self.open_turns.is_empty());
+        let now = job.task().map_or(self.updated_at, |task| task.created_at);
+        let is_next = self.open_turns.is_empty();
+        let needs_worker = !job.state.waits.is_question_turn;
+        let hold = self
+            .hold_for_next_turn(now)
+            .filter(|_| is_next && needs_worker);
+        job.make_turn(self.id, previous, !is_next || hold.is_some());
+        if let Some(hold) = hold {
+            job.apply_signal(hold, now);
+        }
         if !job.state.status().is_final() {
             self.open_turns.push(job.id);
         }
@@ -496,15 +511,36 @@ impl Conversation {
         Some(previous)
     }
 
-    /// Records that a turn has ended. Returns the waiting turn that may run now.
-    pub fn end_turn(&mut self, task: TaskId) -> Option<TaskId> {
+    /// Records that a turn has ended. Returns the signal for the waiting turn that is next.
+    pub fn end_turn(
+        &mut self,
+        task: TaskId,
+        may_leave_cleanups: bool,
+        now: Timestamp,
+    ) -> Option<(TaskId, Signal)> {
         let was_running = self.open_turns.first() == Some(&task);
         self.open_turns.retain(|open| *open != task);
-        if was_running {
-            self.open_turns.first().copied()
-        } else {
-            None
+        if !was_running {
+            return None;
         }
+
+        if may_leave_cleanups {
+            self.turn_with_cleanups = Some(EndedTurn {
+                task,
+                awaited_until: now.plus_ms(CLEANUPS_WAIT_MS),
+            });
+        }
+        let signal = self.hold_for_next_turn(now);
+        Some((
+            *self.open_turns.first()?,
+            signal.unwrap_or(Signal::PredecessorsEnded),
+        ))
+    }
+
+    /// Returns the signal that makes a turn wait for the cleanups of an earlier turn, if it has to.
+    fn hold_for_next_turn(&self, now: Timestamp) -> Option<Signal> {
+        let turn = self.turn_with_cleanups?;
+        (now < turn.awaited_until).then(|| Signal::Hold(Box::new(Hold::EarlierTurn(turn))))
     }
 
     pub fn next_version(&mut self, now: Timestamp) -> u64 {

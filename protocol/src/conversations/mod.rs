@@ -19,10 +19,10 @@ pub mod end_user_quota;
 #[cfg(test)]
 mod fixture;
 pub mod listing;
+pub(crate) mod question_turns;
 pub mod request;
 pub mod state;
 pub mod steering;
-pub(crate) mod unseen_questions;
 pub mod view;
 pub mod warnings;
 pub mod window;

@@ -20,6 +20,7 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::amounts::MeterAmounts;
+use crate::tasks::record::app_options::AppOptions;
 use crate::tasks::record::budget::IfSpent;
 use crate::tasks::record::questions::fingerprint;
 use crate::tasks::record::queue_record::Priority;
@@ -87,10 +88,10 @@ macro_rules! turn_request {
             #[serde(skip)]
             #[schema(ignore)]
             pub is_forwarded: bool,
-            /// Whether a protocol endpoint's client sent other new messages before `message`.
+            /// For a posted turn, the app's options that the posting task has.
             #[serde(skip)]
             #[schema(ignore)]
-            pub has_ignored_messages: bool,
+            pub app_options: Option<Box<AppOptions>>,
             /// The warnings that a protocol endpoint has found for the new task.
             #[serde(skip)]
             #[schema(ignore)]

@@ -69,6 +69,22 @@ pub fn append_unread_messages(output: &mut PartFolder, task: &Task, messages: &[
     output.set_trailing_parts(unread.map(to_part).collect());
 }
 
+/// Returns whether the task's worker has reported a steering message that it did not read. Other
+/// workers may read messages without marking them in their output.
+#[must_use]
+pub fn has_reported_unread_message(task: &Task) -> bool {
+    let mut warnings = task.queue.iter().flat_map(|record| &record.warnings);
+    warnings.any(|warning| warning.code() == "message_unread")
+}
+
+/// Marks the steering messages that have no `message` part among the task's output `parts`.
+pub fn mark_unread(messages: &mut [TaskMessage], task: &Task, parts: &[StreamPart]) {
+    let read_ids = read_message_ids(parts);
+    for message in messages {
+        message.unread = is_steering(task, message) && !read_ids.contains(&message.id);
+    }
+}
+
 fn read_message_ids(parts: &[StreamPart]) -> HashSet<MessageId> {
     let messages = parts.iter().filter(|part| part.kind == PartKind::Message);
     messages

@@ -30,6 +30,7 @@ pub fn outline_of_child(child: Task) -> Task {
         updated_at,
         ended_at,
         progress,
+        direct_deadline_at: _,
         queue,
     } = child;
 
@@ -55,6 +56,7 @@ pub fn outline_of_child(child: Task) -> Task {
         updated_at,
         ended_at,
         progress,
+        direct_deadline_at: None,
         queue,
     }
 }

@@ -40,6 +40,7 @@ pub fn task_for_end_user(task: Task) -> Task {
         updated_at,
         ended_at,
         progress,
+        direct_deadline_at: _,
         queue,
     } = task;
 
@@ -65,6 +66,7 @@ pub fn task_for_end_user(task: Task) -> Task {
         updated_at,
         ended_at,
         progress,
+        direct_deadline_at: None,
         queue: queue.map(|record| shown_record(*record)),
     }
 }
@@ -137,6 +139,7 @@ pub fn messages_for_end_user(task: &Task, messages: Vec<TaskMessage>) -> Vec<Tas
             from_user_id: _,
             content,
             inserted_at,
+            unread,
         } = message;
         if staff_answers.is_some_and(|answers| answers.contains(&id)) {
             continue;
@@ -148,6 +151,7 @@ pub fn messages_for_end_user(task: &Task, messages: Vec<TaskMessage>) -> Vec<Tas
             from_user_id: None,
             content,
             inserted_at,
+            unread,
         });
     }
     shown

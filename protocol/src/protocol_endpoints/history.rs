@@ -344,19 +344,45 @@ impl NewUserMessage {
         })
     }
 
-    /// If another user message directly precedes the new one, returns the turn that it refers to.
-    /// If no such turn exists, the client has sent several new messages at once.
+    /// Returns the turns that the user messages directly before the new one refer to, newest first.
+    /// If such a turn does not exist, the client has sent several new messages at once.
     #[must_use]
-    pub fn preceding_user_turn(&self) -> Option<TurnSelector> {
-        let previous = self.earlier_messages.last()?;
-        // An id such as `<task id>-4` belongs to a steering message, which is part of an answer.
-        let is_steering =
-            split_task_id(&previous.text("id")).is_some_and(|(_, rest)| !matches!(rest, "" | "-0"));
-        if previous.text("role") != "user" || is_steering {
-            return None;
+    pub fn preceding_user_turns(&self) -> Vec<TurnSelector> {
+        let turn_if_from_user = |message: &Object| {
+            // An id such as `<task id>-4` belongs to a steering message, which is part of an answer.
+            let is_steering = split_task_id(&message.text("id"))
+                .is_some_and(|(_, rest)| !matches!(rest, "" | "-0"));
+            turn_name(message).filter(|_| message.text("role") == "user" && !is_steering)
+        };
+
+        let newest_first = self.earlier_messages.iter().rev();
+        newest_first
+            .map_while(turn_if_from_user)
+            .take(SEARCHED_MESSAGES_MAX)
+            .collect()
+    }
+
+    /// Puts the parts of the last `count` earlier messages before those of the new message.
+    pub fn include_preceding(&mut self, count: usize) {
+        let new_message = self.request.message.as_ref().filter(|_| count > 0);
+        let Some(Ok(mut new_message)) = new_message.map(Json::parse::<ChatMessage>) else {
+            return;
+        };
+
+        // A page keeps sending a message that was rejected as invalid, which must not block the chat.
+        let preceding = &self.earlier_messages[self.earlier_messages.len() - count..];
+        let mut parts = Vec::new();
+        for mut message in preceding.iter().flat_map(self.parse_message) {
+            // A turn's text joins the text parts without a separator.
+            let mut own_parts = message.parts.iter_mut();
+            if let Some(last_text) = own_parts.rfind(|part| part.kind == PartKind::Text) {
+                last_text.text.get_or_insert_default().push_str("\n\n");
+            }
+            parts.append(&mut message.parts);
         }
 
-        turn_name(previous)
+        new_message.parts.splice(..0, parts);
+        self.request.message = Some(Json::from_value(&new_message));
     }
 
     /// Returns the texts of the system messages among the earlier messages.

@@ -18,6 +18,7 @@
 
 mod external_events;
 mod rules;
+mod sellers;
 mod sticky;
 #[cfg(test)]
 mod tests;
@@ -45,7 +46,7 @@ use crate::tasks::position::LaneCursor;
 use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::queue_record::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
-use crate::tasks::triggered::pending_restart_warning;
+use crate::tasks::triggered::restart_error;
 
 /// The maximum total input size of the tasks that one batch assigns from one lane. The size matters
 /// because SQLite rewrites the row of each claimed task, including its input.
@@ -271,6 +272,12 @@ impl<'a> Assigner<'a> {
 
         if let JobEvent::Claim(worker, _) = event {
             self.check_and_count_claim(task_id, *worker)?;
+            let seller = self.seller_of(worker.agent, &self.jobs[&task_id]);
+            if let Some(job) = self.jobs.get_mut(&task_id)
+                && job.state.active_claim().is_none()
+            {
+                job.state.seller = seller;
+            }
         }
 
         self.check_rules(task_id, event)?;
@@ -366,10 +373,9 @@ impl<'a> Assigner<'a> {
     /// Marks a job to be failed if it has lost its progress and would repeat its steps. Returns whether
     /// the job was marked.
     fn stop_if_restarted(&self, job: &mut Job) -> bool {
-        let Some(warning) = job.task().and_then(pending_restart_warning) else {
+        let Some(error) = job.task().and_then(restart_error) else {
             return false;
         };
-        let error = warning.strict_stop_error();
 
         // Ending a task requires the lock on its stream, so a later batch ends the task.
         job.state.cancellation = Some((self.batch.now, error));
@@ -391,6 +397,9 @@ impl<'a> Assigner<'a> {
         // tasks here, the task bypasses the queue and is sent straight to the agent. So do not
         // assign it, and do not let a rule delay it.
         let bypasses_queue = job.state.policy.has_named_provider && rotation.workers.is_empty();
+        if !bypasses_queue {
+            self.note_named_seller(job);
+        }
         if job.state.phase != JobPhase::Queued
             || is_overdue
             || bypasses_queue
@@ -414,8 +423,12 @@ impl<'a> Assigner<'a> {
         let sticky_worker = previous_worker
             .as_ref()
             .filter(|worker| self.is_reserved_for(job, worker));
+        let limited_sellers = self.limited_sellers(job);
         let is_suitable = |worker_id: &u64| {
-            sticky_worker.is_none_or(|worker| self.is_same_worker(*worker_id, worker))
+            let free_worker = batch.workers.get(worker_id);
+            let seller = free_worker.and_then(|free| self.seller_of(free.worker.agent, job));
+            seller.is_none_or(|seller| !limited_sellers.contains(&seller))
+                && sticky_worker.is_none_or(|worker| self.is_same_worker(*worker_id, worker))
                 && self.can_take_job(*worker_id, job)
         };
         let index = rotation.workers.iter().position(is_suitable)?;
@@ -425,6 +438,7 @@ impl<'a> Assigner<'a> {
 
         let worker_id = rotation.workers.remove(index)?;
         let chosen_worker = batch.workers.get(&worker_id)?;
+        job.state.seller = self.seller_of(chosen_worker.worker.agent, job);
         job.enter_era(self.failover);
         job.apply(
             &JobEvent::Claim(chosen_worker.worker, chosen_worker.lease_ms),
@@ -767,6 +781,7 @@ impl<'a> Assigner<'a> {
     /// result.
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
+        self.give_rule_slots();
         self.record_loads_on_leases();
         self.record_workers_on_conversations();
         self.expire_obsolete_questions();
@@ -831,6 +846,7 @@ fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
         JobEvent::Payment(action) => task.check_payment_action(action).map(drop),
         JobEvent::CommitLost(loss) if loss.is_overtaken_by(task.status) => Ok(()),
         JobEvent::Signal(Signal::AskToRaiseRule(_) | Signal::Warn(_))
+        | JobEvent::Tick
         | JobEvent::Restored { .. }
         | JobEvent::CommitLost(_) => task.status.after(TaskAction::Emit).map(drop),
         JobEvent::WorkerCall(worker, ..) if worker.agent == task.provider => {

@@ -43,6 +43,9 @@ pub struct CandidateAgent {
     /// Whether the agent is temporarily barred from public tasks (audience `anybody`), because it
     /// has lost or released too many of them.
     pub is_barred: bool,
+    /// The normalized capabilities that no other agent of the owner has. They are read only if the
+    /// agent has submitted a task that is pending.
+    pub sole_capabilities: Vec<String>,
 }
 
 /// The conditions with which a worker narrows down the tasks that its agent may claim.
@@ -201,8 +204,8 @@ impl CandidateAgent {
         let is_cleanup = task.cleanup().is_some();
 
         // The agent must be active, have the capability and be in the task's audience. The client
-        // and the agent must also accept each other. An agent normally cannot run its own task.
-        let is_eligible = (agent.id != task.client || task.may_run_on_own_client())
+        // and the agent must also accept each other. An agent runs its own task only if nobody else can.
+        let is_eligible = (agent.id != task.client || self.may_run_own(task))
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
             && self
@@ -228,6 +231,13 @@ impl CandidateAgent {
             && filter
                 .min_price
                 .is_none_or(|min_price| self.meets_min_price(task, min_price))
+    }
+
+    /// Returns whether the agent may run a task that it has submitted.
+    #[must_use]
+    pub fn may_run_own(&self, task: &Task) -> bool {
+        task.may_run_on_own_client()
+            || task.is_for_own_workers() && has(&self.sole_capabilities, &task.capability)
     }
 
     /// Returns whether a task passes a worker's `min_price`. The minimum does not apply to another

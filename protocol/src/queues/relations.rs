@@ -30,8 +30,8 @@ use crate::base::time::Timestamp;
 use crate::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, TurnEntry, TurnPlacement, TurnPosition, no_such_turn,
 };
+use crate::conversations::question_turns;
 use crate::conversations::steering::SteeredTurn;
-use crate::conversations::unseen_questions;
 use crate::conversations::view::TurnChange;
 use crate::limit;
 use crate::limits::{Limit, Limits};
@@ -42,7 +42,7 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::signals;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::record::questions::TaskQuestion;
-use crate::tasks::record::{Task, TaskStatus};
+use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
 use crate::tasks::repeated_key::erased_key_error;
 
 pub(super) type JobsById = BTreeMap<TaskId, Job>;
@@ -53,6 +53,37 @@ pub enum MissingRecords {
     Jobs(Vec<TaskId>),
     /// The details of a turn that has ended with unhandled steering messages.
     SteeredTurn(TaskId),
+    /// The ended turn whose descendant needs a question turn. The store puts it in
+    /// [`TaskRelations::ended_turn`].
+    EndedTurn(TaskId),
+    /// The open descendants that must get this signal. The store passes them to
+    /// [`TaskRelations::send_to_all`].
+    OpenDescendants(AbandonedTree, Signal),
+}
+
+/// Tells the store where to search for the descendants of a task that has just failed or was
+/// cancelled.
+#[derive(Debug, PartialEq, Eq)]
+pub struct AbandonedTree {
+    /// The task, and the earlier tasks whose children it has inherited.
+    pub roots: Vec<TaskId>,
+    /// The tasks that have completed in this batch, which their stored rows do not show yet.
+    pub just_completed: Vec<TaskId>,
+}
+
+impl AbandonedTree {
+    /// Returns `None` unless the job may have abandoned descendants.
+    #[must_use]
+    pub fn of<'a>(job: &Job, batch_jobs: impl Iterator<Item = &'a Job>) -> Option<Self> {
+        let task = job
+            .task()
+            .filter(|_| job.may_have_abandoned_descendants())?;
+        let completed_jobs = batch_jobs.filter(|other| other.has_just_completed());
+        Some(Self {
+            roots: task.predecessors().chain([task.id]).collect(),
+            just_completed: completed_jobs.map(|other| other.id).collect(),
+        })
+    }
 }
 
 /// The conversations and pending signals of one batch. The store fills in the public fields.
@@ -71,6 +102,7 @@ pub struct TaskRelations {
     /// The initial version number of each new conversation. Its first change gets the next number.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
+    pub ended_turn: Option<Task>,
     /// The open turns that are instructions. The store reads them only for conversations that are
     /// nearly full or get a new branch.
     pub open_instructions: HashSet<TaskId>,
@@ -83,6 +115,10 @@ pub struct TaskRelations {
     /// The turns that have ended with unhandled steering messages, which may become a follow-up
     /// turn.
     steered_turn_ids: Vec<TaskId>,
+    /// The background children that may have questions which no open turn shows.
+    unseen_asker_ids: Vec<TaskId>,
+    /// The tasks that have ended, and may have open descendants below a completed child.
+    abandoning_task_ids: Vec<TaskId>,
     /// The tasks that the store has already been asked to read.
     requested_task_ids: HashSet<TaskId>,
     /// The balance, in millionths, that each client has left to pay for follow-up turns.
@@ -125,10 +161,9 @@ fn check_not_recreating_conversation(
     turn: &NewTurn,
     conversation_exists: bool,
 ) -> Result<(), Refusal> {
-    let is_open = |job: &Job| !job.state.status().is_final() && job.state.cancellation.is_none();
     if turn
         .poster
-        .is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open))
+        .is_some_and(|poster| !jobs.get(&poster).is_some_and(Job::will_continue))
     {
         return Err(Refusal::with_message(
             ErrorCode::TaskNotActive,
@@ -246,28 +281,26 @@ impl TaskRelations {
         batch: &Batch,
     ) -> Result<(), Refusal> {
         let earlier_effect_count = job.effects.len();
-        let asking_descendants = unseen_questions::asking_descendants(job);
+        let asking_descendants = question_turns::asking_descendants(job);
         let result = job.apply(event, batch.now, batch.jitter);
 
         if job.state.status() == TaskStatus::Completed {
-            for descendant in asking_descendants {
-                let warning = unseen_questions::warning_signal(batch.now);
-                self.signals.push_back((descendant, warning));
-            }
+            self.unseen_asker_ids.extend(asking_descendants);
         }
 
         for effect in &job.effects[earlier_effect_count..] {
             self.signals.extend(signals::caused_by(job, effect));
+            if matches!(effect, JobEffect::Ended(..)) && job.may_have_abandoned_descendants() {
+                self.abandoning_task_ids.push(job.id);
+            }
+
             if let JobEffect::Ended(outcome, _) = effect
                 && let Some(conversation) = job
                     .conversation_if_turn()
                     .and_then(|id| self.conversations.get_mut(&id))
             {
-                self.signals.extend(
-                    conversation
-                        .end_turn(job.id)
-                        .map(|next_turn| (next_turn, Signal::PredecessorsEnded)),
-                );
+                let next_turn = conversation.end_turn(job.id, job.may_leave_cleanups(), batch.now);
+                self.signals.extend(next_turn);
                 if outcome.status != TaskStatus::Cancelled
                     && !job.state.steering_messages.is_empty()
                     && !conversation.is_deleted
@@ -290,7 +323,16 @@ impl TaskRelations {
             self.add_follow_up(jobs, steered, batch);
         }
 
-        while !self.signals.is_empty() {
+        loop {
+            if self.signals.is_empty()
+                && let Some(missing) = self.show_unseen_questions(jobs, batch)
+            {
+                return Some(missing);
+            }
+            if self.signals.is_empty() {
+                break;
+            }
+
             if let Some(missing) =
                 self.request_jobs(jobs, self.signals.iter().map(|(id, _)| *id).collect())
             {
@@ -298,47 +340,104 @@ impl TaskRelations {
             }
 
             for (id, signal) in std::mem::take(&mut self.signals) {
-                if let Signal::Ask(copies, _) = &signal {
-                    self.warn_if_turn_has_ended(jobs, id, copies, batch.now);
-                }
-
-                if let Some(job) = jobs
-                    .get_mut(&id)
-                    .filter(|job| !ignores_signal(job, &signal))
+                // The store does not load a task that has ended in an earlier batch.
+                if let Signal::Ask(copies, _) = &signal
+                    && jobs
+                        .get(&id)
+                        .is_none_or(|root| root.state.status().is_final())
                 {
-                    if delays_user_turn(job, &signal) {
-                        job.move_to_front();
-                    }
-                    // The state machine never rejects a signal.
-                    let _ = self.apply_event(job, &JobEvent::Signal(signal), batch);
+                    let asker = copies.first().and_then(|copy| copy.task_id);
+                    self.unseen_asker_ids.extend(asker);
                 }
+                self.apply_signal(jobs, id, signal, batch);
             }
         }
 
+        if let Some(job) = self.abandoning_task_ids.pop().and_then(|id| jobs.get(&id))
+            && let Some(tree) = AbandonedTree::of(job, jobs.values())
+        {
+            let signal = job.signal_for_descendant(TaskOutcome::ANCESTOR_ENDED);
+            return Some(MissingRecords::OpenDescendants(tree, signal));
+        }
         self.steered_turn_ids.pop().map(MissingRecords::SteeredTurn)
     }
 
-    /// Warns a descendant whose new questions for the end user cannot be copied to its turn.
-    fn warn_if_turn_has_ended(
+    pub fn send_to_all(&mut self, receivers: Vec<TaskId>, signal: &Signal) {
+        let signals = receivers.into_iter().map(|id| (id, signal.clone()));
+        self.signals.extend(signals);
+    }
+
+    /// Copies the questions of background children to their question turns, which are added if
+    /// necessary.
+    fn show_unseen_questions(
         &mut self,
-        jobs: &JobsById,
-        root: TaskId,
-        copies: &[TaskQuestion],
-        now: Timestamp,
-    ) {
-        // The store does not load a task that has ended in an earlier batch.
-        let is_open = |job: &Job| !job.state.status().is_final();
-        if jobs.get(&root).is_some_and(is_open) {
-            return;
+        jobs: &mut JobsById,
+        batch: &Batch,
+    ) -> Option<MissingRecords> {
+        while let Some(&asker_id) = self.unseen_asker_ids.last() {
+            let earlier_turn = jobs
+                .get(&asker_id)
+                .and_then(|asker| asker.state.waits.question_turn);
+            let needed_ids = earlier_turn.into_iter().chain([asker_id]).collect();
+            if let Some(missing) = self.request_jobs(jobs, needed_ids) {
+                return Some(missing);
+            }
+
+            if let Some(asker) = jobs.get(&asker_id)
+                && let Some(signal) = question_turns::ask_signal(asker)
+            {
+                let is_open = |turn: &TaskId| jobs.get(turn).is_some_and(Job::will_continue);
+                if let Some(turn) = earlier_turn.filter(is_open) {
+                    self.apply_signal(jobs, turn, signal, batch);
+                } else if let Some(ended_turn) = self.ended_turn.take() {
+                    self.add_question_turn(jobs, ended_turn, asker_id, signal, batch);
+                } else if let Some(root) = asker.task().and_then(Task::root) {
+                    return Some(MissingRecords::EndedTurn(root));
+                }
+            }
+            self.unseen_asker_ids.pop();
+        }
+        None
+    }
+
+    fn add_question_turn(
+        &mut self,
+        jobs: &mut JobsById,
+        ended_turn: Task,
+        asker_id: TaskId,
+        questions: Signal,
+        batch: &Batch,
+    ) -> Option<()> {
+        let conversation = self
+            .conversations
+            .get(&ended_turn.conversation_if_turn()?)?;
+        if conversation.is_deleted || conversation.check_length(&batch.limits).is_err() {
+            return None;
         }
 
-        let Some(asker) = copies.iter().find_map(unseen_questions::asker_of_end_user) else {
-            return;
-        };
-        let record = jobs.get(&asker).and_then(Job::record);
-        if record.is_some_and(|record| record.links.conversation.is_some()) {
-            let warning = unseen_questions::warning_signal(now);
-            self.signals.push_back((asker, warning));
+        let asker = jobs.get_mut(&asker_id)?;
+        let turn = question_turns::new_turn(ended_turn, asker, conversation, batch.now)?;
+        asker.set_question_turn(turn.job.id, batch.now);
+
+        let is_next = conversation.open_turns.is_empty();
+        self.append_turn(jobs, &turn, conversation.head);
+        self.apply_signal(jobs, turn.job.id, questions, batch);
+        if is_next {
+            self.apply_signal(jobs, turn.job.id, Signal::PredecessorsEnded, batch);
+        }
+        Some(())
+    }
+
+    fn apply_signal(&mut self, jobs: &mut JobsById, id: TaskId, signal: Signal, batch: &Batch) {
+        if let Some(job) = jobs
+            .get_mut(&id)
+            .filter(|job| !ignores_signal(job, &signal))
+        {
+            if delays_user_turn(job, &signal) {
+                job.move_to_front();
+            }
+            // The state machine never rejects a signal.
+            let _ = self.apply_event(job, &JobEvent::Signal(signal), batch);
         }
     }
 

@@ -105,6 +105,10 @@ text_forms! {
         DeadLetters = "dead_letters",
         /// One of an agent's schedules has lost a run, or has a run that is long overdue.
         FailingSchedules = "failing_schedules",
+        /// One of an agent's cleanups or undos has failed, and has not been retried.
+        CleanupFailed = "cleanup_failed",
+        /// One of an owner's rules counts nothing, although tasks use a tag or meter with a similar name.
+        MisspeltRule = "misspelt_rule",
         /// An agent's handlers continue a very long chain of messages.
         MessageChain = "message_chain",
         /// A node is dropping metrics because its analytics store is lagging or unavailable.
@@ -153,6 +157,12 @@ impl AlertKind {
             Self::DeadLetters => "Messages to the agent could not be delivered.",
             Self::FailingSchedules => {
                 "Runs of the agent's schedules were refused, missed, skipped or delayed. To see why, list the schedules with the status `failing`."
+            }
+            Self::CleanupFailed => {
+                "A cleanup or an undo has failed, so a step may still be in effect. List the agent's failed tasks, and retry the cleanup."
+            }
+            Self::MisspeltRule => {
+                "A rule has counted nothing, although recent tasks use a tag or meter with a similar name. To see which, run `muster rules`."
             }
             Self::MessageChain => {
                 "The agent's handlers are continuing a very long chain of messages. Check that they do not reply in a loop."

@@ -30,6 +30,7 @@ use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{JobEffect, Signal};
 use crate::tasks::lifecycle::job::{Job, QueuePlacement};
+use crate::tasks::lifecycle::state::JobState;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::amounts::MICROS_PER_UNIT;
 use crate::tasks::record::budget::RuleQuestion;
@@ -50,6 +51,8 @@ const EXHAUSTED_RECHECK_MS: i64 = 60_000;
 /// After a wait lane has returned a job to the normal queue, the wait lane pauses until a worker
 /// claims that job. This is the longest that the pause can last.
 const ADMITTED_MS_MAX: i64 = 5_000;
+/// What a buyer learns instead of the name of the seller's rule that holds its task.
+const SELLER_RULE_NAME: &str = "@provider";
 /// The maximum number of jobs that one batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
 
@@ -107,8 +110,8 @@ struct LoadedCounter {
 pub struct RuleAdmission<'a> {
     rules: &'a Rulebook,
     now: Timestamp,
-    /// A cache of the limits that apply to each task.
-    limits_by_task: HashMap<TaskId, Arc<[AppliedLimit<'a>]>>,
+    /// A cache of the limits that apply to each task with each seller.
+    limits_by_task: HashMap<(TaskId, Option<UserId>), Arc<[AppliedLimit<'a>]>>,
     requests: CounterRequests,
     /// The claims that the store had already counted, as pairs of a counter and a task.
     stored_claims: HashSet<(LimitCounterId, TaskId)>,
@@ -121,9 +124,13 @@ pub struct RuleAdmission<'a> {
     changes: RuleChanges,
 }
 
-/// Returns whether the job was claimed before this batch began.
+fn is_running(state: &JobState) -> bool {
+    state.active_claim().is_some() || state.has_rule_slot
+}
+
+/// Returns whether the job counted as running before this batch began.
 fn had_claim(job: &Job) -> bool {
-    matches!(&job.placement, QueuePlacement::Stored(entry) if entry.state.active_claim().is_some())
+    matches!(&job.placement, QueuePlacement::Stored(entry) if is_running(&entry.state))
 }
 
 fn is_concurrency_limit(applied_limit: &&AppliedLimit<'_>) -> bool {
@@ -152,18 +159,29 @@ impl<'a> RuleAdmission<'a> {
         self.rules
     }
 
-    /// Returns all limits that apply to a job, or `None` if its owner has no rules.
+    /// Returns all limits that apply to a job, or `None` if neither its owner nor its seller has rules.
     fn all_limits(&mut self, job: &Job) -> Option<Arc<[AppliedLimit<'a>]>> {
-        if let Some(cached) = self.limits_by_task.get(&job.id) {
+        let key = (job.id, job.state.seller);
+        if let Some(cached) = self.limits_by_task.get(&key) {
             return Some(cached.clone());
         }
-        let applied_limits = self.rules.limits_for(job.task()?, self.now)?;
-        Some(
-            self.limits_by_task
-                .entry(job.id)
-                .or_insert(applied_limits.into())
-                .clone(),
-        )
+
+        let task = job.task()?;
+        let mut applied_limits = self.rules.limits_for(task, self.now);
+        if let Some(seller) = job.state.seller
+            && let Some(seller_limits) = self.rules.seller_limits_for(seller, task, self.now)
+        {
+            let without_name = |mut limit: AppliedLimit<'a>| {
+                limit.rule_name = SELLER_RULE_NAME;
+                limit
+            };
+            let all_limits = applied_limits.get_or_insert_default();
+            all_limits.extend(seller_limits.into_iter().map(without_name));
+        }
+
+        let applied_limits: Arc<[AppliedLimit<'a>]> = applied_limits?.into();
+        self.limits_by_task.insert(key, applied_limits.clone());
+        Some(applied_limits)
     }
 
     /// Returns the limits that can keep a worker from claiming the job next time.
@@ -465,14 +483,15 @@ impl<'a> RuleAdmission<'a> {
             return;
         }
 
-        let had_started =
-            matches!(&job.placement, QueuePlacement::Stored(entry) if entry.state.attempt > 0);
+        let had_started = matches!(&job.placement, QueuePlacement::Stored(entry) if entry.state.attempt > 0 || entry.state.has_rule_slot);
         let was_claimed = job
             .effects
             .iter()
             .any(|effect| matches!(effect, JobEffect::Claimed(_)));
-        let is_first_start = was_claimed && !had_started && self.started_tasks.insert(job.id);
-        let is_new_claim = job.state.active_claim().is_some() && !self.has_claim(job);
+        let is_first_start = (was_claimed || job.state.has_rule_slot)
+            && !had_started
+            && self.started_tasks.insert(job.id);
+        let is_new_claim = is_running(&job.state) && !self.has_claim(job);
 
         for applied_limit in applied_limits.iter() {
             let Some(counter) = self.counters.get_mut(&applied_limit.counter_id) else {
@@ -511,7 +530,7 @@ impl<'a> RuleAdmission<'a> {
         let Some(applied_limits) = self.all_limits(job) else {
             return false;
         };
-        if job.state.active_claim().is_some() {
+        if is_running(&job.state) {
             return false;
         }
 

@@ -23,8 +23,8 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS_METER;
 use crate::tasks::record::queue_record::Lane;
-use crate::tasks::record::tags::Tags;
-use crate::tasks::record::warnings::{TaskWarning, WarningView};
+use crate::tasks::record::tags::side_tag_value;
+use crate::tasks::record::tags::{BUYER, Tags};
 
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;
@@ -190,30 +190,19 @@ pub fn limits_from_rule<'a>(
         .collect()
 }
 
-/// Returns a warning for a task that runs without a claim, if a rule limits how many such tasks may
-/// run or start. Only a claim can enforce that.
+/// Returns the task against which a seller's rules are matched. It has only the tags `capability` and
+/// `buyer`. A buyer could otherwise choose tags that avoid a rule, or that use up the limit of another
+/// customer.
 #[must_use]
-pub fn bypassed_rule_warning(rules: &RuleSet, task: &Task, now: Timestamp) -> Option<WarningView> {
-    let needs_claim = |limit: AppliedLimit<'_>| match limit.bound {
-        // With `u32::MAX`, the rule limits only the tasks with another value of its tag.
-        LimitBound::Running(max) => max < u32::MAX,
-        LimitBound::Starts(_) => true,
-        LimitBound::Use(_) => false,
-    };
-    let mut limits = rules
-        .iter()
-        .flat_map(|(name, rule)| limits_from_rule(name, rule, task, now));
-    if !limits.any(needs_claim) {
-        return None;
+pub fn as_seen_by_seller(task: &Task, seller: UserId) -> Task {
+    let buyer = side_tag_value(&task.client_viewer());
+    Task {
+        client_owner: Some(seller),
+        tags: Tags::from_iter([(BUYER.to_owned(), buyer)]),
+        external_client: None,
+        queue: None,
+        ..task.clone()
     }
-
-    let warning = TaskWarning::from_server(
-        "rule_not_enforced",
-        "A rule limits how many tasks like this one may run or start, but the provider runs the task without a claim.",
-        "Submit the task to a capability, or let the provider claim its tasks with `work.ready`.",
-        task.updated_at,
-    );
-    Some(warning.view(|_| true))
 }
 
 /// Returns the id of the wait lane for the jobs of `lane` that have these limits.
@@ -260,12 +249,18 @@ impl Rulebook {
         )
     }
 
-    /// Returns the rate limits that a seller's rules put on a task. A seller is a user whose agent
-    /// works on another owner's task.
-    ///
-    /// The seller's rules are matched only against the task's capability. The task's tags are
-    /// ignored, because the client chooses them. If the tags counted, a client could pick them to
-    /// avoid a rule, or to use up the limit that the seller has set for another customer.
+    /// Returns whether a rule of the task's owner limits how many such tasks may run or start. Only
+    /// the queue can enforce that.
+    #[must_use]
+    pub fn needs_queue(&self, task: &Task, now: Timestamp) -> bool {
+        let limits = self.limits_for(task, now).unwrap_or_default();
+        limits
+            .iter()
+            .any(|limit| !matches!(limit.bound, LimitBound::Use(_)))
+    }
+
+    /// Returns the limits that a seller's rules put on a task. A seller is a user whose agent works
+    /// on another owner's task.
     #[must_use]
     pub fn seller_limits_for(
         &self,
@@ -273,17 +268,13 @@ impl Rulebook {
         task: &Task,
         now: Timestamp,
     ) -> Option<Vec<AppliedLimit<'_>>> {
-        let seller_task = Task {
-            client_owner: Some(seller),
-            tags: Tags::default(),
-            external_client: None,
-            queue: None,
-            ..task.clone()
-        };
-
-        let mut limits = self.limits_for(&seller_task, now)?;
-        // Leave out the seller's budgets, which are the rules that have a `then` action.
-        limits.retain(|limit| limit.rule.then.is_none());
+        let mut limits = self.limits_for(&as_seen_by_seller(task, seller), now)?;
+        // The question would go to the buyer, so the task waits for the seller's budget instead.
+        for limit in &mut limits {
+            if let LimitBound::Use(cap) | LimitBound::Starts(cap) = &mut limit.bound {
+                cap.asks_owner = false;
+            }
+        }
         Some(limits)
     }
 

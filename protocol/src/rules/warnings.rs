@@ -1,9 +1,11 @@
 //! The warnings about a valid rule that may not do what its owner intends.
 
 use super::rule::Rule;
+use super::rulebook::rule_applies;
 use crate::base::spelling::{is_spelling_variant, is_within_one_edit};
+use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS_METER;
-use crate::tasks::record::tags::{CAPABILITY, CONVERSATION, Tags, USER, normalized_value};
+use crate::tasks::record::tags::{CAPABILITY, CONVERSATION, Tags, USER};
 
 /// Returns the built-in tag of which `name` is probably a misspelling.
 fn intended_tag(name: &str) -> Option<&'static str> {
@@ -15,6 +17,30 @@ fn intended_tag(name: &str) -> Option<&'static str> {
     [CAPABILITY, USER, CONVERSATION]
         .into_iter()
         .find(is_misspelling_of)
+}
+
+/// One of an owner's recent tasks.
+#[derive(Clone, Debug)]
+pub struct SampledTask {
+    pub task: Task,
+    /// The meters that the task has reported.
+    pub meters: Vec<String>,
+}
+
+/// Returns the name among `used_names` of which `name` is probably a misspelling. Names that are short
+/// or have digits, such as those of similar models, often differ by one character on purpose.
+fn used_instead<'a>(
+    name: &str,
+    mut used_names: impl Iterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
+    if used_names.clone().any(|used| used == name) {
+        return None;
+    }
+
+    let may_have_typo = name.len() >= 4 && !name.contains(|letter: char| letter.is_ascii_digit());
+    used_names.find(|used| {
+        is_spelling_variant(name, used) || may_have_typo && is_within_one_edit(name, used)
+    })
 }
 
 impl Rule {
@@ -51,34 +77,31 @@ impl Rule {
         })
     }
 
-    /// Returns whether the rule seems to limit the tasks that other owners submit to the owner's
-    /// agents, although it does not. Only the rate limits on reported usage apply to those tasks. A
-    /// rule that matches anything but a capability is clearly about the owner's own tasks.
+    /// Returns a warning if the rule has counted nothing of these tasks, although they use a tag or
+    /// a meter whose name is similar to the rule's.
     #[must_use]
-    pub fn seems_to_limit_orders(&self) -> bool {
-        let has_other_limit = self.limits_running()
-            || self.limits_open()
-            || self.then.is_some()
-            || self.meters().contains(TASKS_METER);
-        let mut matched_tags = self.wanted.iter().flat_map(Tags::iter);
-        has_other_limit && matched_tags.all(|(name, _)| name == CAPABILITY)
-    }
+    pub fn misspelling_warning(&self, sample: &[SampledTask]) -> Option<String> {
+        let tags = || sample.iter().flat_map(|sampled| sampled.task.tags.iter());
+        let wanted_tags = self.wanted.iter().flat_map(Tags::iter);
+        for name in wanted_tags.map(|(name, _)| name).chain(self.per.as_deref()) {
+            let is_built_in = [CAPABILITY, USER, CONVERSATION].contains(&name);
+            if !is_built_in && let Some(used) = used_instead(name, tags().map(|(used, _)| used)) {
+                return Some(format!(
+                    "No recent task has the tag `{name}`, but some have `{used}`. Check the spelling."
+                ));
+            }
+        }
 
-    /// Returns a warning if the rule matches one of the capabilities for which other owners have
-    /// submitted tasks. Call this only if the rule [seems to limit them](Self::seems_to_limit_orders).
-    #[must_use]
-    pub fn orders_warning(&self, ordered_capabilities: &[String]) -> Option<String> {
-        let wanted = self.wanted.as_ref().and_then(|tags| tags.get(CAPABILITY));
-        let is_matched = |ordered: &String| {
-            wanted.is_none_or(|wanted| {
-                normalized_value(CAPABILITY, wanted) == normalized_value(CAPABILITY, ordered)
-            })
-        };
-        ordered_capabilities.iter().any(is_matched).then(|| {
-            "Your agents have open tasks from other owners, and this rule does not pause, count or budget \
-             such tasks. Only a rate limit on reported usage applies to them. To limit those tasks, lower \
-             your workers' concurrency or stop the workers."
-                .to_owned()
+        let matching_tasks = sample
+            .iter()
+            .filter(|sampled| rule_applies(self, &sampled.task));
+        let meters = matching_tasks.flat_map(|sampled| sampled.meters.iter().map(String::as_str));
+        self.meters().into_iter().find_map(|meter| {
+            let used = used_instead(meter, meters.clone()).filter(|_| meter != TASKS_METER)?;
+            Some(format!(
+                "No recent task that matches the rule has reported `{meter}`, but some have reported \
+                 `{used}`. Check the spelling."
+            ))
         })
     }
 }
@@ -111,10 +134,15 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_seems_to_limit_orders_unless_it_is_a_rate_limit_or_matches_a_tag() {
-        assert!(rule(r#"{"running":0}"#).seems_to_limit_orders());
-        assert!(rule(r#"{"use":{"cost":5},"every":"day","then":"fail"}"#).seems_to_limit_orders());
-        assert!(!rule(r#"{"use":{"tokens":5},"every_ms":1000}"#).seems_to_limit_orders());
-        assert!(!rule(r#"{"match":{"org":"a"},"running":0}"#).seems_to_limit_orders());
+    fn a_name_is_suspected_only_if_it_is_unused_and_a_similar_one_is_used() {
+        for (name, used_names, expected) in [
+            ("tokns", "cost tokens", Some("tokens")),
+            ("orgId", "org_id", Some("org_id")),
+            ("token", "token tokens", None),
+            ("gpt4_tokens", "gpt5_tokens", None),
+            ("images", "tokens", None),
+        ] {
+            assert_eq!(used_instead(name, used_names.split(' ')), expected);
+        }
     }
 }

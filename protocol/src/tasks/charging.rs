@@ -64,7 +64,7 @@ impl Task {
     }
 
     /// This task is a retry of `old_task`. Lowers this task's spending limit by everything that was
-    /// already charged. If `old_task` is itself a retry, that includes the charges for the tasks
+    /// already charged and not refunded. If `old_task` is itself a retry, that includes the charges for the tasks
     /// before it.
     pub fn deduct_charges_of(&mut self, old_task: &Self) {
         let charges = self
@@ -79,7 +79,7 @@ impl Task {
 
         charges.charged_before_retry = old_charges
             .charged_before_retry
-            .saturating_add(old_charges.charged)
+            .saturating_add(old_charges.charged.saturating_sub(old_task.refunded()))
             .min(up_to);
         let remaining = up_to.saturating_sub(charges.charged_before_retry);
         self.payment.fee = self.payment.fee_for(remaining);

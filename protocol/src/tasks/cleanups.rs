@@ -11,6 +11,7 @@
 //!
 //! # Layout
 //! * [`undos`] registers a cleanup that reverses one step.
+//! * [`tree`] adds the undos of completed descendants to the cleanups of an unsuccessful task.
 //! * [`stopping`] decides when the original task's code has stopped, so that its cleanups may start.
 //! * [`progress`] tells readers and retries how the cleanups are doing.
 
@@ -18,6 +19,7 @@ pub mod progress;
 pub mod stopping;
 #[cfg(test)]
 mod tests;
+pub mod tree;
 pub mod undos;
 
 use std::collections::HashMap;
@@ -220,6 +222,14 @@ pub struct PendingCleanup {
     pub undoes: Option<UndoneStep>,
 }
 
+impl PendingCleanup {
+    /// Returns approximately how many bytes the cleanup needs in the store.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.input.as_bytes().len()
+    }
+}
+
 /// A worker's change to the cleanups of its task. Repeating a change has no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CleanupChange {
@@ -257,7 +267,7 @@ impl CleanupChange {
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Self::Defer(cleanup) = self {
-            OVERHEAD_BYTES + cleanup.input.as_bytes().len()
+            cleanup.bytes()
         } else {
             0
         }
@@ -266,7 +276,7 @@ impl CleanupChange {
     pub fn check(&self, stored: CleanupTotals) -> Result<(), Refusal> {
         let limit = match self {
             Self::Defer(_) if stored.pending >= PENDING_MAX => {
-                format!("{PENDING_MAX} pending cleanups")
+                format!("{PENDING_MAX} pending cleanups and undos")
             }
             _ if stored.exists => return Ok(()),
             Self::Withdraw { .. } => return Err(unknown_cleanup()),
@@ -287,7 +297,8 @@ impl CleanupChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CleanupStatus {
-    /// The task that registered the cleanup has not ended yet.
+    /// The task that registered the cleanup has not ended yet. An undo also stays pending after its task has completed,
+    /// while an ancestor can still fail.
     Pending,
     Withdrawn,
     Submitted,

@@ -209,8 +209,8 @@ pub struct CancelRequest {
     reason: Option<LossyString>,
     /// Alias of `reason`.
     message: Option<LossyString>,
-    /// Whether to also cancel every unfinished descendant of the task, even a descendant whose
-    /// parent has completed. You can use this on a task that has already ended.
+    /// Whether to cancel the task's open descendants even if the task has already ended, and to respond only once they
+    /// have ended. Cancelling an open task always cancels its descendants.
     descendants: Option<bool>,
 }
 

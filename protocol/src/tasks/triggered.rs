@@ -12,8 +12,7 @@
 use super::record::policy::{ExplicitOptions, JobPolicy};
 use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::trigger::{Stranger, Trigger};
-use super::record::warnings::{HANDLER_RESTARTED, TaskWarning};
-use super::record::{Task, TaskRequest};
+use super::record::{HANDLER_RESTARTED, Task, TaskRequest};
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
@@ -71,33 +70,22 @@ impl TriggeredTask<'_> {
     }
 }
 
-/// Warns a new task that its message has returned to the mailbox from the task `earlier`, whose step
-/// records the new task does not have. The warning fails the task before a worker begins it.
-pub fn warn_of_restart(task: &mut Task, earlier: TaskId) {
-    let warning = TaskWarning::from_server(
-        HANDLER_RESTARTED,
-        format!(
-            "The task {earlier} had recorded steps for this message when its handler was removed. This \
-             task would repeat them."
-        ),
-        "To continue from those steps, retry the earlier task. To start again on purpose, retry this task.",
-        task.created_at,
-    );
+/// Marks a new task whose message has returned to the mailbox from the task `earlier`, whose step
+/// records the new task does not have. The task fails before a worker begins it.
+pub fn mark_restarted(task: &mut Task, earlier: TaskId) {
     if let Some(record) = &mut task.queue {
-        record.warnings.push(warning);
+        record.restart_reason = Some(format!(
+            "The task {earlier} had recorded steps for this message when its handler was removed. This \
+             task would repeat them. To continue from those steps, retry the earlier task. To start again \
+             on purpose, retry this task."
+        ));
     }
 }
 
-/// Returns the warning of [`warn_of_restart`], or the same warning from a reassignment by an earlier
-/// release, unless a worker has begun the task since.
+/// Returns the error of a task that has lost its progress, and that no worker may begin.
 #[must_use]
-pub fn pending_restart_warning(task: &Task) -> Option<&TaskWarning> {
-    let record = task.queue.as_ref()?;
-    // A reassignment clears the list of workers, even if the task keeps its step records.
-    if !record.recent_workers.is_empty() || record.replay.is_some() {
-        return None;
-    }
-
-    let mut warnings = record.warnings.iter();
-    warnings.find(|warning| warning.is_from_server(HANDLER_RESTARTED))
+pub fn restart_error(task: &Task) -> Option<Json> {
+    let message = task.queue.as_ref()?.restart_reason.as_ref()?;
+    let error = serde_json::json!({ "type": HANDLER_RESTARTED, "message": message });
+    Some(Json::from_value(&error))
 }

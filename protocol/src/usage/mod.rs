@@ -20,6 +20,7 @@
 //! Until one task has asked, workers still receive tasks. The rule's limit counter records which
 //! task asked. The transaction that stores the owner's approval also raises the limit.
 
+pub mod deleted;
 pub mod paid;
 pub mod report;
 pub mod uncounted;

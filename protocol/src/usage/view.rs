@@ -67,6 +67,6 @@ pub struct UsageSum {
 #[derive(Debug)]
 pub struct UsageTotals {
     pub sums: Vec<UsageSum>,
-    /// Whether tasks with usage on the requested days have been deleted.
+    /// Whether some of the totals may be too low.
     pub is_incomplete: bool,
 }

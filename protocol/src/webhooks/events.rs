@@ -69,7 +69,8 @@ impl WebhookEvent {
     /// Returns the events for the changes that were just made to a job (a task's entry in a queue).
     #[must_use]
     pub fn for_job(job: &Job) -> Vec<Self> {
-        let Some(task) = job.task() else {
+        // The child's own event reports the question of a question turn.
+        let Some(task) = job.task().filter(|_| !job.state.waits.is_question_turn) else {
             return Vec::new();
         };
 

@@ -195,11 +195,11 @@ export const WARNING_CASES = {
 
 /** These wait for several seconds. */
 export const WAITING_CLIENT_CASES = {
-  async "a client that shares its key with the only worker is told why its task waits"(projects) {
+  async "a client that misspells a capability is told why its task waits"(projects) {
     const project = await projects.withWorker();
-    const instructions = [["submit", "script", "hello", {}], ["result"]];
-    const caller = project.startCaller(instructions, { MUSTER_CLIENT_KEY: project.env.MUSTER_KEY });
-    await caller.says(/\[no_worker_own_key\]/);
+    const instructions = [["submit", "scrpit", "hello", {}], ["result"]];
+    const caller = project.startCaller(instructions);
+    await caller.says(/\[no_worker\]/);
     await caller.kill();
   },
 };

@@ -21,7 +21,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::hosted::relay::InstanceFailure;
 use muster_protocol::tasks::lifecycle::suspects::suspect_limit_after_loss;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
-use muster_protocol::tasks::triggered::pending_restart_warning;
+use muster_protocol::tasks::triggered::restart_error;
 use tokio::sync::Notify;
 
 use super::stand_in::{ATTEMPTS_MAX, StandIn, failed_outcome, rejected_outcome};
@@ -228,9 +228,8 @@ impl AssignedTaskRunner {
 
             // A task that has lost its progress must not repeat its work. The queue makes the same
             // check for the tasks that pass through it.
-            if let Some(warning) = pending_restart_warning(&task) {
-                let outcome = TaskOutcome::failed(warning.strict_stop_error());
-                return self.finish(task_id, outcome).await;
+            if let Some(error) = restart_error(&task) {
+                return self.finish(task_id, TaskOutcome::failed(error)).await;
             }
 
             let until_cancelled = async {

@@ -188,6 +188,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn begin_erasure(
         &self,
         subject: ErasureSubject,
+        usage_tags: Vec<String>,
         now: Timestamp,
     ) -> StoreResult<Result<Vec<CredentialId>, UnsettledFunds>>;
     async fn pending_erasures(&self) -> StoreResult<Vec<ErasureSubject>>;

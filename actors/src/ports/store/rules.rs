@@ -3,11 +3,14 @@
 //! A rule applies to the tasks that have certain tags. If it has a `per` tag, each value of that
 //! tag gets its own limit.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::rule::{Rule, RuleView};
-use muster_protocol::rules::rulebook::RuleSet;
+use muster_protocol::rules::rulebook::{RuleSet, Rulebook};
+use muster_protocol::rules::warnings::SampledTask;
 
 use super::StoreResult;
 
@@ -26,9 +29,10 @@ pub trait RuleStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// Returns the capabilities of open tasks that other owners have submitted to the owner's agents.
-    /// Only a sample of those agents' open tasks is examined.
-    async fn capabilities_ordered_from(&self, owner: UserId) -> StoreResult<Vec<String>>;
+    /// Returns the rules of all owners.
+    async fn rulebook(&self) -> StoreResult<Arc<Rulebook>>;
+    /// Returns a sample of the owner's newest tasks, against which the spelling of rules is checked.
+    async fn recent_tasks(&self, owner: UserId) -> StoreResult<Vec<SampledTask>>;
 
     /// Returns a rule with its current usage. A rule with a `per` tag has a separate limit for each
     /// value of that tag, such as each customer. Pass `value` to get the usage for one value

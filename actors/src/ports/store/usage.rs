@@ -61,4 +61,7 @@ pub trait UsageStore: Send + Sync + 'static {
         owner: Option<[u8; 16]>,
         query: UsageQuery,
     ) -> StoreResult<UsageTotals>;
+    /// Deletes up to `rows_max` of the hourly totals of deleted tasks that are older than `before`.
+    /// Returns the number deleted.
+    async fn purge_deleted_usage(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

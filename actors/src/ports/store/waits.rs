@@ -8,7 +8,8 @@
 //! * *Parts* are the typed items of a task's output, such as text and tool calls.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::ServerPart;
 use muster_protocol::tasks::record::hold::CleanupProgress;
@@ -33,9 +34,26 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren>;
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
-    /// Returns an open descendant that cancelling the open task `task` would not reach, because a
-    /// task between the two has completed. Another owner's descendants do not count.
-    async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
+    /// Returns a task below a completed child of `task` that was cancelled with the tree, and has not
+    /// been retried. The search leaves out `repeated_children`.
+    async fn cancelled_below_completed_child(
+        &self,
+        task: TaskId,
+        repeated_children: Vec<TaskId>,
+    ) -> StoreResult<Option<TaskId>>;
+    /// Returns the cleanup that runs next among those of `ended_task` and its descendants. Only the
+    /// cleanups of the owner of `waiting_task` count.
+    async fn next_cleanup(
+        &self,
+        ended_task: TaskId,
+        waiting_task: TaskId,
+    ) -> StoreResult<Option<TaskId>>;
+    /// Returns up to `limit` agents with a cleanup that has failed since `since`, and has not been retried.
+    async fn clients_with_failed_cleanups(
+        &self,
+        since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>>;
     /// Returns how far the cleanups of `tasks`, and then the undos of their descendants, have come. If
     /// `needs_undos` is false, a failed undo counts as ended.
     async fn cleanup_progress(

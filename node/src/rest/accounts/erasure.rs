@@ -10,15 +10,16 @@ use muster_actors::ports::store::erasure::{
 };
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
-use serde::Serialize;
+use muster_protocol::tasks::record::tags;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::agents::require_own_agent;
-use crate::rest::common::extract::{AgentInPath, Id, Operator, State};
+use crate::rest::common::extract::{AgentInPath, Id, Operator, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 use crate::rest::tasks::{TaskRole, require_role};
 
@@ -187,7 +188,7 @@ pub(crate) fn describe_remainders(response: &Value) -> Vec<String> {
     descriptions
 }
 
-async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
+async fn erase(app: &App, subject: ErasureSubject, usage_tags: Vec<String>) -> ApiResult {
     let is_end_user = matches!(subject, ErasureSubject::EndUser(..));
     // There are no counts yet if the erasure continues in the background.
     let ErasureReport {
@@ -195,7 +196,7 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
         sellers,
         unattributed,
         identifying_record,
-    } = app.erasure.erase(subject).await?;
+    } = app.erasure.erase(subject, usage_tags).await?;
     let tasks_deleted = counts.as_ref().map(|counts| counts.tasks);
     let may_have_data = counts
         .as_ref()
@@ -255,20 +256,44 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
     })
 }
 
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct EndUserErasureParams {
+    /// The names of the tags that identify the end user, separated by commas. The user's usage stays in the owner's
+    /// totals without these tags, and without the tags `user` and `conversation`.
+    usage_tags: Option<String>,
+}
+
 /// Deletes all conversations, tasks and files of one of the calling agent's end users, and ends their tokens.
 ///
 /// Open tasks are cancelled first. The end user cannot be deleted while the payment for one of their tasks is in
 /// review or disputed, or while one of their tasks has an unfinished undo.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
-    params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
+    params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks."), EndUserErasureParams),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
-pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult {
+pub async fn remove_external_client(
+    app: State,
+    caller: Caller,
+    Id(name): Id<String>,
+    Params(params): Params<EndUserErasureParams>,
+) -> ApiResult {
     let owner = ConversationOwner::new(
         caller.principal.acting_agent()?,
         Some(name.clone()),
         &app.config.limits,
     )?;
-    erase(&app, ErasureSubject::EndUser(owner.client, name)).await
+
+    let mut usage_tags = Vec::new();
+    for tag in params.usage_tags.iter().flat_map(|names| names.split(',')) {
+        tags::check_name(tag, "usage_tags")?;
+        usage_tags.push(tag.to_owned());
+    }
+    erase(
+        &app,
+        ErasureSubject::EndUser(owner.client, name),
+        usage_tags,
+    )
+    .await
 }
 
 /// Deletes an agent and all its data, and cancels its open tasks.
@@ -280,7 +305,7 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
     require_own_agent(&app, &caller, id).await?;
-    erase(&app, ErasureSubject::Agent(id)).await
+    erase(&app, ErasureSubject::Agent(id), Vec::new()).await
 }
 
 /// Deletes a user with their agents, apps, hosted classes and all related data.
@@ -291,5 +316,5 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {
-    erase(&app, ErasureSubject::User(id)).await
+    erase(&app, ErasureSubject::User(id), Vec::new()).await
 }

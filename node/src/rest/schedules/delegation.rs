@@ -108,8 +108,7 @@ pub async fn post_turn(
         .or(delegation.conversation.as_ref())
         .ok_or_else(no_conversation)?;
 
-    let budget = Box::pin(app.core.schedules.budget_to_inherit(&delegation)).await?;
-    let request = delegation.turn_request(request, budget)?;
+    let request = Box::pin(app.core.schedules.turn_request(&delegation, request)).await?;
 
     // The task for the new turn could add another turn, which could add another, without end. To
     // bound such a chain, all of its turns share one budget: the budget of the task that added the

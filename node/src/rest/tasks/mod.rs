@@ -24,10 +24,12 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::steering;
 use muster_protocol::outsiders::child::outline_of_child;
 use muster_protocol::outsiders::end_user::messages_for_end_user;
 use muster_protocol::outsiders::errors::error_for_outsider;
 use muster_protocol::queues::view::QueueOutlook;
+use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::access::{self as policy, Actor};
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
@@ -654,12 +656,19 @@ pub async fn list_messages(
     Params(params): Params<MessageParams>,
 ) -> ApiResult {
     let tasks = &app.core.tasks;
-    tasks.access.load_with_roles(party.requester(), id).await?;
-    let messages = if params.steering == Some(true) {
+    let (task, _) = tasks.access.load_with_roles(party.requester(), id).await?;
+    let mut messages = if params.steering == Some(true) {
         tasks.notes.steering_messages(id).await?
     } else {
         tasks.notes.list(id).await?
     };
+    if task.status.is_final()
+        && steering::has_reported_unread_message(&task)
+        && let Some(parts) = Box::pin(app.core.conversations.output_parts(&task)).await?
+        && let Ok(parts) = parts.parse::<Vec<StreamPart>>()
+    {
+        steering::mark_unread(&mut messages, &task, &parts);
+    }
 
     ApiResponse::ok(&match party {
         AccountOrEndUser::Account(caller) => hide_other_user_ids(&caller, messages),

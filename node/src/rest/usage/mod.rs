@@ -148,8 +148,8 @@ pub async fn usage_totals(
 ///
 /// The operator receives totals for all users, unless the request specifies a user.
 ///
-/// If tasks with usage on the requested days have been deleted, the totals may be too low. The
-/// response then has `incomplete: true` beside `data`.
+/// The usage of a deleted task counts for 400 days, to the nearest hour. If some totals may be too low, for example
+/// because tasks were deleted during the request, the response has `incomplete: true` beside `data`.
 #[utoipa::path(get, path = "/api/v1/usage", params(UsageParams),
     responses((status = 200, body = Envelope<Vec<UsageSum>>), ErrorResponses))]
 pub async fn sum_usage(

@@ -185,6 +185,7 @@ pub fn note(n: u8, from: &Agent) -> TaskMessage {
         from_user_id: None,
         content: format!("note {n}"),
         inserted_at: at(i64::from(n)),
+        unread: false,
     }
 }
 

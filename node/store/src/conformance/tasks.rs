@@ -543,6 +543,7 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
         .unwrap();
     assert_eq!(done.output.as_ref().map(Json::as_str), Some(raw));
     let note = TaskMessage {
+        unread: false,
         id: MessageId::new(at(1), entropy(1)),
         from_agent_id: None,
         from_user_id: Some(user(1).id),

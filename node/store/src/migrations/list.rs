@@ -183,6 +183,10 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("89_publication_data"),
     stopping!("90_schema_versions"),
     stopping!("91_revocations"),
+    stopping!("92_turn_cleanups"),
+    stopping!("93_direct_deadlines"),
+    stopping!("94_deleted_usage"),
+    stopping!("95_event_tags"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -43,6 +43,11 @@ fn entry_of(
         .1
 }
 
+fn end_turn(conversation: &mut Conversation, turn: TaskId) -> Option<TaskId> {
+    let next = conversation.end_turn(turn, false, Timestamp::default());
+    next.map(|(next_turn, _)| next_turn)
+}
+
 #[test]
 fn a_name_has_1_to_128_safe_characters_and_no_leading_dot() {
     let owner = ConversationOwner {
@@ -102,7 +107,7 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
             .is_err()
     );
 
-    assert_eq!(conversation.end_turn(id(1)), Some(id(2)));
+    assert_eq!(end_turn(&mut conversation, id(1)), Some(id(2)));
     apply(&mut second, JobEvent::Signal(Signal::PredecessorsEnded));
     apply(&mut second, JobEvent::Claim(WORKER, None));
     assert_eq!(second.state.status(), TaskStatus::InProgress);
@@ -111,17 +116,17 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
 #[test]
 fn the_end_of_a_held_turn_lets_no_other_begin() {
     let mut conversation = with_open(3);
-    assert_eq!(conversation.end_turn(id(2)), None);
-    assert_eq!(conversation.end_turn(id(1)), Some(id(3)));
-    assert_eq!(conversation.end_turn(id(1)), None, "a repeated end");
-    assert_eq!(conversation.end_turn(id(3)), None);
+    assert_eq!(end_turn(&mut conversation, id(2)), None);
+    assert_eq!(end_turn(&mut conversation, id(1)), Some(id(3)));
+    assert_eq!(end_turn(&mut conversation, id(1)), None, "a repeated end");
+    assert_eq!(end_turn(&mut conversation, id(3)), None);
     assert_eq!(conversation.open_turns, []);
 }
 
 #[test]
 fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
     let mut conversation = with_open(1);
-    conversation.end_turn(id(1));
+    end_turn(&mut conversation, id(1));
     for if_busy in [
         TurnBusyPolicy::Queue,
         TurnBusyPolicy::Interrupt,
@@ -339,8 +344,8 @@ fn the_head_moves_only_to_a_turn_of_this_conversation_while_none_is_open() {
     );
     assert_eq!(conversation, before);
 
-    conversation.end_turn(id(1));
-    conversation.end_turn(id(2));
+    end_turn(&mut conversation, id(1));
+    end_turn(&mut conversation, id(2));
     conversation.patch(&patch, Some(&first), now).unwrap();
     assert_eq!(conversation.head, Some(first.position));
 }
@@ -423,7 +428,7 @@ proptest! {
             match step.filter(|place| *place < open.len()) {
                 None => open.push(append(&mut conversation, task(number))),
                 Some(place) => {
-                    if let Some(next) = conversation.end_turn(open.remove(place).id) {
+                    if let Some(next) = end_turn(&mut conversation, open.remove(place).id) {
                         apply(open.iter_mut().find(|job| job.id == next).unwrap(), JobEvent::Signal(Signal::PredecessorsEnded));
                     }
                 }

@@ -49,6 +49,7 @@ fn follow_up_for(
             from_user_id: None,
             content: content.into(),
             inserted_at: Timestamp::default(),
+            unread: false,
         };
 
         let by = AnswerPermissions {

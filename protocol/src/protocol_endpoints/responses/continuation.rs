@@ -424,9 +424,8 @@ impl ResponsesRequest {
         follows_prompt
             && match task.status {
                 TaskStatus::Pending | TaskStatus::InProgress => !is_target_of(&self.model, task),
-                TaskStatus::Failed => true,
-                // In a named conversation, the message after a stop is an ordinary new turn.
-                TaskStatus::Cancelled => self.previous_response_id.is_some(),
+                // In a named conversation, the message after a failure or a stop is an ordinary new turn.
+                TaskStatus::Failed | TaskStatus::Cancelled => self.previous_response_id.is_some(),
                 TaskStatus::Completed => false,
             }
     }

@@ -16,7 +16,7 @@ use crate::base::ids::TaskId;
 use crate::rules::counter_requests::CounterPurpose;
 use crate::rules::limit_counter::LimitCounterId;
 use crate::rules::wait_lane::WaitLane;
-use crate::tasks::lifecycle::event::{JobEvent, Signal};
+use crate::tasks::lifecycle::event::{JobEffect, JobEvent, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::machine::claim_lost;
 use crate::tasks::lifecycle::state::JobPhase;
@@ -30,6 +30,15 @@ const fn can_start_claim(event: &JobEvent) -> bool {
         event,
         JobEvent::Claim(..) | JobEvent::WorkerCall(..) | JobEvent::AddChild { .. }
     )
+}
+
+/// Returns whether the job has become available to a provider that may run it without a claim.
+fn needs_rule_slot(job: &Job) -> bool {
+    let state = &job.state;
+    state.policy.may_run_unclaimed
+        && state.phase == JobPhase::Queued
+        && !state.has_rule_slot
+        && (job.as_created.is_some() || job.is_changed)
 }
 
 impl Assigner<'_> {
@@ -50,8 +59,7 @@ impl Assigner<'_> {
             let may_be_claimed =
                 claimable_task_ids.contains(&job.id) && !job.state.status().is_final();
             if may_be_claimed && !self.admission.has_claim(job) {
-                self.admission
-                    .request_counters(job, CounterPurpose::DecideOnJob);
+                self.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
             }
         }
 
@@ -61,9 +69,12 @@ impl Assigner<'_> {
         // counters that the batch will need later.
         if self.admission.has_requests() {
             let claimed_jobs = jobs.iter().filter(|job| job.state.active_claim().is_some());
-            for job in claimed_jobs.chain(self.batch.added_jobs()) {
+            for job in claimed_jobs {
                 self.admission
                     .request_counters(job, CounterPurpose::DecideOnJob);
+            }
+            for job in self.batch.added_jobs() {
+                self.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
             }
         }
     }
@@ -71,19 +82,24 @@ impl Assigner<'_> {
     /// Requests the limit counters of new jobs, of jobs whose claim has just ended, and of jobs
     /// that have asked their owner to raise a rule's budget.
     pub fn request_counters_after_events(&mut self) {
-        for job in self.jobs.values().chain(&self.batch.new_jobs) {
+        let jobs = std::mem::take(&mut self.jobs);
+        for job in jobs.values().chain(&self.batch.new_jobs) {
             let has_budget_question = job.state.waits.budget.rule_question.is_some();
             if has_budget_question || self.admission.may_have_pending_acquires(job) {
                 self.admission.request_counters(job, CounterPurpose::Change);
-            } else if job.as_created.is_some() || self.admission.has_lost_claim(job) {
+            } else if job.as_created.is_some() {
+                self.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
+            } else if needs_rule_slot(job) || self.admission.has_lost_claim(job) {
                 self.admission
                     .request_counters(job, CounterPurpose::DecideOnJob);
             }
         }
+        self.jobs = jobs;
     }
 
     /// Updates the limit counters with the capacity that the batch's events have freed.
     pub fn release_freed_capacity(&mut self) {
+        self.revisit_shared_queues();
         for job in self.jobs.values() {
             self.admission.close_question(job);
             if self.admission.may_have_pending_acquires(job) {
@@ -109,11 +125,33 @@ impl Assigner<'_> {
         }
     }
 
-    pub fn request_counters_for_rows(&mut self, rows: &[(LaneCursor, Option<Job>)]) {
-        for job in rows.iter().filter_map(|(_, job)| job.as_ref()) {
-            self.admission
-                .request_counters(job, CounterPurpose::ChooseJobs);
+    pub fn request_counters_for_rows(&mut self, rows: &mut [(LaneCursor, Option<Job>)]) {
+        for job in rows.iter_mut().filter_map(|(_, job)| job.as_mut()) {
+            self.note_named_seller(job);
+            self.request_counters_for_claim(job, CounterPurpose::ChooseJobs);
         }
+    }
+
+    /// Counts the tasks that are about to be sent to a provider which may run them without a claim. A
+    /// task that would exceed a limit waits instead.
+    pub(super) fn give_rule_slots(&mut self) {
+        let mut jobs = std::mem::take(&mut self.jobs);
+        for job in jobs.values_mut().filter(|job| needs_rule_slot(job)) {
+            let is_limited = job
+                .task()
+                .is_some_and(|task| self.admission.rules().needs_queue(task, self.batch.now));
+            if !is_limited || !self.admission.has_all_counters_for(job) {
+                continue;
+            }
+
+            // A job that has just left a wait lane already has its share of the capacity.
+            let is_admitted = job.effects.contains(&JobEffect::AllowedByRules);
+            if is_admitted || !self.move_to_wait_lane_if_limited(job) {
+                job.state.has_rule_slot = true;
+                self.admission.count_claim(job);
+            }
+        }
+        self.jobs = jobs;
     }
 
     /// Skips the queue rows that cannot be checked against the rules now. A row cannot be checked
@@ -178,7 +216,9 @@ impl Assigner<'_> {
 
         // Move the job to a wait lane, where it stays until the limit has capacity. If the task is
         // addressed to one agent, it is sent to that agent again after the wait.
-        if job.state.phase == JobPhase::Queued {
+        // A seller's limit must not keep a task in a shared queue from other sellers.
+        let is_open_to_others = !job.state.policy.has_named_provider && job.state.seller.is_some();
+        if job.state.phase == JobPhase::Queued && !is_open_to_others {
             job.apply_signal(
                 self.admission.move_to_wait_lane(job, exhausted_limit),
                 self.batch.now,
@@ -190,6 +230,10 @@ impl Assigner<'_> {
     /// Moves a queued job to its wait lane if the job would exceed a rule's limit. Returns whether
     /// the job was moved.
     pub(super) fn move_to_wait_lane_if_limited(&mut self, job: &mut Job) -> bool {
+        if job.state.has_rule_slot {
+            return false;
+        }
+
         let is_new = job.as_created.is_some();
         let exhausted_limit = if is_new {
             self.admission.exhausted_limit_for_new_job(job)

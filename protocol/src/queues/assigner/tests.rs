@@ -89,6 +89,7 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
         .into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default())
         .unwrap();
     let candidate = CandidateAgent {
+        sole_capabilities: Vec::new(),
         agent,
         teams: Vec::new(),
         blocked: [].into(),

@@ -4,11 +4,12 @@
 
 use std::collections::HashSet;
 
-use super::{CleanupStatus, CleanupView, PendingCleanup, shares_status};
+use super::tree::{ADOPTED_UNDOS_MAX, CleanupFate, UnsubmittedCleanup};
+use super::{CleanupStatus, CleanupView, shares_status};
 use crate::agents::handlers::is_relay_cleanup;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::derive_id;
-use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
 use crate::step_records::record::StepRecord;
 use crate::tasks::position::owner_of_client;
@@ -62,11 +63,14 @@ impl StoredCleanup {
 /// began. `cleanups` are those of one task, oldest first.
 #[must_use]
 pub fn undone_steps(cleanups: &[StoredCleanup]) -> Vec<u32> {
-    cleanups
+    let mut numbers: Vec<u32> = cleanups
         .iter()
         .filter(|cleanup| cleanup.is_submitted())
         .filter_map(|cleanup| cleanup.undone_step)
-        .collect()
+        .collect();
+    // All undos of one child have the number of its call.
+    numbers.dedup();
+    numbers
 }
 
 /// Fails if a cleanup other than an undo was submitted. Call this before retrying the task without
@@ -189,7 +193,7 @@ fn undo_failure_message(cleanups: &[StoredCleanup], undo: &StoredCleanup) -> Str
         let fate = if undo.is_submitted() {
             "has been deleted and may not have completed"
         } else {
-            "was skipped when its agent was banned or erased"
+            "was skipped"
         };
         return format!(
             "the undo of the step '{step}' {fate}, so a retry could repeat the step's effect. To run the step \
@@ -240,30 +244,37 @@ pub fn repeat_warning<'a>(
     ))
 }
 
-/// Returns the warning for a task that has ended, but whose cleanup cannot be submitted because the
-/// registering agent is banned or erased, and no other agent may run the cleanup. `owner` is that
-/// agent's owner.
+/// Returns the warning for a task that has ended, if its cleanup should run but cannot be submitted.
 #[must_use]
 pub fn skip_warning(
     ended_task: &Task,
-    cleanup: &PendingCleanup,
-    owner: Option<UserId>,
+    skipped: &UnsubmittedCleanup,
     now: Timestamp,
 ) -> Option<TaskWarning> {
     // The owner of an erased agent is unknown, so the message says nothing about the cleanup.
-    let cleanup_owner = owner_of_client(cleanup.agent, owner);
+    let cleanup = &skipped.cleanup;
+    let cleanup_owner = owner_of_client(cleanup.agent, skipped.owner);
     let is_visible = cleanup.agent == ERASED_AGENT
         || shares_status(ended_task, cleanup_owner, cleanup.undoes.is_some());
     if !is_visible || !cleanup.when.is_met_by(ended_task.status) {
         return None;
     }
 
-    Some(TaskWarning::from_server(
-        "cleanup_skipped",
-        "A cleanup was skipped, because the agent that registered it has been banned or erased.",
-        "Release the task's resources by hand.",
-        now,
-    ))
+    match skipped.fate {
+        CleanupFate::Runs | CleanupFate::Withdrawn => None,
+        CleanupFate::HasNoAgent => Some(TaskWarning::from_server(
+            "cleanup_skipped",
+            "A cleanup was skipped, because the agent that registered it has been banned or erased.",
+            "Release the task's resources by hand.",
+            now,
+        )),
+        CleanupFate::ExceedsLimit => Some(TaskWarning::from_server(
+            "undo_not_run",
+            format!("Only the newest {ADOPTED_UNDOS_MAX} undos of the completed descendants run."),
+            "Reverse the earlier steps by hand.",
+            now,
+        )),
+    }
 }
 
 /// Returns the warning for a task that has completed, although the step with this number has an undo

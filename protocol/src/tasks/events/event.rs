@@ -106,6 +106,8 @@ pub struct NewEvent {
     pub body: Vec<u8>,
     /// The request's headers as a JSON object of strings. It is `None` for an event from a client.
     pub headers: Option<Json>,
+    /// The tags to which the event was sent, if it was not sent to one task.
+    pub tags: Option<Tags>,
 }
 
 /// Hashes an idempotency key together with the event's source and name. Equal keys therefore do not
@@ -139,6 +141,7 @@ impl NewEvent {
             name,
             body: body.as_bytes().to_vec(),
             headers: None,
+            tags: None,
         })
     }
 
@@ -163,6 +166,7 @@ impl NewEvent {
             key,
             body: result.map_or(&b"{}"[..], Json::as_bytes).to_vec(),
             headers: Some(Json::empty_object()),
+            tags: None,
         }
     }
 
@@ -216,6 +220,7 @@ impl NewEvent {
             key,
             body,
             headers: Some(Json::from_value(&stored_headers)),
+            tags: None,
         };
 
         let limit = limit!(limits, task_event_bytes_max);

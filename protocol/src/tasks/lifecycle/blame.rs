@@ -14,14 +14,15 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::record::budget::BUDGET_SPENT;
 use crate::tasks::record::payment::EscrowState;
-use crate::tasks::record::warnings::HANDLER_RESTARTED;
-use crate::tasks::record::{Task, underlying_error};
+use crate::tasks::record::{HANDLER_RESTARTED, Task, underlying_error};
 
 /// The error types that say nothing about the provider's work.
 const EXCUSED_ERROR_TYPES: &[&str] = &[
     // The client has asked for something that the provider does not offer.
     "invalid_input",
     "capability_mismatch",
+    // Muster has lost the progress, and no worker has begun the task.
+    HANDLER_RESTARTED,
     // A charge did not fit within the client's `up_to`.
     "invalid_amount",
     // The client has not provided what the task needed.
@@ -47,8 +48,6 @@ struct ErrorFields {
 struct ErrorDetails {
     /// The provider says that the client has made a mistake, or has not met the provider's terms.
     client_fault: bool,
-    /// The code of the warning that has stopped a strict worker.
-    warning: Option<String>,
     /// Whom an expired question was addressed to, if that was not the client's side.
     to: Option<String>,
 }
@@ -89,9 +88,7 @@ fn names_client(error: &ErrorFields) -> bool {
         return false;
     }
 
-    EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
-        || details.client_fault
-        || details.warning.as_deref() == Some(HANDLER_RESTARTED)
+    EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str()) || details.client_fault
 }
 
 /// Returns whether a failure can lower the provider's reputation even if the client has another
@@ -155,10 +152,7 @@ mod tests {
                 json!({"type": "Fatal", "details": {"client_fault": true}}),
                 true,
             ),
-            (
-                json!({"type": "strict_stop", "details": {"warning": "handler_restarted"}}),
-                true,
-            ),
+            (json!({"type": "handler_restarted"}), true),
             (
                 json!({"type": "strict_stop", "details": {"warning": "step_not_replayed"}}),
                 false,

@@ -115,7 +115,16 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
                 (Some(reason.as_str().into()), message.as_deref())
             }
             JobEffect::Parked(_) => (
-                Some(job.state.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()),
+                Some(
+                    job.state
+                        .waits
+                        .reasons(
+                            job.record()
+                                .is_some_and(|record| record.cleanup_of.is_some()),
+                        )
+                        .join(","),
+                )
+                .filter(|reasons| !reasons.is_empty()),
                 None,
             ),
             JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),

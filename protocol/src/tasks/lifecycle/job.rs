@@ -16,6 +16,7 @@
 //! submitted it, and its *provider* is the agent that runs it.
 
 mod assignment;
+mod descendants;
 mod holds;
 mod interruptions;
 mod progress_owner;
@@ -351,8 +352,9 @@ impl Job {
         let record = task.queue.insert(QueueRecord::for_named_provider(
             task.provider,
             task.created_at,
-            None,
+            task.direct_deadline_at,
         ));
+        self.state.policy.deadline_at = task.direct_deadline_at;
         record.attempt = self.state.attempt;
         if task.status == TaskStatus::InProgress {
             record.unclaimed_attempt = Some(record.attempt);
@@ -542,7 +544,9 @@ impl Job {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
                 JobEvent::WorkerCall(worker, ..)
-                    if worker.agent == task.client && !task.may_run_on_own_client() =>
+                    if worker.agent == task.client
+                        && !task.may_run_on_own_client()
+                        && !record.recent_workers.contains(&worker.agent) =>
                 {
                     return Err(ErrorCode::Forbidden.into());
                 }

@@ -18,6 +18,7 @@
 //!   kind of event each.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
+//! * `question_turn` runs the turns that only show a question.
 //! * `ending` ends a job.
 //! * `claims`, `parking`, `deadline`, `budget_grants` and `stream_parts` are the basic operations.
 
@@ -30,6 +31,7 @@ mod failover;
 mod failures;
 mod incoming_signals;
 mod parking;
+mod question_turn;
 mod questions;
 mod restore;
 mod sockets;
@@ -98,6 +100,8 @@ impl JobState {
                 event,
             );
         }
+        question_turn::settle(self, &mut effects, now, event);
+        self.has_rule_slot &= matches!(self.phase, JobPhase::Queued | JobPhase::Claimed);
         deadline::update_pause(self, now);
 
         (effects, result)

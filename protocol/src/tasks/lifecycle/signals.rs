@@ -12,6 +12,7 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::position::owner_of;
+use crate::tasks::record::hold::Hold;
 use crate::tasks::record::links::TaskLinks;
 use crate::tasks::record::questions::{
     AnsweredBy, Respondent, TaskAnswer, TaskQuestion, forwarded_id, original_id,
@@ -138,7 +139,15 @@ fn question_signals(
         return Vec::new();
     };
 
-    let mut signals = vec![(root, signal_for_root)];
+    // A question turn gets new questions separately, because it may have to be created.
+    let mut signals = Vec::new();
+    if let Some(turn) = job.state.waits.question_turn
+        && !matches!(signal_for_root, Signal::Ask(..))
+    {
+        signals.push((turn, signal_for_root.clone()));
+    }
+
+    signals.push((root, signal_for_root));
     for (index, ancestor) in links.ancestors.iter().enumerate().skip(1) {
         let respondent = if index < links.foreign_ancestor_count {
             Respondent::Client
@@ -158,25 +167,15 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
 
     // The children of a completed task keep running.
     if !has_completed {
-        let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
-        for child in &job.state.open_children {
-            let error = TaskOutcome::cancelled(Some(TaskOutcome::PARENT_ENDED)).document;
-            // Both signals cancel the child. `Orphan` also records that a retry of the parent will
-            // continue the child.
-            let signal = if has_failed {
-                Signal::Orphan(error)
-            } else {
-                Signal::Cancel(error)
-            };
-            signals.push((*child, signal));
-        }
+        let signal = job.signal_for_descendant(TaskOutcome::PARENT_ENDED);
+        signals.extend(send_to_all(&job.state.open_children, &signal));
     }
 
     if let Some(cleanup) = job.task().and_then(Task::cleanup)
         && let Some(next_cleanup) = cleanup.next
     {
         let signal = if outcome.status == TaskStatus::Cancelled {
-            Signal::CleanupAheadCancelled(cleanup.task_id)
+            Signal::Hold(Box::new(Hold::CleanupsAhead(cleanup.task_id)))
         } else {
             Signal::PredecessorsEnded
         };

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::era::EraEntry;
 use super::event::{ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity};
 use super::suspects::{WorkerLoad, suspect_limit_after_loss};
-use crate::base::ids::{AgentId, MessageId, TaskId};
+use crate::base::ids::{AgentId, MessageId, TaskId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
@@ -222,6 +222,13 @@ pub struct JobState {
     /// tag form a group, and the groups take turns in the queue.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fair_tag: Option<String>,
+    /// The owner of the worker, if it is not the client's owner. Its rules apply to the job too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seller: Option<UserId>,
+    /// Whether the rules count the job as running although it has no claim. See
+    /// [`JobPolicy::may_run_unclaimed`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_rule_slot: bool,
     /// When the store was last restored while this job was open.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
@@ -262,6 +269,8 @@ impl JobState {
             reports_stops: None,
             completed_steps: None,
             fair_tag: None,
+            seller: None,
+            has_rule_slot: false,
             restored_at: None,
             attempt_floor: 0,
             era: None,

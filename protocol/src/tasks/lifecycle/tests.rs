@@ -115,6 +115,7 @@ fn work() -> impl Strategy<Value = JobState> {
             let deadline_at = Some(at(250_000));
             let lease_ms = Some(5_000);
             let policy = JobPolicy {
+                may_run_unclaimed: false,
                 has_named_provider: is_named,
                 deadline_at,
                 tries_max,

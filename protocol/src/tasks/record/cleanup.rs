@@ -35,8 +35,12 @@ pub struct CleanupOf {
 /// The step that an undo reverses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndoneStep {
-    /// The number of the step's record.
+    /// The number of the step's record. For a descendant's step, this is the number of the call that
+    /// leads to the descendant, or 0 if that call has no record.
     pub number: u32,
+    /// For a descendant's step, the descendant and the number of the step's own record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    descendant_step: Option<(TaskId, u32)>,
     pub name: String,
     pub idempotency_key: String,
     /// The step's record, if the step has completed. Like [`CleanupOf::document`], this field is not
@@ -50,10 +54,23 @@ impl UndoneStep {
     pub const fn new(number: u32, name: String, idempotency_key: String) -> Self {
         Self {
             number,
+            descendant_step: None,
             name,
             idempotency_key,
             completed_record: None,
         }
+    }
+
+    /// Describes this step of `child` as its parent sees it, for which the step is part of a call.
+    pub fn move_to_call(&mut self, child: TaskId, call_number: u32) {
+        self.descendant_step.get_or_insert((child, self.number));
+        self.number = call_number;
+    }
+
+    /// Returns the task that has the step's record, and that record's number.
+    #[must_use]
+    pub fn record_location(&self, ended_task: TaskId) -> (TaskId, u32) {
+        self.descendant_step.unwrap_or((ended_task, self.number))
     }
 
     /// Takes the step's result from the record that has the step's number. The name is compared,

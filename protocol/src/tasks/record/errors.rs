@@ -4,6 +4,9 @@ use serde::Deserialize;
 
 use crate::base::json::Json;
 
+/// The error type of a task that lacks the progress of an earlier handler, and would repeat its work.
+pub const HANDLER_RESTARTED: &str = "handler_restarted";
+
 /// Returns the error's message, or its type if it has no message.
 #[must_use]
 pub fn error_reason(error: &Json) -> Option<String> {

@@ -2,6 +2,7 @@
 
 use super::Task;
 use super::hold::{AwaitedCleanup, CleanupProgress, FIRST_CHECK_MS, Hold};
+use crate::base::ids::TaskId;
 
 impl Task {
     /// Puts a hold on a task that is not stored yet. The task's deadline is paused meanwhile.
@@ -21,6 +22,21 @@ impl Task {
     #[must_use]
     pub fn hold(&self) -> Option<&Hold> {
         self.queue.as_ref()?.waits.hold.as_deref()
+    }
+
+    /// Returns the ended tasks whose cleanups this task may be waiting for. An ended task waits for
+    /// its own cleanups, and a blocked cleanup waits for those that run before it.
+    #[must_use]
+    pub fn tasks_with_awaited_cleanups(&self) -> Vec<TaskId> {
+        if self.status.is_final() {
+            return Vec::from_iter(self.has_cleanups().then_some(self.id));
+        }
+
+        match (self.cleanup(), self.hold()) {
+            (Some(cleanup), _) if self.is_blocked() => vec![cleanup.task_id],
+            (_, Some(Hold::Cleanups(wait))) => wait.tasks.clone(),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the cleanup that keeps this open retry from starting, unless it is another owner's.

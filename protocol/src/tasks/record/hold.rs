@@ -1,6 +1,6 @@
 //! A *hold* keeps a new task from starting while earlier work may still have effects. A *cleanup*
-//! (a task that runs after another task has ended) waits for that task's steps to stop, and a retry
-//! waits for the cleanups of the task that it retries.
+//! (a task that runs after another task has ended) waits for that task's steps to stop, a retry
+//! waits for the cleanups of the task that it retries, and a turn for those of the previous turn.
 //!
 //! A held task is a delayed task. Whenever the delay ends, the store checks the reason for the
 //! hold, and the task either starts or is delayed again. No notification is involved, so none can
@@ -9,6 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::base::ids::TaskId;
+use crate::base::time::Timestamp;
 
 /// The delay before the first check of a hold.
 pub(crate) const FIRST_CHECK_MS: i64 = 20;
@@ -24,6 +25,16 @@ pub enum Hold {
     CleanupsAhead(TaskId),
     /// The task is a retry.
     Cleanups(CleanupWait),
+    /// The task is a turn.
+    EarlierTurn(EndedTurn),
+}
+
+/// A turn that has ended, and whose cleanups may still be open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedTurn {
+    pub task: TaskId,
+    /// When later turns stop waiting. A stuck cleanup must not block the conversation.
+    pub awaited_until: Timestamp,
 }
 
 /// A retry's wait for the cleanups of earlier tasks.
@@ -65,7 +76,7 @@ impl Hold {
     pub const fn cleanup_wait(&self) -> Option<&CleanupWait> {
         match self {
             Self::Cleanups(wait) => Some(wait),
-            Self::Steps(_) | Self::CleanupsAhead(_) => None,
+            Self::Steps(_) | Self::CleanupsAhead(_) | Self::EarlierTurn(_) => None,
         }
     }
 

@@ -58,16 +58,12 @@ impl Budget {
         }
     }
 
-    /// Like [`Self::pass_on_to`], for the JSON of a schedule's task. Returns `None` if the task has a
-    /// budget or is invalid.
+    /// Like [`Self::pass_on_to`], for the JSON of a schedule's task. Returns `None` if the task is
+    /// invalid.
     #[must_use]
     pub fn added_to_json(self, task: &Json) -> Option<Json> {
         let mut fields: BTreeMap<String, Json> = task.parse().ok()?;
         let mut request: TaskRequest = parse_object(task.as_str()).ok()?;
-        if request.budget.is_some() {
-            return None;
-        }
-
         self.pass_on_to(&mut request);
         fields.insert("budget".into(), Json::from_value(&request.budget));
         fields.insert("if_spent".into(), Json::from_value(&request.if_spent));

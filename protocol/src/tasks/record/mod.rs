@@ -11,6 +11,7 @@
 
 pub mod amounts;
 mod answer_values;
+pub mod app_options;
 pub mod budget;
 pub mod charges;
 pub mod cleanup;
@@ -22,7 +23,6 @@ mod inherited_budget;
 pub mod last_worker;
 pub mod links;
 pub(crate) mod options;
-mod overdue;
 pub mod payment;
 pub mod policy;
 pub mod post_chain;
@@ -49,7 +49,7 @@ mod view;
 pub mod waits;
 pub mod warnings;
 
-pub use self::errors::{error_reason, error_type, underlying_error};
+pub use self::errors::{HANDLER_RESTARTED, error_reason, error_type, underlying_error};
 pub use self::request::TaskRequest;
 pub use self::side::{Side, TaskReader};
 pub use self::status::{TaskAction, TaskStatus};

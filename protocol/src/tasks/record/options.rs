@@ -94,6 +94,7 @@ impl QueueRecord {
         let defaults = JobPolicy::default();
         let policy = JobPolicy {
             has_named_provider,
+            may_run_unclaimed: false,
             deadline_at: deadline_ms
                 .or((!has_named_provider).then_some(delay_ms + DEADLINE_MS_DEFAULT))
                 .map(|ms| now.plus_ms(ms)),

@@ -9,7 +9,7 @@ use crate::base::time::{DAY_MS, Timestamp};
 pub const DEADLINE_MS_MAX: i64 = 365 * DAY_MS;
 
 /// The default time until a task's deadline. If the task has a start delay, this time begins when
-/// the delay ends. A task that is addressed to one specific agent has no default deadline.
+/// the delay ends. For a task that is addressed to one specific agent, a setting can change it.
 pub const DEADLINE_MS_DEFAULT: i64 = 7 * DAY_MS;
 
 /// The duration of a lease, unless the client or the worker chooses one.
@@ -22,6 +22,10 @@ pub struct JobPolicy {
     /// task without claiming it first.
     #[serde(rename = "is_named")]
     pub has_named_provider: bool,
+    /// Whether the named provider is not known to ask for claims. The rules then count the task as
+    /// running from the moment at which the provider is told about it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_run_unclaimed: bool,
     /// When the job fails if still unfinished.
     pub deadline_at: Option<Timestamp>,
     /// How many attempts may fail before the job itself fails.
@@ -43,6 +47,7 @@ impl Default for JobPolicy {
     fn default() -> Self {
         Self {
             has_named_provider: false,
+            may_run_unclaimed: false,
             deadline_at: None,
             tries_max: 3,
             lease_ms: None,

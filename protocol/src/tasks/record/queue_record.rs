@@ -14,6 +14,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::app_options::AppOptions;
 use super::budget::Budget;
 use super::charges::Charges;
 use super::cleanup::CleanupOf;
@@ -262,6 +263,9 @@ pub struct QueueRecord {
     /// the settings are stored in this record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderSettings>>,
+    /// The app's options, if this turn is an end user's or has inherited them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app_options: Option<Box<AppOptions>>,
     /// The negotiated agreement that set the task's provider and price.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<AgreementId>,
@@ -271,6 +275,9 @@ pub struct QueueRecord {
     /// Set if the server created the task to handle an incoming message, offer or vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
+    /// Set if the task lacks the progress of an earlier handler. The task fails with this message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_reason: Option<String>,
     /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charges: Option<Charges>,
@@ -359,10 +366,12 @@ impl QueueRecord {
             is_follow_up: false,
             backend_tags: None,
             steering_limits: None,
+            app_options: None,
             replaces: Vec::new(),
             agreement: None,
             handoff: None,
             trigger: None,
+            restart_reason: None,
             charges: None,
             refunded: Amount::ZERO,
             disputes_allowed_by: None,

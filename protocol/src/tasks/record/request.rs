@@ -123,6 +123,7 @@ impl TaskRequest {
             updated_at: now,
             ended_at: None,
             progress: None,
+            direct_deadline_at: None,
             queue: None,
         }
     }

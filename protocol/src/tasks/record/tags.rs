@@ -20,6 +20,8 @@ use crate::step_records::record::failed_step;
 pub const CAPABILITY: &str = "capability";
 pub const USER: &str = "user";
 pub const CONVERSATION: &str = "conversation";
+/// In a seller's rules, the owner that has submitted an order.
+pub const BUYER: &str = "buyer";
 /// The tags that are derived from a task's other fields, and that clients cannot set.
 const DERIVED_TAGS: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
 
@@ -37,6 +39,8 @@ pub const ASKED_PROVIDER: &str = " asked";
 /// An internal tag for the tasks whose message has returned to the mailbox. Its value is the
 /// message's id.
 pub const RETURNED_MESSAGE: &str = " returned";
+/// An internal tag for the cleanups that have failed. Its value is empty.
+pub const FAILED_CLEANUP: &str = " failed cleanup";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;
@@ -222,7 +226,7 @@ impl Tags {
         self.0.get(name).map(String::as_str)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.0
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()))

@@ -84,6 +84,8 @@ pub struct Task {
     pub ended_at: Option<Timestamp>,
     /// The provider's latest progress report.
     pub progress: Option<TaskProgress>,
+    /// The default deadline of a direct task. It is ignored once the task has a queue record.
+    pub direct_deadline_at: Option<Timestamp>,
     /// `None` for a task assigned directly to its provider.
     pub queue: Option<Box<QueueRecord>>,
 }
@@ -156,6 +158,7 @@ impl Task {
             updated_at: now,
             ended_at: None,
             progress: None,
+            direct_deadline_at: None,
             queue: None,
         }
     }

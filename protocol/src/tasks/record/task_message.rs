@@ -22,6 +22,10 @@ pub struct TaskMessage {
     pub content: String,
     /// When it was sent.
     pub inserted_at: Timestamp,
+    /// Present and true if the task's handler has returned without reading this steering message.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub unread: bool,
 }
 
 /// Validates the text of a task message.

@@ -22,6 +22,8 @@ impl TaskOutcome {
     pub const PARENT_ENDED: &str = "its parent has ended";
     pub const NO_LONGER_NEEDED: &str = "the parent task no longer needs this task";
     pub const ANCESTOR_CANCELLED: &str = "a parent or ancestor task was cancelled";
+    /// For a task below a completed task, when a task further up has failed or was cancelled.
+    pub const ANCESTOR_ENDED: &str = "an ancestor has failed or was cancelled";
 
     #[must_use]
     pub fn completed(result: Json) -> Self {
@@ -146,6 +148,7 @@ impl Task {
             TaskOutcome::PARENT_ENDED,
             TaskOutcome::NO_LONGER_NEEDED,
             TaskOutcome::ANCESTOR_CANCELLED,
+            TaskOutcome::ANCESTOR_ENDED,
         ];
         let reason = self.error.as_ref().and_then(error_reason);
         self.status == TaskStatus::Cancelled

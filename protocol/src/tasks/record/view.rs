@@ -295,6 +295,7 @@ impl Task {
             updated_at,
             ended_at,
             progress,
+            direct_deadline_at: _,
             queue,
         } = self;
 

@@ -111,6 +111,12 @@ pub struct TaskWaits {
     /// Whether the task or a descendant has ever asked a question that only the owner may answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_asked_owner: bool,
+    /// Whether this turn only shows the questions of a background child, and needs no worker.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_question_turn: bool,
+    /// The newest such turn that shows this task's questions.
+    #[serde(skip_serializing_if = "is_default")]
+    pub question_turn: Option<TaskId>,
     /// The side of the worker that last asked a question with `to: "provider"`.
     #[serde(skip_serializing_if = "is_default")]
     pub asked_provider: Option<Side>,
@@ -289,9 +295,9 @@ impl TaskWaits {
     }
 
     /// Returns [`Self::waiting_for`] as text for operators. A task that waits for an earlier turn
-    /// of its conversation gets the reason `turn`, and a held task gets `steps` or `cleanup`.
+    /// of its conversation gets the reason `turn`, and a held task or a cleanup gets `steps` or `cleanup`.
     #[must_use]
-    pub fn reasons(&self) -> Vec<String> {
+    pub fn reasons(&self, is_cleanup: bool) -> Vec<String> {
         let reasons: Vec<String> = self
             .waiting_for()
             .iter()
@@ -303,7 +309,8 @@ impl TaskWaits {
 
         let reason = match self.hold.as_deref() {
             Some(Hold::Steps(_)) => "steps",
-            Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_)) => "cleanup",
+            Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_) | Hold::EarlierTurn(_)) => "cleanup",
+            None if is_cleanup => "cleanup",
             None => "turn",
         };
         vec![reason.into()]

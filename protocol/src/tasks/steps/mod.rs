@@ -26,7 +26,6 @@
 pub mod approvals;
 pub mod children;
 mod handled_failures;
-pub mod restarts;
 pub mod retry;
 pub mod versions;
 pub mod view;

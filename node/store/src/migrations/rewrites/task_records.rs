@@ -1,5 +1,6 @@
 //! Stores three facts that the records of release 0.1.0 lack, and that follow from their other
 //! fields: which options were explicit, who set a turn's options, and whether the owner was asked.
+//! Also turns the warning `handler_restarted` of release 0.2.0 into the reason that stops its task.
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -90,7 +91,30 @@ fn completed_record(mut record: JsonObject, created_at_ms: i64, has_claims: bool
         has_changed = true;
     }
 
+    if let Some(reason) = restart_reason(&record) {
+        record.set("restart_reason", &reason);
+        has_changed = true;
+    }
+
     has_changed.then(|| record.to_json())
+}
+
+/// Returns the text of the server's warning `handler_restarted`, unless a worker has begun the task.
+fn restart_reason(record: &JsonObject) -> Option<String> {
+    // A reassignment clears the list of workers, even if the task keeps its step records.
+    if record.get::<Json>("workers").is_some() || record.get::<Json>("recorded").is_some() {
+        return None;
+    }
+
+    let warnings: Vec<JsonObject> = record.get("warnings")?;
+    let warning = warnings.iter().find(|warning| {
+        warning.get::<String>("code").as_deref() == Some("handler_restarted")
+            && warning.get::<Json>("author").is_none()
+    })?;
+    let message: String = warning.get("message")?;
+    Some(format!(
+        "{message} To start again on purpose, retry this task."
+    ))
 }
 
 /// Counts every option that differs from its default as explicit, in the policy that `holder` has

@@ -237,7 +237,7 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
             .map(Into::into),
         waiting_for: record
             .as_ref()
-            .map(|record| record.waits.reasons())
+            .map(|record| record.waits.reasons(record.cleanup_of.is_some()))
             .unwrap_or_default(),
         conversation_id: record
             .as_ref()

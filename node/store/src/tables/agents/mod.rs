@@ -462,8 +462,11 @@ pub async fn served_capabilities(
     search: &CapabilitySearch,
 ) -> Result<Vec<String>, SqlFailure> {
     let (in_audience, audience_id) = audience_condition(search);
+    // In its owner's queue, the client runs its own task if no other agent has the capability.
+    let includes_client = matches!(search.audience, QueueAudience::Owner(_));
     let from_clause = format!(
-        "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
+        "FROM agents JOIN agent_capabilities ON agents.id = agent
+        WHERE status = 'active' AND (agents.id <> ?1 OR {includes_client}) AND {in_audience}"
     );
     let query = match search.only_capability {
         Some(_) => format!("SELECT capability {from_clause} AND folded = ?4 LIMIT ?2"),

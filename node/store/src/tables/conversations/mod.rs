@@ -52,7 +52,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 const SEARCHED_MAX: usize = 10_000;
 
 const FIXED_COLUMNS: &str = "id, client, external_client, name, created_at, base_version";
-const CHANGING_COLUMNS: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker";
+const CHANGING_COLUMNS: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker, turn_with_cleanups";
 
 /// Inserts a conversation. [`insert_values`] returns the parameters.
 static INSERT: LazyLock<String> = LazyLock::new(|| {
@@ -118,6 +118,7 @@ fn read_conversation(row: &mut Row<'_>) -> Result<(Conversation, bool), SqlFailu
             .json_or(PLACEHOLDER, Damage::somewhere_in("conversations"))
             .ok_or_else(damaged_row_error)?,
         last_worker: serde_json::from_slice(row.cell()?.bytes()).ok(),
+        turn_with_cleanups: serde_json::from_slice(row.cell()?.bytes()).ok(),
     };
     Ok((conversation, is_intact))
 }
@@ -136,6 +137,10 @@ fn changing_values(conversation: &Conversation) -> impl IntoIterator<Item = Valu
         &conversation.title,
         &conversation.metadata,
         conversation.last_worker.as_ref().map(Json::from_value),
+        conversation
+            .turn_with_cleanups
+            .as_ref()
+            .map(Json::from_value),
     ]
 }
 

@@ -173,7 +173,7 @@ async fn warn_of_deleted_state(
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
     let warning = TaskWarning::from_server(
-        "memory_conflict",
+        "history_shortened",
         format!(
             "An earlier turn was {cause}, so the states that were saved since that turn are gone, \
              including this turn's."

@@ -206,9 +206,16 @@ impl ErasureStore for SqlStore {
     async fn begin_erasure(
         &self,
         subject: ErasureSubject,
+        usage_tags: Vec<String>,
         now: Timestamp,
     ) -> StoreResult<Result<Vec<CredentialId>, UnsettledFunds>> {
-        self.write(transaction!(|sql| pending::begin(sql, &subject, now).await))
+        self.write(transaction!(|sql| pending::begin(
+            sql,
+            &subject,
+            &usage_tags,
+            now
+        )
+        .await))
             .await
     }
 

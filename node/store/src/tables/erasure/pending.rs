@@ -12,6 +12,7 @@
 
 use muster_actors::ports::store::erasure::{AccountId, ErasureSubject, UnsettledFunds};
 use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::revocation_id;
 
@@ -20,6 +21,7 @@ use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
 use crate::tables::owners::lock_user;
+use crate::tables::usage::deleted;
 use crate::tables::{agents, revocations};
 
 fn primary_key(subject: &ErasureSubject) -> [Value<'_>; 3] {
@@ -69,6 +71,7 @@ pub async fn accounts_to_erase(
 pub async fn begin(
     sql: &Sql<'_>,
     subject: &ErasureSubject,
+    usage_tags: &[String],
     now: Timestamp,
 ) -> Result<Result<Vec<CredentialId>, UnsettledFunds>, SqlFailure> {
     // Fail with `NotFound` if the subject does not exist.
@@ -92,6 +95,13 @@ pub async fn begin(
         &primary_key(subject),
     )
     .await?;
+    if !usage_tags.is_empty() {
+        let [kind, id, name] = primary_key(subject);
+        let update =
+            "UPDATE erasures SET usage_tags = ?4 WHERE kind = ?1 AND id = ?2 AND name = ?3";
+        let names = Json::from_value(usage_tags);
+        sql.defer(update, &[kind, id, name, names.into()]).await?;
+    }
     // This looks at the agent's payment channels, which are about to be deleted.
     former_owners::record(sql, &accounts).await?;
     let mut revoked = deactivate_accounts(sql, accounts, now).await?;
@@ -144,10 +154,29 @@ async fn deactivate_accounts(
 }
 
 pub async fn end(sql: &Sql<'_>, subject: &ErasureSubject) -> Result<(), SqlFailure> {
+    erase_usage_labels(sql, subject).await?;
     sql.execute(
         "DELETE FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3",
         &primary_key(subject),
     )
     .await
     .map(drop)
+}
+
+/// Removes the end users of an erasure from the usage totals, to which its tasks have been added.
+async fn erase_usage_labels(sql: &Sql<'_>, subject: &ErasureSubject) -> Result<(), SqlFailure> {
+    match subject {
+        ErasureSubject::User(_) => Ok(()),
+        ErasureSubject::Agent(agent) => deleted::erase_end_users(sql, *agent, None).await,
+        ErasureSubject::EndUser(client, name) => {
+            let query = "SELECT usage_tags FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3 AND usage_tags IS NOT NULL";
+            let tags: Option<Json> = sql
+                .optional(query, &primary_key(subject), |row| row.take())
+                .await?;
+            if let Some(Ok(names)) = tags.map(|tags| tags.parse::<Vec<String>>()) {
+                deleted::erase_tags(sql, *client, name, &names).await?;
+            }
+            deleted::erase_end_users(sql, *client, Some(name)).await
+        }
+    }
 }

@@ -23,8 +23,7 @@ use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::selection::creation_time;
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
-use crate::tables::usage::gaps::UsageGaps;
-use crate::tables::{files, idempotency, losses, messages};
+use crate::tables::{files, idempotency, losses, messages, usage};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -471,9 +470,8 @@ pub async fn delete(
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
-    let usage_gaps = Box::pin(UsageGaps::of_tasks(sql, &id_list_parameter(&ids))).await?;
+    Box::pin(usage::deleted::keep_usage_of(sql, &id_list_parameter(&ids))).await?;
     delete_rows(sql, &id_list_parameter(&ids)).await?;
-    Box::pin(usage_gaps.save(sql)).await?;
 
     let deleted_all = deleted.len() == found_count;
     Ok((deleted, deleted_all))

@@ -11,7 +11,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use super::id_list_parameter;
 use super::selection::{selection_condition, with_erased_tree};
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::tasks::{boundary, retries};
+use crate::tables::tasks::{boundary, cleanups, retries};
 
 /// A query for the ids of the turns of the conversation `?1`, and of their descendants.
 const SELECT_IN_CONVERSATION: &str = "SELECT turns.task FROM turns WHERE turns.conversation = ?1
@@ -49,7 +49,7 @@ pub fn has_open_undo(task: &str) -> String {
     )
 }
 
-/// Returns the SQL condition that a row of `tasks` has an undo that is registered, is open, or has
+/// Returns the SQL condition that a row of `tasks` has an undo that is pending, is open, or has
 /// failed and can be retried. Another owner's failed undo does not count, because the task's client
 /// can neither retry nor delete that undo.
 fn has_unfinished_undo() -> String {
@@ -58,11 +58,12 @@ fn has_unfinished_undo() -> String {
         "cleanups.submitted",
         "r.status IN ('completed', 'cancelled')",
     );
+    let deciding_task = cleanups::deciding_task_query();
     let undo_side = boundary::side("u");
     let task_side = boundary::side("tasks");
     format!(
         "EXISTS (SELECT 1 FROM cleanups WHERE cleanups.task = tasks.id AND cleanups.undoes IS NOT NULL
-            AND (tasks.ended_at IS NULL AND cleanups.withdrawn_by IS NULL
+            AND (EXISTS ({deciding_task})
                 OR {is_open}
                 OR EXISTS (SELECT 1 FROM tasks u WHERE u.id = cleanups.submitted AND {undo_side} = {task_side}) AND NOT {is_settled}))"
     )
@@ -140,21 +141,21 @@ pub async fn awaited_in_deleted_conversation(
     sql.many(&query, &values![id], |row| row.take()).await
 }
 
-/// Returns some of the open tasks in which these accounts have registered a cleanup, and some of
+/// Returns some of the open tasks whose end may submit a cleanup of these accounts, and some of
 /// their open cleanup tasks. Another owner's task does not count, because a seller cannot cancel it.
 pub async fn pending_cleanups_of(
     sql: &Sql<'_>,
     accounts: &[AccountId],
 ) -> Result<Vec<TaskId>, SqlFailure> {
     let query = format!(
-        "SELECT DISTINCT coalesce(({}), cleanups.task) FROM cleanups WHERE cleanups.agent = ANY(?1)
-            AND (cleanups.withdrawn_by IS NULL AND (SELECT t.ended_at IS NULL AND {} = coalesce(a.owner, a.id)
-                    FROM tasks t, agents a WHERE t.id = cleanups.task AND a.id = cleanups.agent)
-                OR cleanups.submitted IS NOT NULL AND {})
-        LIMIT {LISTED_RECORDS_MAX}",
-        retries::current_query("cleanups.submitted"),
-        boundary::side("t"),
-        is_cleanup_open()
+        "SELECT DISTINCT id FROM (
+            SELECT CASE WHEN cleanups.submitted IS NULL THEN (SELECT id FROM ({}) deciding WHERE is_own)
+                WHEN {} THEN ({}) END AS id
+            FROM cleanups WHERE cleanups.agent = ANY(?1)) found
+        WHERE id IS NOT NULL LIMIT {LISTED_RECORDS_MAX}",
+        cleanups::deciding_task_query(),
+        is_cleanup_open(),
+        retries::current_query("cleanups.submitted")
     );
     sql.many(&query, &id_list_parameter(accounts), |row| row.take())
         .await

@@ -16,7 +16,7 @@ use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling::{self, MessageOrigin};
 use muster_protocol::messages::message::AgentMessage;
-use muster_protocol::tasks::triggered::warn_of_restart;
+use muster_protocol::tasks::triggered::mark_restarted;
 
 use super::{COLUMNS, read_mail};
 use crate::SqlStore;
@@ -117,7 +117,7 @@ async fn create_tasks(
             if handling::has_returned(message)
                 && let Some(earlier) = earlier_task_with_steps(sql, message.id).await?
             {
-                warn_of_restart(&mut task, earlier);
+                mark_restarted(&mut task, earlier);
             }
             if last_recovery.is_some_and(|recovered_at| message.inserted_at < recovered_at) {
                 task.warn_of_restored_message();

@@ -40,7 +40,9 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, descendants, events, holds, idempotency_keys, steps, waits};
+use crate::tables::tasks::{
+    cleanups, descendants, events, holds, idempotency_keys, reads, steps, waits,
+};
 use crate::tables::usage::uncounted::warn_of_uncounted_usage;
 use crate::tables::{conversations, rules};
 
@@ -136,6 +138,7 @@ pub async fn apply(
         if job.may_have_missed_ancestors_event() {
             Box::pin(events::batch::warn_of_ancestors_events(sql, job, batch.now)).await?;
         }
+        events::inheritance::mark_received(sql, job).await?;
         waits::save(sql, job, batch.now).await?;
     }
     Box::pin(warn_of_uncounted_usage(sql, &mut jobs, rules, batch.now)).await?;
@@ -144,14 +147,9 @@ pub async fn apply(
     prepare_reclaimed_tasks(sql, &mut jobs).await?;
     // A cleanup is work that a handler has registered to run after its task ends. Queue the
     // cleanups of the tasks that have just ended.
-    let cleanups = Box::pin(cleanups::save_and_submit(sql, &mut jobs, batch.now)).await?;
+    cleanups::save_changes(sql, &jobs).await?;
+    let cleanups = Box::pin(cleanups::submission::submit(sql, &mut jobs, batch.now)).await?;
     jobs.extend(cleanups);
-    if jobs.iter().any(Job::may_have_abandoned_descendants) {
-        Box::pin(descendants::warn_of_remaining_work(
-            sql, &mut jobs, batch.now,
-        ))
-        .await?;
-    }
 
     let queue = QueueWriteContext {
         positions: positions::assign(sql, &jobs, &batch.min_positions, batch.now).await?,
@@ -359,6 +357,14 @@ async fn apply_events(
                 assigner.relations.steered_turn =
                     Some(Box::pin(conversations::batch::steered_turn(sql, id)).await?);
             }
+            MissingRecords::EndedTurn(id) => {
+                assigner.relations.ended_turn =
+                    Some(Box::pin(reads::without_input(sql, id)).await?);
+            }
+            MissingRecords::OpenDescendants(tree, signal) => {
+                let open = Box::pin(descendants::topmost_open(sql, &tree)).await?;
+                assigner.relations.send_to_all(open, &signal);
+            }
         }
     }
 
@@ -386,7 +392,7 @@ async fn read_scan<'a>(
         return Ok(None);
     };
 
-    let rows = locks::lock_next_in_lane(sql, scan, cursor.limit).await?;
+    let mut rows = locks::lock_next_in_lane(sql, scan, cursor.limit).await?;
     let unlocked_conversations = rows
         .iter()
         .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
@@ -397,7 +403,7 @@ async fn read_scan<'a>(
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
 
-    assigner.request_counters_for_rows(&rows);
+    assigner.request_counters_for_rows(&mut rows);
     Ok(Some(ScannedJobs { scan, cursor, rows }))
 }
 
@@ -427,9 +433,7 @@ async fn assign_scanned(
     if assigner.needs_direct_tasks(&cursor) {
         let jobs = locks::lock_claimable_direct(sql, scan.lane, cursor.limit).await?;
         for job in &jobs {
-            assigner
-                .admission
-                .request_counters(job, CounterPurpose::DecideOnJob);
+            assigner.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
         }
         load_limit_counters(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);

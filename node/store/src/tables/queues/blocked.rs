@@ -215,8 +215,8 @@ async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>
 
     let query = format!(
         "WITH RECURSIVE family (member, source) AS (SELECT * FROM unnest(?1::uuid[], ?2::uuid[])
-             UNION SELECT id, source FROM family JOIN tasks ON parent = member AND ended_at IS NULL)
-         SELECT {}, source FROM family JOIN tasks ON id = member WHERE member <> source",
+             UNION SELECT id, source FROM family JOIN tasks ON parent = member)
+         SELECT {}, source FROM family JOIN tasks ON id = member WHERE member <> source AND ended_at IS NULL",
         *WITHOUT_INPUT
     );
     sql.many(

@@ -41,11 +41,14 @@ pub async fn candidates(
     }
 
     let values = [Value::ids(agents.iter().copied()), now.into()];
-    // The last column says whether the agent has any teams or blocks, which need a second query.
+    // The last two columns say whether the agent has any teams or blocks, and whether it has submitted
+    // a pending task. Each of these needs another query.
     let agents_query = format!(
         "SELECT {}, (SELECT count(*) FROM work_strikes WHERE agent = agents.id AND barred_until > ?2),
             coalesce((SELECT 1 FROM team_workers WHERE agent = agents.id LIMIT 1),
-                (SELECT 1 FROM blocks WHERE agent = agents.id LIMIT 1), (SELECT 1 FROM blocks WHERE other = agents.id LIMIT 1), 0)
+                (SELECT 1 FROM blocks WHERE agent = agents.id LIMIT 1), (SELECT 1 FROM blocks WHERE other = agents.id LIMIT 1), 0),
+            (SELECT 1 FROM tasks INDEXED BY tasks_by_client_status WHERE client = agents.id AND status = 'pending'
+                ORDER BY client, status, id LIMIT 1) IS NOT NULL
         FROM agents WHERE id = ANY(?1)",
         *COLUMNS
     );
@@ -56,15 +59,24 @@ pub async fn candidates(
             is_barred: row.take()?,
             teams: Vec::new(),
             blocked: HashSet::new(),
+            sole_capabilities: Vec::new(),
         };
-        Ok((candidate, row.take::<bool>()?))
+        Ok((candidate, row.take::<bool>()?, row.take::<bool>()?))
     };
     let records = sql.many(&agents_query, &values, read).await?;
-    let has_teams_or_blocks = records.iter().any(|(_, has_any)| *has_any);
-    let mut candidates_by_id: HashMap<AgentId, CandidateAgent> = records
-        .into_iter()
-        .map(|(candidate, _)| (candidate.agent.id, candidate))
-        .collect();
+    let has_teams_or_blocks = records.iter().any(|(_, has_any, _)| *has_any);
+    let mut candidates_by_id = HashMap::new();
+    let mut clients = Vec::new();
+    for (candidate, _, has_pending_task) in records {
+        clients.extend(has_pending_task.then_some(candidate.agent.id));
+        candidates_by_id.insert(candidate.agent.id, candidate);
+    }
+
+    for (agent, capability) in sole_capabilities(sql, clients).await? {
+        if let Some(candidate) = candidates_by_id.get_mut(&agent) {
+            candidate.sole_capabilities.push(capability);
+        }
+    }
 
     if !has_teams_or_blocks {
         return Ok(candidates_by_id);
@@ -91,6 +103,24 @@ pub async fn candidates(
     }
 
     Ok(candidates_by_id)
+}
+
+/// Returns the capabilities of these agents that no other active agent of the same owner has.
+async fn sole_capabilities(
+    sql: &Sql<'_>,
+    agents: Vec<AgentId>,
+) -> Result<Vec<(AgentId, String)>, SqlFailure> {
+    if agents.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let query = "SELECT own.agent, own.folded FROM agent_capabilities own WHERE own.agent = ANY(?1) AND (
+        SELECT 1 FROM agents other WHERE other.owner = (SELECT a.owner FROM agents a WHERE a.id = own.agent)
+            AND other.id <> own.agent AND other.status = 'active'
+            AND (SELECT 1 FROM agent_capabilities c WHERE c.folded = own.folded AND c.agent = other.id LIMIT 1) IS NOT NULL
+        LIMIT 1) IS NULL";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    sql.many(query, &[Value::ids(agents)], read).await
 }
 
 /// Returns those of the agents that belong to the audience, which is the set of agents that a queue

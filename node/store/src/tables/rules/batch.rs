@@ -216,8 +216,8 @@ pub async fn serve_wait_lanes(
         reads.push(locks::lock_next_in_wait_lane(sql, row.lane, *limit));
     }
 
-    let first_jobs_by_lane = sql.pipelined(reads).await?;
-    for rows in &first_jobs_by_lane {
+    let mut first_jobs_by_lane = sql.pipelined(reads).await?;
+    for rows in &mut first_jobs_by_lane {
         assigner.request_counters_for_rows(rows);
     }
     loader.load(sql, &mut assigner.admission).await?;

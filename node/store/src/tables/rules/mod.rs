@@ -27,15 +27,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use muster_actors::ports::store::{COUNTED_MAX, RuleStore, StoreError, StoreResult};
 use muster_actors::runtime::cache::Cache;
-use muster_protocol::base::ids::UserId;
+use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::limit_counter::{LimitBound, LimitCounterId, LimitCounterState};
 use muster_protocol::rules::open_tasks::{OPEN_TASKS_METER, counting_owner};
 use muster_protocol::rules::rule::{Rule, RuleUse, RuleView};
 use muster_protocol::rules::rulebook::{
-    LimitCounterIds, RUNNING_TASKS_METER, RuleSet, Rulebook, limits_from_rule,
+    LimitCounterIds, RUNNING_TASKS_METER, RuleSet, Rulebook, as_seen_by_seller, limits_from_rule,
 };
+use muster_protocol::rules::warnings::SampledTask;
 use muster_protocol::tasks::record::Task;
 use parking_lot::Mutex;
 
@@ -56,8 +57,8 @@ const SET_BYTES_MAX: usize = 1024 * 1024;
 /// The name of the rule that replaces an owner's unreadable rules. It pauses all tasks.
 const DAMAGED_RULE_NAME: &str = "damaged rules";
 
-/// How many open tasks of an owner's agents are searched for the orders of other owners.
-const ORDER_SAMPLE_SIZE: usize = 1_000;
+const SAMPLED_TASKS_MAX: usize = 100;
+const SAMPLED_USAGE_ROWS_MAX: usize = 5_000;
 const BLOCKING_COUNTERS_MAX: usize = 16_384;
 
 /// This node's cached copy of the rules, and of whether any webhook exists.
@@ -286,12 +287,18 @@ async fn recount_claims(
         return Ok(());
     };
 
+    // The second part of the query finds the orders that the owner's workers are running.
     let claimed_query = format!(
-        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT id FROM work WHERE owner = ?1 AND phase = 'claimed'))",
+        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT id FROM work WHERE owner = ?1 AND phase = 'claimed'
+            UNION SELECT id FROM work WHERE phase = 'claimed' AND id = ANY(ARRAY(SELECT id FROM tasks INDEXED BY tasks_by_provider_status
+                WHERE provider = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?1)) AND status = 'in_progress'))))",
         *WITHOUT_INPUT
     );
     let mut rows = Vec::new();
-    for task in sql.many(&claimed_query, &values![owner], read_task).await? {
+    for mut task in sql.many(&claimed_query, &values![owner], read_task).await? {
+        if task.client_owner != Some(owner) {
+            task = as_seen_by_seller(&task, owner);
+        }
         let limits = limits_from_rule(name, rule, &task, now)
             .into_iter()
             .filter(|limit| matches!(limit.bound, LimitBound::Running(_)));
@@ -370,17 +377,28 @@ pub async fn view(
     })
 }
 
-async fn capabilities_ordered_from(
-    sql: &Sql<'_>,
-    owner: UserId,
-) -> Result<Vec<String>, SqlFailure> {
-    let query = "SELECT DISTINCT capability FROM (
-            SELECT capability, client_owner FROM tasks INDEXED BY tasks_by_provider_status
-            WHERE provider = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?1)) AND status IN ('pending', 'in_progress')
-            LIMIT ?2
-        ) sampled WHERE client_owner IS NULL OR client_owner <> ?1";
-    sql.many(query, &values![owner, ORDER_SAMPLE_SIZE], |row| row.take())
-        .await
+/// Returns the owner's newest tasks, each with the meters that it has reported.
+async fn recent_tasks(sql: &Sql<'_>, owner: UserId) -> Result<Vec<SampledTask>, SqlFailure> {
+    let query = format!(
+        "SELECT {} FROM tasks INDEXED BY tasks_by_client_owner WHERE client_owner = ?1
+        ORDER BY client_owner DESC, id DESC LIMIT {SAMPLED_TASKS_MAX}",
+        *WITHOUT_INPUT
+    );
+    let tasks = sql.many(&query, &values![owner], read_task).await?;
+
+    let query = format!(
+        "SELECT DISTINCT task, meter FROM (SELECT task, meter FROM task_usage WHERE task = ANY(?1) LIMIT {SAMPLED_USAGE_ROWS_MAX}) sampled"
+    );
+    let ids = [Value::ids(tasks.iter().map(|task| task.id))];
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let usage: Vec<(TaskId, String)> = sql.many(&query, &ids, read).await?;
+
+    let with_meters = |task: Task| {
+        let own_usage = usage.iter().filter(|(id, _)| *id == task.id);
+        let meters = own_usage.map(|(_, meter)| meter.clone()).collect();
+        SampledTask { task, meters }
+    };
+    Ok(tasks.into_iter().map(with_meters).collect())
 }
 
 impl SqlStore {
@@ -466,11 +484,15 @@ impl RuleStore for SqlStore {
         .await
     }
 
-    async fn capabilities_ordered_from(&self, owner: UserId) -> StoreResult<Vec<String>> {
-        self.read(transaction!(
-            |sql| capabilities_ordered_from(sql, owner).await
-        ))
-        .await
+    async fn recent_tasks(&self, owner: UserId) -> StoreResult<Vec<SampledTask>> {
+        self.read_scan(transaction!(|sql| recent_tasks(sql, owner).await))
+            .await
+    }
+
+    async fn rulebook(&self) -> StoreResult<Arc<Rulebook>> {
+        let cache = self.rules.clone();
+        self.read(transaction!(|sql| cache.refresh(sql).await))
+            .await
     }
 
     async fn rule_view(

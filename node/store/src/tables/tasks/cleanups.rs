@@ -3,40 +3,32 @@
 //! the transaction that ends the task sees all of them.
 //!
 //! A worker sends a new cleanup when it renews its claim (its exclusive right to run the task). The
-//! transaction that ends the task, called a batch, also creates a task for each cleanup. The batch
-//! reads this table only if the ended task has `has_cleanups` set. Cleanup tasks have no parent or
-//! conversation. They run one at a time: each is blocked until the previous one ends. The first
-//! one is *held* (see [`super::holds`]) if steps or children of the ended task may still be running.
+//! transaction that ends the task also creates a task for each cleanup, in [`submission`].
 //!
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
 
-use std::collections::HashSet;
+pub mod submission;
 
 use muster_actors::ports::store::erasure::AccountId;
-use muster_protocol::agents::handlers::is_relay_cleanup;
-use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::cleanups::progress::{
-    ERASED_AGENT, StoredCleanup, skip_warning, unfinished_step_warning,
-};
-use muster_protocol::tasks::cleanups::stopping::early_start_warning;
+use muster_protocol::tasks::cleanups::progress::{ERASED_AGENT, StoredCleanup};
 use muster_protocol::tasks::cleanups::{
-    self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
+    CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
 };
-use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::cleanup::UndoneStep;
-use muster_protocol::tasks::record::hold::Hold;
+use muster_protocol::tasks::record::tags::{FAILED_CLEANUP, tag_id};
 
-use super::{file_holds, retries, stopping};
+use super::{boundary, retries};
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
-use crate::sql::row::{Cell, damaged_row_error};
+use crate::sql::row::Cell;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input, undoes";
@@ -69,103 +61,36 @@ pub async fn anonymize(
     sql.execute(update, &parameters).await
 }
 
-/// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
-/// for the cleanups of the tasks that ended in the batch, and warns the tasks whose cleanups are
-/// skipped.
-pub async fn save_and_submit(
-    sql: &Sql<'_>,
-    jobs: &mut [Job],
-    now: Timestamp,
-) -> Result<Vec<Job>, SqlFailure> {
-    let mut ended_tasks = Vec::new();
-    let mut reads = Vec::new();
-    for job in jobs.iter() {
-        let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
-            continue;
-        };
+/// Returns a query for the open task whose end may still submit a row of `cleanups`. That is the
+/// row's own task. For an undo of a completed task, it is the ancestor that would adopt the undo.
+/// The query's columns are the task's `id`, and `is_own`, which tells whether the task's client is on
+/// the cleanup's side.
+pub fn deciding_task_query() -> String {
+    let is_own = format!(
+        "{} = (SELECT coalesce(a.owner, a.id) FROM agents a WHERE a.id = cleanups.agent)",
+        boundary::side("c")
+    );
+    let columns = format!("c.id, c.parent, c.status, c.ended_at, {is_own}");
+    format!(
+        "WITH RECURSIVE above (id, parent, status, ended_at, is_own) AS (
+            SELECT {columns} FROM tasks c
+            WHERE c.id = cleanups.task AND cleanups.submitted IS NULL AND cleanups.withdrawn_by IS NULL
+            UNION ALL SELECT {columns} FROM above JOIN tasks c ON c.id = above.parent
+            WHERE above.status = 'completed' AND above.is_own AND cleanups.undoes IS NOT NULL)
+        SELECT id, is_own FROM above WHERE ended_at IS NULL"
+    )
+}
 
+/// Stores the cleanups that a batch has registered or withdrawn.
+pub async fn save_changes(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure> {
+    for job in jobs {
         for effect in &job.effects {
             if let JobEffect::Cleanup(change) = effect {
                 store_change(sql, job.id, change).await?;
             }
         }
-
-        if job.has_just_ended() {
-            ended_tasks.push((job, task));
-            reads.push(pending_cleanups(sql, job.id));
-        }
     }
-
-    if ended_tasks.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let pending_by_task = sql.pipelined(reads).await?;
-    let ended_ids = ended_tasks.iter().map(|(job, _)| job.id).collect();
-    let stopping_ids = stopping::tasks_among(sql, ended_ids).await?;
-
-    let mut new_jobs = Vec::new();
-    let mut submitted_rows = Vec::new();
-    let mut warnings = Vec::new();
-    for ((job, task), rows) in ended_tasks.into_iter().zip(pending_by_task) {
-        let mut pending = Vec::new();
-        for row in rows {
-            if row.can_run() {
-                pending.push((row.cleanup, row.owner));
-            } else if let Some(warning) = skip_warning(task, &row.cleanup, row.owner, now) {
-                warnings.push((job.id, warning));
-            }
-        }
-
-        if task.status == TaskStatus::Completed
-            && let Some(number) = unfinished_step_with_undo(sql, task.id, &pending).await?
-        {
-            warnings.push((job.id, unfinished_step_warning(number, now)));
-        }
-
-        let may_still_run = job.interrupted_attempt().is_some()
-            || stopping_ids.contains(&job.id)
-            || job.record().is_some_and(|record| record.links.has_children);
-        let cleanup_tasks = cleanups::build_cleanup_tasks(task, pending, now);
-        let may_overtake_work = cleanup_tasks
-            .iter()
-            .any(|(_, cleanup)| !is_relay_cleanup(&cleanup.capability));
-        if may_overtake_work && job.has_interrupted_worker_without_records() {
-            warnings.push((job.id, early_start_warning(now)));
-        }
-
-        let follower_ids: HashSet<TaskId> = cleanup_tasks
-            .iter()
-            .filter_map(|(_, cleanup)| cleanup.cleanup()?.next)
-            .collect();
-
-        for (id, mut cleanup) in cleanup_tasks {
-            submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
-            Box::pin(file_holds::copy_to_cleanup(sql, task.id, &cleanup)).await?;
-
-            // Cleanups run one at a time, so only the first of each chain needs a hold.
-            let is_follower = follower_ids.contains(&cleanup.id);
-            if may_still_run && !is_follower {
-                cleanup.hold_back(Hold::Steps(task.id));
-            }
-            let mut new_job = Job::new_task(cleanup.into());
-            new_job.wait_for_predecessors_if(is_follower);
-            new_jobs.push(new_job);
-        }
-    }
-
-    for (task, warning) in warnings {
-        if let Some(job) = jobs.iter_mut().find(|job| job.id == task) {
-            job.warn(warning, now);
-        }
-    }
-
-    sql.defer_each(
-        "UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2",
-        &submitted_rows,
-    )
-    .await?;
-    Ok(new_jobs)
+    Ok(())
 }
 
 async fn store_change(
@@ -227,81 +152,6 @@ fn read_undone_step(row: &mut Row<'_>) -> Result<Option<UndoneStep>, SqlFailure>
     }
 }
 
-/// Returns the number of a step that has an undo among `pending`, and that has not finished.
-/// A step whose error the handler has caught counts too, because a failed request may take effect.
-async fn unfinished_step_with_undo(
-    sql: &Sql<'_>,
-    task: TaskId,
-    pending: &[(PendingCleanup, Option<UserId>)],
-) -> Result<Option<u32>, SqlFailure> {
-    let numbers: Vec<i64> = pending
-        .iter()
-        .filter_map(|(cleanup, _)| cleanup.undoes.as_ref())
-        .map(|step| step.number.into())
-        .collect();
-    if numbers.is_empty() {
-        return Ok(None);
-    }
-
-    let query = "SELECT number FROM steps WHERE task = ?1 AND number = ANY(?2)
-        AND status IN ('withdrawn', 'caught', 'failed') ORDER BY number LIMIT 1";
-    let parameters = [task.into(), Value::Ints(numbers)];
-    sql.optional(query, &parameters, |row| row.take()).await
-}
-
-/// A cleanup that has yet to be submitted, with the facts about the agent that registered it.
-struct PendingCleanupRow {
-    cleanup: PendingCleanup,
-    owner: Option<UserId>,
-    /// False if the agent is banned or erased.
-    is_agent_allowed: bool,
-    /// Whether the erasure of the agent or of its owner is in progress.
-    is_being_erased: bool,
-}
-
-impl PendingCleanupRow {
-    /// Another agent of the owner may run a banned agent's cleanup, unless it is a relay's cleanup,
-    /// which only the relay's own agent can run. An erasure also bans its agents, but relies on no
-    /// new tasks being created for them.
-    fn can_run(&self) -> bool {
-        let is_open_to_owner = self.owner.is_some() && !is_relay_cleanup(&self.cleanup.capability);
-        self.is_agent_allowed || is_open_to_owner && !self.is_being_erased
-    }
-}
-
-async fn pending_cleanups(
-    sql: &Sql<'_>,
-    task: TaskId,
-) -> Result<Vec<PendingCleanupRow>, SqlFailure> {
-    let query = "SELECT id, step, agent, runs_when, capability, input, undoes,
-            (SELECT a.owner FROM agents a WHERE a.id = c.agent),
-            coalesce((SELECT a.status FROM agents a WHERE a.id = c.agent), 'banned') <> 'banned',
-            EXISTS (SELECT 1 FROM agents a, erasures e WHERE a.id = c.agent
-                AND (e.kind = 'agent' AND e.id = a.id OR e.kind = 'user' AND e.id = a.owner))
-        FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL ORDER BY number";
-    let read = |row: &mut Row<'_>| {
-        let cleanup = PendingCleanup {
-            id: row.take()?,
-            step: row.take()?,
-            agent: row.take()?,
-            when: row.parse_name(CleanupCondition::parse)?,
-            capability: row.take()?,
-            input: row
-                .cell()?
-                .json_or(PLACEHOLDER, Damage::somewhere_in("cleanups"))
-                .ok_or_else(damaged_row_error)?,
-            undoes: read_undone_step(row)?,
-        };
-        Ok(PendingCleanupRow {
-            cleanup,
-            owner: row.take()?,
-            is_agent_allowed: row.take()?,
-            is_being_erased: row.take()?,
-        })
-    };
-    sql.many(query, &values![task], read).await
-}
-
 /// Copies cleanups to a retry. The retry will not run its completed steps again, so it inherits the
 /// cleanups that those steps registered or withdrew. The retry's steps must be stored already.
 pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), SqlFailure> {
@@ -322,6 +172,24 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
         &[retry.into(), old.into(), Value::Ids(completed_step_hashes)],
     )
     .await
+}
+
+/// Returns up to `limit` agents with a cleanup that has failed since `since`, and has not been retried.
+pub async fn clients_with_failures(
+    sql: &Sql<'_>,
+    since: Timestamp,
+    limit: usize,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    /// Only the newest failures are examined, because their number has no limit.
+    const FAILURES_MAX: usize = 10_000;
+
+    let query = format!(
+        "SELECT DISTINCT client FROM tasks t
+        WHERE id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1 ORDER BY tag DESC, task DESC LIMIT {FAILURES_MAX}))
+            AND coalesce(ended_at, 0) >= ?2 AND (SELECT 1 FROM retried_tasks r WHERE r.task = t.id) IS NULL LIMIT ?3"
+    );
+    let parameters = values![tag_id(FAILED_CLEANUP, ""), since, limit];
+    sql.many(&query, &parameters, |row| row.take()).await
 }
 
 /// Counts a task's cleanups and their bytes, to check the limits before the cleanup `id` is added.
@@ -345,13 +213,16 @@ pub async fn totals(
 
 /// Lists a task's cleanups, oldest first.
 pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StoredCleanup>, SqlFailure> {
-    let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
-            (SELECT t.status FROM tasks t WHERE t.id = c.submitted), undoes, id, capability, runs_when, task, step,
-            coalesce((SELECT a.owner FROM agents a WHERE a.id = c.agent), agent),
-            EXISTS (SELECT 1 FROM tasks t, agents a WHERE t.id = ?1 AND a.id = c.agent
+    let query = format!(
+        "SELECT submitted, withdrawn_by IS NOT NULL, EXISTS ({}),
+            (SELECT t.status FROM tasks t WHERE t.id = cleanups.submitted), undoes, id, capability, runs_when, task, step,
+            coalesce((SELECT a.owner FROM agents a WHERE a.id = cleanups.agent), agent),
+            EXISTS (SELECT 1 FROM tasks t, agents a WHERE t.id = ?1 AND a.id = cleanups.agent
                 AND coalesce(t.client_owner, t.client) <> coalesce(a.owner, a.id))
-        FROM cleanups c WHERE task = ?1 ORDER BY number";
-    let mut cleanups = sql.many(query, &values![task], read_stored).await?;
+        FROM cleanups WHERE task = ?1 ORDER BY number",
+        deciding_task_query()
+    );
+    let mut cleanups = sql.many(&query, &values![task], read_stored).await?;
 
     // A cleanup that did not complete may have been retried.
     for cleanup in &mut cleanups {
@@ -370,12 +241,12 @@ pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StoredCleanup>, Sql
 fn read_stored(row: &mut Row<'_>) -> Result<StoredCleanup, SqlFailure> {
     let task_id: Option<TaskId> = row.take()?;
     let is_withdrawn: bool = row.take()?;
-    let has_ended: bool = row.take()?;
+    let is_pending: bool = row.take()?;
     let status = match task_id {
         Some(_) => CleanupStatus::Submitted,
         None if is_withdrawn => CleanupStatus::Withdrawn,
-        None if has_ended => CleanupStatus::Skipped,
-        None => CleanupStatus::Pending,
+        None if is_pending => CleanupStatus::Pending,
+        None => CleanupStatus::Skipped,
     };
 
     let task_status: Option<String> = row.take()?;

@@ -58,7 +58,7 @@ macro_rules! columns {
 
 columns! {
     fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, tags, hiring, created_at, price,
-        fee, parent, root, conversation;
+        fee, parent, root, conversation, direct_deadline_at;
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
 }
 
@@ -129,6 +129,7 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
         updated_at: cells.updated_at.get()?,
         ended_at: cells.ended_at.get()?,
         progress: percent.map(|percent| TaskProgress { percent, message }),
+        direct_deadline_at: cells.direct_deadline_at.get()?,
         queue: damaged::read_queue_record(cells.queue, id, links)?,
     })
 }
@@ -163,6 +164,7 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
         updated_at,
         ended_at,
         progress,
+        direct_deadline_at,
         queue,
     } = task;
 
@@ -180,6 +182,7 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
         tags: (!tags.is_empty()).then(|| Json::from_value(tags)).into(),
         hiring: (*hiring).into(),
         created_at: (*created_at).into(),
+        direct_deadline_at: (*direct_deadline_at).into(),
         price: (*price).into(),
         fee: (*fee).into(),
         parent: task.parent().into(),

@@ -16,17 +16,9 @@ pub const SELECT_REMEMBERED: &str = "SELECT 1 FROM keyed_requests k WHERE k.key 
 /// Remembers the keys of these tasks, which must be locked. The key of a child task is left out,
 /// because only its parent can use it.
 pub async fn remember(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
-    let insert =
-        "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
-        SELECT request, request, request, ?2::text, created_at, 0 FROM tasks
-        WHERE id = ANY(?1) AND request IS NOT NULL AND parent IS NULL
-        ON CONFLICT (key) DO UPDATE SET created_at = excluded.created_at
-            WHERE keyed_requests.fingerprint = keyed_requests.key";
-    let parameters = values![
-        Value::ids(tasks.iter().copied()),
-        KeyState::Completed.as_str()
-    ];
-    sql.defer(insert, &parameters).await
+    let keys = "request, request, request, ?2::text, created_at, 0 FROM tasks
+        WHERE id = ANY(?1) AND request IS NOT NULL AND parent IS NULL";
+    insert(sql, keys, tasks).await
 }
 
 /// Remembers the keys of the turns among these tasks. Call this before deleting their rows of `turns`.
@@ -35,10 +27,17 @@ pub async fn remember_turns(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFa
         Dialect::Sqlite => "turns.key",
         Dialect::Postgres => "uuid_send(turns.key)",
     };
+    let keys = format!(
+        "{key}, {key}, {key}, ?2::text, coalesce((SELECT t.created_at FROM tasks t WHERE t.id = turns.task), 0), 0
+        FROM turns WHERE turns.task = ANY(?1) AND turns.key IS NOT NULL"
+    );
+    insert(sql, &keys, tasks).await
+}
+
+/// `keys` is the text after `SELECT` of a query for the new rows. `?1` is `tasks`, and `?2` is the state.
+async fn insert(sql: &Sql<'_>, keys: &str, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     let insert = format!(
-        "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
-        SELECT {key}, {key}, {key}, ?2::text, coalesce((SELECT t.created_at FROM tasks t WHERE t.id = turns.task), 0), 0
-        FROM turns WHERE turns.task = ANY(?1) AND turns.key IS NOT NULL
+        "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until) SELECT {keys}
         ON CONFLICT (key) DO UPDATE SET created_at = excluded.created_at
             WHERE keyed_requests.fingerprint = keyed_requests.key"
     );

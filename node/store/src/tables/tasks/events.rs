@@ -6,6 +6,7 @@
 //! Its column `withheld_from` then names the first retry that does not receive it.
 
 pub mod batch;
+pub mod inheritance;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{

@@ -4,8 +4,8 @@
 //! The files need no locks here, because the earlier task still has them.
 
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::files::references::MentionedFiles;
-use muster_protocol::tasks::record::Task;
 
 use crate::sql::{Sql, SqlFailure, Value, values};
 
@@ -17,23 +17,20 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
     sql.defer(copy, &values![retry, old]).await
 }
 
-/// Makes a new cleanup task hold the files of its input, so that it can run even if `ended_task` is
-/// deleted first. It receives only files that `ended_task` has.
-pub async fn copy_to_cleanup(
+/// Makes the task `to` hold the files that `document` mentions, so that it has them even if `from` is
+/// deleted first. It receives only files that `from` has.
+pub async fn copy_mentioned(
     sql: &Sql<'_>,
-    ended_task: TaskId,
-    cleanup: &Task,
+    from: TaskId,
+    to: TaskId,
+    document: &Json,
 ) -> Result<(), SqlFailure> {
-    let files = MentionedFiles::in_documents([&cleanup.input]);
+    let files = MentionedFiles::in_documents([document]);
     if files.is_empty() {
         return Ok(());
     }
 
-    let params = [
-        cleanup.id.into(),
-        ended_task.into(),
-        Value::ids(files.ids()),
-    ];
+    let params = [to.into(), from.into(), Value::ids(files.ids())];
     for source in [
         "true, 0 FROM task_files WHERE task = ?2",
         "is_shared, 0 FROM file_holds WHERE holder = ?2",

@@ -1,5 +1,5 @@
 //! Checks whether held tasks may start. A *hold* keeps a cleanup waiting for the steps of the task
-//! that has ended, or a retry waiting for the cleanups of earlier tasks.
+//! that has ended, or a retry or turn waiting for the cleanups of earlier tasks.
 //!
 //! The checks take no locks. What they wait for only ever ends, so an outdated answer merely keeps a
 //! task waiting until its next check.
@@ -10,7 +10,7 @@ use muster_protocol::tasks::cleanups::progress::progress_of;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::hold::{CleanupProgress, Hold};
 
-use super::{cleanups, descendants, stopping};
+use super::{boundary, cleanups, descendants, stopping};
 use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// Renews or lifts the holds of those `jobs` that are held.
@@ -48,6 +48,10 @@ async fn review_one(
             let progress = cleanup_progress(sql, &wait.tasks, wait.needs_undos).await?;
             job.review_cleanups_hold(progress, now);
         }
+        Hold::EarlierTurn(turn) => {
+            let progress = cleanup_progress(sql, &[turn.task], false).await?;
+            job.review_turn_hold(turn, &progress, now);
+        }
     }
     Ok(())
 }
@@ -74,6 +78,27 @@ pub async fn cleanup_progress(
         }
     }
     Ok(CleanupProgress::Ended)
+}
+
+/// Returns the cleanup that runs next among those of `ended_task` and its descendants. Only the
+/// cleanups on the side of `waiting_task` count.
+pub async fn next_cleanup(
+    sql: &Sql<'_>,
+    ended_task: TaskId,
+    waiting_task: TaskId,
+) -> Result<Option<TaskId>, SqlFailure> {
+    if let Some(undo) = descendants::open_undo(sql, ended_task, Some(waiting_task)).await? {
+        return Ok(Some(undo.task_id));
+    }
+
+    let query = format!(
+        "SELECT submitted FROM cleanups WHERE task = ?1 AND (SELECT t.ended_at IS NULL AND {} = {}
+            FROM tasks t, tasks w WHERE t.id = cleanups.submitted AND w.id = ?2) ORDER BY number DESC LIMIT 1",
+        boundary::side("t"),
+        boundary::side("w")
+    );
+    sql.optional(&query, &values![ended_task, waiting_task], |row| row.take())
+        .await
 }
 
 /// Returns whether a cleanup that must run before `cleanup` is open, or was cancelled and has yet to

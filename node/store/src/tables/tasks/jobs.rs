@@ -30,8 +30,10 @@ use muster_protocol::queues::batch::ClaimHeartbeat;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::tags::{ASKED_PROVIDER, error_tag_ids, side_tag_value, tag_id};
+use muster_protocol::tasks::record::tags::{
+    ASKED_PROVIDER, FAILED_CLEANUP, error_tag_ids, side_tag_value, tag_id,
+};
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::repeated_key::erased_key_error;
 use muster_protocol::webhooks::WebhookEvent;
 
@@ -271,12 +273,17 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
         .iter()
         .filter(|job| job.has_just_ended())
         .filter_map(|job| Some((returned_tag_id(returned_message(job.task()?)?), job.id)));
+    let failed_cleanup_tags = changed_tasks(jobs)
+        .filter(|(job, task)| job.has_just_ended() && task.cleanup().is_some())
+        .filter(|(_, task)| task.status == TaskStatus::Failed)
+        .map(|(job, _)| (tag_id(FAILED_CLEANUP, ""), job.id));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         tags.chain(chain_tags)
             .chain(asked_tags)
             .chain(error_tags)
             .chain(returned_tags)
+            .chain(failed_cleanup_tags)
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );
 

@@ -40,10 +40,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, StoreResult, TaskFilter,
-    TaskStore,
+    FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, StoreError, StoreResult,
+    TaskFilter, TaskStore,
 };
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{HiringId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::state::JobState;
 use muster_protocol::tasks::record::payment::RequestHash;
@@ -56,11 +58,52 @@ use crate::{Backend, SqlStore};
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
         let task = Arc::new(task);
+        let rules = self.rules.clone();
         // The task is stored in one transaction with its hiring, if it has one.
         self.write_submission(
             task.clone(),
-            transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await),
+            transaction!(|sql| {
+                let is_direct = task.queue.is_none() && hiring.is_none();
+                if is_direct && rules.get().needs_queue(&task, task.created_at) {
+                    return Err(StoreError::Refused(Box::new(ErrorCode::HeldByRule.into())).into());
+                }
+                hirings::create_task(sql, &task, hiring.as_ref()).await
+            }),
         )
+        .await
+    }
+
+    async fn overdue_direct_tasks(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TaskId>> {
+        let query = "SELECT id FROM tasks INDEXED BY tasks_by_direct_deadline
+            WHERE direct_deadline_at IS NOT NULL AND queue IS NULL AND ended_at IS NULL AND direct_deadline_at <= ?1
+            ORDER BY direct_deadline_at LIMIT ?2";
+        self.read(transaction!(|sql| {
+            sql.many(query, &values![now, limit], |row| row.take())
+                .await
+        }))
+        .await
+    }
+
+    async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> StoreResult<()> {
+        let insert = "INSERT INTO task_tags (tag, task) SELECT ?1::uuid, id FROM tasks WHERE id = ?2 ON CONFLICT DO NOTHING";
+        self.write(transaction!(|sql| sql
+            .defer(insert, &values![mark, task])
+            .await))
+            .await
+    }
+
+    async fn take_abandoned(
+        &self,
+        mark: [u8; 16],
+        task: Option<TaskId>,
+    ) -> StoreResult<Option<TaskId>> {
+        let delete = "DELETE FROM task_tags WHERE tag = ?1 AND task = (
+            SELECT task FROM task_tags WHERE tag = ?1 AND task = coalesce(?2, task) ORDER BY task DESC LIMIT 1 FOR UPDATE SKIP LOCKED)
+            RETURNING task";
+        self.write(transaction!(|sql| {
+            sql.optional(delete, &values![mark, task], |row| row.take())
+                .await
+        }))
         .await
     }
 

@@ -13,6 +13,9 @@ use crate::tables::json_markers::TaskMarker;
 /// Rejects the new task `retry` if the task `original`, an ancestor or a descendant has another open
 /// retry. Call this after [`retries::add`], whose locks make simultaneous retries take turns.
 pub async fn check(sql: &Sql<'_>, original: TaskId, retry: &Task) -> Result<(), SqlFailure> {
+    if let Some(root) = retry.root() {
+        lock_retries_of(sql, root).await?;
+    }
     let Some(other) = overlapping_retry(sql, original, retry).await? else {
         return Ok(());
     };
@@ -23,6 +26,16 @@ pub async fn check(sql: &Sql<'_>, original: TaskId, retry: &Task) -> Result<(), 
     let refusal =
         Refusal::with_message(ErrorCode::TaskNotActive, message).with_detail("task_id", &other);
     Err(StoreError::Refused(Box::new(refusal)).into())
+}
+
+/// A child's retry has locked the child's root. If that root has been retried, a simultaneous retry
+/// of an ancestor locks only one of the root's retries, so those must be locked too.
+async fn lock_retries_of(sql: &Sql<'_>, root: TaskId) -> Result<(), SqlFailure> {
+    let lock = format!(
+        "SELECT 1 FROM tasks WHERE id = ANY(ARRAY({} SELECT id FROM later)) ORDER BY id FOR NO KEY UPDATE",
+        retries::later_query("?1::uuid")
+    );
+    sql.lock(&lock, &[root.into()]).await
 }
 
 async fn overlapping_retry(

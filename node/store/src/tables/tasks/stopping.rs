@@ -27,11 +27,13 @@ pub const INSERT: &str =
 /// announced a running step, because the call that resumes an attempt may also end it.
 pub const DELETE_RESUMED: &str = "DELETE FROM stopping_attempts WHERE task IN (?1) AND attempt = ?2 AND is_self_reported = false";
 
-/// Defines `tree`, which has the ended task `?1` and its failed or cancelled descendants. The
-/// children of a completed descendant are left out, because they are meant to keep running.
-const TREE: &str = "WITH RECURSIVE tree (id) AS (SELECT ?1::uuid
-    UNION ALL SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id
-        WHERE c.status <> 'completed' AND c.ended_at IS NOT NULL)";
+/// Defines `tree`, which has the ended task `?1` and its ended descendants. Completed descendants
+/// count only if `?1` has failed or was cancelled, and the search stays on their `side`.
+const TREE: &str = "WITH RECURSIVE tree (id, side) AS (SELECT ?1::uuid, NULL::uuid
+    UNION ALL SELECT c.id, CASE WHEN c.status = 'completed' THEN coalesce(c.client_owner, c.client) END
+    FROM tree JOIN tasks c ON c.parent = tree.id
+    WHERE c.ended_at IS NOT NULL AND (tree.side IS NULL OR tree.side = coalesce(c.client_owner, c.client))
+        AND (c.status <> 'completed' OR (SELECT status FROM tasks WHERE id = ?1) <> 'completed'))";
 
 pub fn row(stopping: StoppingAttempt, now: Timestamp) -> Vec<Value<'static>> {
     let StoppingAttempt {
@@ -99,7 +101,7 @@ pub async fn tasks_among(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<Vec<TaskId
         .await
 }
 
-/// Finds what may still be running of an ended task and of its unsuccessful descendants.
+/// Finds what may still be running of an ended task and of the descendants that end with it.
 pub async fn running_work(sql: &Sql<'_>, task: TaskId) -> Result<RunningWork, SqlFailure> {
     // The children come first. A child that ends between the two queries gets its row of
     // `stopping_attempts` in the same commit, so one of the queries sees the child.
@@ -129,7 +131,8 @@ pub async fn running_work(sql: &Sql<'_>, task: TaskId) -> Result<RunningWork, Sq
 async fn has_open_cancelled_child(sql: &Sql<'_>, task: TaskId) -> Result<bool, SqlFailure> {
     let query = format!(
         "{TREE} SELECT id, state FROM work
-        WHERE id = ANY(ARRAY(SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id WHERE c.ended_at IS NULL))
+        WHERE id = ANY(ARRAY(SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id WHERE c.ended_at IS NULL
+                AND (tree.side IS NULL OR tree.side = coalesce(c.client_owner, c.client))))
             AND {} AND id > ?3 ORDER BY id LIMIT ?4",
         preselect("state", "?2")
     );

@@ -17,6 +17,7 @@ fn read_message(row: &mut Row<'_>) -> Result<TaskMessage, SqlFailure> {
         from_user_id: row.take()?,
         content: row.take()?,
         inserted_at: row.take()?,
+        unread: false,
     })
 }
 

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, WaitStore};
-use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::request::TurnInput;
@@ -32,7 +32,9 @@ use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{boundary, channels, descendants, holds, reads, retry_overlaps, steps, task_messages};
+use super::{
+    boundary, channels, cleanups, descendants, holds, reads, retry_overlaps, steps, task_messages,
+};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -340,10 +342,35 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn detached_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+    async fn cancelled_below_completed_child(
+        &self,
+        task: TaskId,
+        repeated_children: Vec<TaskId>,
+    ) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| {
-            let root = reads::without_input(sql, task).await?;
-            descendants::detached_descendant(sql, &root).await
+            descendants::cancelled_below_completed_child(sql, task, &repeated_children).await
+        }))
+        .await
+    }
+
+    async fn clients_with_failed_cleanups(
+        &self,
+        since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>> {
+        self.read(transaction!(|sql| {
+            cleanups::clients_with_failures(sql, since, limit).await
+        }))
+        .await
+    }
+
+    async fn next_cleanup(
+        &self,
+        ended_task: TaskId,
+        waiting_task: TaskId,
+    ) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| {
+            holds::next_cleanup(sql, ended_task, waiting_task).await
         }))
         .await
     }

@@ -8,7 +8,8 @@
 //! `sums` adds up the rows when totals are requested. Stored bytes are counted in `tables::storage`
 //! instead.
 
-pub mod gaps;
+pub mod deleted;
+mod gaps;
 mod pages;
 mod reports;
 mod sums;
@@ -96,5 +97,12 @@ impl UsageStore for SqlStore {
         query: UsageQuery,
     ) -> StoreResult<UsageTotals> {
         sums::grouped_totals(self, owner, query).await
+    }
+
+    async fn purge_deleted_usage(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+        self.write(transaction!(
+            |sql| deleted::purge(sql, before, rows_max).await
+        ))
+        .await
     }
 }

@@ -1,7 +1,8 @@
 //! Adds up usage rows on request. Each row has an amount of one *meter*, which is a named quantity
-//! such as `tokens`. Totals are not stored, because every report would then have to update a row
-//! that many tasks share.
+//! such as `tokens`. Totals are stored only for deleted tasks, because every report would otherwise
+//! have to update a row that many tasks share.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
@@ -14,8 +15,8 @@ use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum, UsageTotals};
 
-use super::gaps;
 use super::pages::{UsagePage, UsageScope};
+use super::{deleted, gaps};
 use crate::SqlStore;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::{boundary, selection};
@@ -23,9 +24,9 @@ use crate::tables::tasks::{boundary, selection};
 const SUMS_MAX: usize = 100_000;
 /// Sums the amounts in two columns, one for the whole units and one for the millionths. A single
 /// sum could overflow, which makes the query fail.
-const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
+pub(super) const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
-fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
+pub(super) fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
     Ok(row
         .take::<i64>()?
         .saturating_mul(MICROS_PER_UNIT)
@@ -179,6 +180,51 @@ async fn sum_page(
     sql.many(&select, &params, read_group).await
 }
 
+/// The sums by the start of their interval and the value of the grouping tag.
+type GroupedSums = BTreeMap<(i64, Option<String>), MeterAmounts>;
+
+/// Sums the usage of deleted tasks. Also returns whether some of that usage has lost the labels
+/// that the query needs.
+async fn deleted_totals(
+    store: &SqlStore,
+    owner: Option<[u8; 16]>,
+    query: &UsageQuery,
+) -> StoreResult<(GroupedSums, bool)> {
+    let needs_labels = query.per.is_some() || !query.selection.tags.is_empty();
+    let mut sums = GroupedSums::new();
+    let mut lacks_labels = false;
+    let mut after = deleted::RowKey::default();
+    loop {
+        let page_query = query.clone();
+        let (rows, may_have_more) = store
+            .read_scan(transaction!(|sql| {
+                deleted::read_page(sql, owner, &page_query, after).await
+            }))
+            .await?;
+
+        for (key, usage) in rows {
+            after = key;
+            lacks_labels |= needs_labels && usage.labels.capability.is_none();
+            if usage.labels.has_tags(&query.selection.tags) {
+                let at_ms = usage.last_at.unix_ms();
+                let at = query
+                    .every
+                    .map_or(0, |every| at_ms / every.ms() * every.ms());
+                let value = query.per.as_ref().and_then(|per| usage.labels.tag(per));
+                let group = sums.entry((at, value.map(Cow::into_owned))).or_default();
+                group.add(usage.meter, usage.amount);
+            }
+        }
+
+        if sums.len() > SUMS_MAX {
+            return Err(StoreError::LimitReached);
+        }
+        if !may_have_more {
+            return Ok((sums, lacks_labels));
+        }
+    }
+}
+
 /// Answers a usage query for one owner, or for all owners. Each page is a separate read, so that
 /// other slow queries can run in between.
 pub async fn grouped_totals(
@@ -188,7 +234,9 @@ pub async fn grouped_totals(
 ) -> StoreResult<UsageTotals> {
     let scope = UsageScope::new(owner, &query.selection);
     let grouping_tag = query.per.clone().unwrap_or_default();
-    let mut sums: BTreeMap<(i64, Option<String>), MeterAmounts> = BTreeMap::new();
+    // The deleted usage is read first, so a task that is deleted meanwhile is never counted twice.
+    let (deleted_sums, lacks_labels) = Box::pin(deleted_totals(store, owner, &query)).await?;
+    let mut sums = deleted_sums.clone();
     for page in scope.pages(store, query.selection.clone()).await? {
         let page_query = query.clone();
         let groups = store
@@ -218,8 +266,9 @@ pub async fn grouped_totals(
         }
     }
 
+    let (later_deleted_sums, _) = Box::pin(deleted_totals(store, owner, &query)).await?;
     let selection = query.selection.clone();
-    let is_incomplete = store
+    let has_gap = store
         .read(transaction!(|sql| gaps::any_in_period(
             sql, owner, &selection
         )
@@ -233,6 +282,6 @@ pub async fn grouped_totals(
     };
     Ok(UsageTotals {
         sums: sums.into_iter().map(sum).collect(),
-        is_incomplete,
+        is_incomplete: has_gap || lacks_labels || later_deleted_sums != deleted_sums,
     })
 }

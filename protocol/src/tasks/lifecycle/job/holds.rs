@@ -9,7 +9,7 @@ use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::cleanups::stopping::{RunningWork, StopProgress, early_start_warning};
 use crate::tasks::lifecycle::state::JobPhase;
-use crate::tasks::record::hold::{CleanupProgress, Hold};
+use crate::tasks::record::hold::{CleanupProgress, EndedTurn, Hold};
 
 /// The time between two checks of a hold is this fraction of the task's age. Short waits thus end
 /// promptly, and many long waits cause little load.
@@ -72,6 +72,20 @@ impl Job {
             wait.progress = progress;
         }
         self.renew_hold(CLEANUPS_CHECK_INTERVAL_MS_MAX, now);
+    }
+
+    /// Reviews the hold of a turn. `progress` is that of the earlier turn's cleanups.
+    pub fn review_turn_hold(
+        &mut self,
+        turn: EndedTurn,
+        progress: &CleanupProgress,
+        now: Timestamp,
+    ) {
+        if *progress == CleanupProgress::Ended || now >= turn.awaited_until {
+            self.lift_hold(now);
+        } else {
+            self.renew_hold(STEPS_CHECK_INTERVAL_MS_MAX, now);
+        }
     }
 
     fn renew_hold(&mut self, interval_ms_max: i64, now: Timestamp) {

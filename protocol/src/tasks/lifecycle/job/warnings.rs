@@ -1,7 +1,5 @@
 //! Stores warnings in the queue record of a job's task.
 
-use std::sync::Arc;
-
 use super::{Job, JobSubject};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
@@ -9,7 +7,7 @@ use crate::tasks::cleanups::progress::failure_warning;
 use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::record::warnings::TaskWarning;
-use crate::tasks::record::{Side, Task, TaskStatus};
+use crate::tasks::record::{Task, TaskStatus};
 
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
@@ -17,29 +15,6 @@ impl Job {
     pub fn warn(&mut self, warning: TaskWarning, now: Timestamp) {
         if self.store_warning(&warning) {
             self.update_task(&[], now);
-            self.effects.push(JobEffect::Warned(Box::new(warning)));
-        }
-    }
-
-    /// Warns a new turn that its request had other new messages, which no worker will see.
-    pub fn warn_of_ignored_messages(&mut self) {
-        let Some(created_at) = self.task().map(|task| task.created_at) else {
-            return;
-        };
-
-        let warning = TaskWarning::from_server(
-            "message_ignored",
-            "The request had several new user messages, and this turn received only the last one.",
-            "Send one request for each message, or send the texts as parts of one message.",
-            created_at,
-        );
-        self.warn_at_creation(warning);
-    }
-
-    /// Adds a warning to a task that is not stored yet.
-    fn warn_at_creation(&mut self, warning: TaskWarning) {
-        if self.store_warning(&warning) {
-            self.as_created = self.task().cloned().map(Arc::new);
             self.effects.push(JobEffect::Warned(Box::new(warning)));
         }
     }
@@ -120,47 +95,6 @@ impl Job {
             ),
             "If the event was meant for this task, send it again. To avoid this, receive the event in \
              the ancestor.",
-            now,
-        );
-        self.warn(warning, now);
-    }
-
-    /// Returns whether this transaction has failed or cancelled a task that may have descendants.
-    /// Most tasks have none, and their end must not cost a query.
-    #[must_use]
-    pub fn may_have_abandoned_descendants(&self) -> bool {
-        // A retry inherits the children of the earlier task.
-        let may_have_children = self
-            .record()
-            .is_some_and(|record| record.links.has_children || record.retry_of.is_some());
-        may_have_children && self.state.status() != TaskStatus::Completed && self.has_just_ended()
-    }
-
-    /// Warns a failed or cancelled task that the undos of a completed descendant will not run.
-    /// `child` leads to that descendant, and was created by `side`.
-    pub fn warn_of_child_not_undone(&mut self, child: TaskId, side: Side, now: Timestamp) {
-        let warning = TaskWarning::from_server(
-            "undo_not_run",
-            format!(
-                "The child {child}, or one of its descendants, had steps with undos and has completed. \
-                 Those steps stay in effect, although this task did not complete."
-            ),
-            "Retry this task, or reverse the child's steps by hand. To have a child's work reversed, \
-             call the child inside a step that has an undo.",
-            now,
-        );
-        self.warn(warning.private_to(side), now);
-    }
-
-    /// Warns a failed task that a descendant of one of its completed children keeps running.
-    pub fn warn_of_detached_descendant(&mut self, descendant: TaskId, now: Timestamp) {
-        let warning = TaskWarning::from_server(
-            "descendant_not_cancelled",
-            format!(
-                "This task has failed, but its descendant {descendant} keeps running, because a task \
-                 between the two has completed."
-            ),
-            "To stop all descendants, cancel this task with `descendants` set to true.",
             now,
         );
         self.warn(warning, now);

@@ -15,7 +15,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{JobEffect, Signal};
 use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::budget::RuleQuestion;
-use crate::tasks::record::hold::{FIRST_CHECK_MS, Hold};
+use crate::tasks::record::hold::FIRST_CHECK_MS;
 use crate::tasks::record::questions::Respondent;
 
 pub(super) fn apply(
@@ -48,9 +48,9 @@ pub(super) fn apply(
             effects.push(JobEffect::Warned(warning.clone()));
         }
         Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
-        Signal::CleanupAheadCancelled(ended_task) => {
+        Signal::Hold(hold) => {
             if matches!(state.phase, JobPhase::BehindEarlierTask(_)) {
-                state.waits.hold = Some(Box::new(Hold::CleanupsAhead(*ended_task)));
+                state.waits.hold.get_or_insert_with(|| hold.clone());
                 state.phase = JobPhase::Delayed(now.plus_ms(FIRST_CHECK_MS));
             }
         }

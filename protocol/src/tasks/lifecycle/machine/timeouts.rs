@@ -15,8 +15,7 @@ use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::hold::Hold;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
-use crate::tasks::record::warnings::is_stop_before_claim;
-use crate::tasks::record::{TaskOutcome, TaskStatus};
+use crate::tasks::record::{HANDLER_RESTARTED, TaskOutcome, TaskStatus, error_type};
 
 /// The error type of a job that misses its deadline.
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
@@ -116,7 +115,7 @@ fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: 
 fn apply_wait_timeouts(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some((_, error)) = state.cancellation.take() {
         // The failure of a task that no worker may begin is deferred in the same way.
-        let status = if is_stop_before_claim(&error) {
+        let status = if error_type(&error).as_deref() == Some(HANDLER_RESTARTED) {
             TaskStatus::Failed
         } else {
             TaskStatus::Cancelled

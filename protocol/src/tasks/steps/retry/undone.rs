@@ -4,12 +4,15 @@
 //! An undone step runs again with a new idempotency key, because the system that it calls would
 //! answer the old key with the effect that was reversed. Whatever began after the step had ended may
 //! have used the step's result, and runs again too.
+//!
+//! A call counts as undone if undos of its completed child have run. The call keeps its record, so
+//! that a new child continues the earlier one, and repeats only the work that was reversed.
 
 use std::collections::HashSet;
 
 use super::{RecordAction, action_for_repeating, ancestors_of, invalid_from};
 use crate::base::error_code::Refusal;
-use crate::step_records::record::StepRecord;
+use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
 struct UndoneRecord<'a> {
     record: &'a StepRecord,
@@ -46,6 +49,11 @@ impl<'a> UndoneSteps<'a> {
         let mut steps = Vec::new();
         let mut all_ancestors = HashSet::new();
         for record in numbers.iter().filter_map(record_of) {
+            // Nothing depends on a child whose result the handler never got.
+            if record.kind == StepKind::Call && record.status != StepStatus::Completed {
+                continue;
+            }
+
             let ancestors = ancestors_of(records, record);
             let enclosing_records = ancestors.iter().filter_map(record_of);
             let first_enclosing_end = enclosing_records.filter_map(|outer| outer.order).min();
@@ -58,19 +66,20 @@ impl<'a> UndoneSteps<'a> {
         }
 
         Self {
+            numbers: steps.iter().map(|step| step.record.number).collect(),
             steps,
-            numbers: numbers.iter().copied().collect(),
             ancestors: all_ancestors,
         }
     }
 
     /// Returns what the retry must do with `record`, or `None` if no undo affects the record.
     pub(super) fn action_for(&self, record: &StepRecord) -> Option<RecordAction> {
-        if self.numbers.contains(&record.number) {
+        let is_undone = self.numbers.contains(&record.number);
+        if is_undone && record.kind != StepKind::Call {
             Some(RecordAction::Dropped)
         } else if self.steps.iter().any(|step| step.precedes(record)) {
             Some(action_for_repeating(record))
-        } else if self.ancestors.contains(&record.number) {
+        } else if is_undone || self.ancestors.contains(&record.number) {
             Some(RecordAction::Reopened)
         } else {
             None

@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::base::spelling::is_spelling_variant;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
@@ -17,7 +18,7 @@ use muster_protocol::tasks::events::inbox::{EventArrival, EventDelivery, EventIn
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 
-use super::{IS_RECEIVED, IS_VISIBLE};
+use super::{IS_RECEIVED, IS_VISIBLE, inheritance};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::retries;
 
@@ -38,6 +39,10 @@ pub async fn read_inboxes(
             idempotency_keys.extend(new_event.key);
             body_bytes_max = body_bytes_max.max(new_event.body.len());
         } else if let Some(awaited) = event.awaited_events() {
+            if let Some(waiting_task) = jobs.iter().find(|job| job.id == *task).and_then(Job::task)
+            {
+                Box::pin(inheritance::inherit_awaited(sql, waiting_task, awaited)).await?;
+            }
             let newest = newest_by_name(sql, *task, awaited).await?;
             inboxes
                 .entry(*task)
@@ -136,12 +141,13 @@ pub async fn insert_new_events(
                 event.key,
                 now,
                 headers,
-                &event.body
+                &event.body,
+                event.tags.as_ref().map(Json::from_value)
             ]));
         }
     }
 
-    let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+    let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body, tags) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
     sql.defer_each(insert, &rows).await
 }
 
@@ -209,8 +215,8 @@ fn other_spelling_given_up<'a>(
 }
 
 /// Warns a child that has just been parked if an event that it waits for has already reached an
-/// ancestor of the same owner, which has not received it. An event that is addressed by tags reaches
-/// only the tasks that exist at that time.
+/// ancestor of the same owner, which has not received it. The child has already inherited the
+/// events that were sent to its tags.
 pub async fn warn_of_ancestors_events(
     sql: &Sql<'_>,
     job: &mut Job,
