@@ -19,6 +19,7 @@
 //! * `divergence` holds a task whose replay does not match.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
+//! * `question_turn` runs the turns that only show a question.
 //! * `ending` ends a job.
 //! * `claims`, `parking`, `deadline`, `budget_grants` and `stream_parts` are the basic operations.
 
@@ -32,6 +33,7 @@ mod failover;
 mod failures;
 mod incoming_signals;
 mod parking;
+mod question_turn;
 mod questions;
 mod restore;
 mod sockets;
@@ -101,6 +103,8 @@ impl JobState {
                 event,
             );
         }
+        question_turn::settle(self, &mut effects, now, event);
+        self.has_rule_slot &= matches!(self.phase, JobPhase::Queued | JobPhase::Claimed);
         deadline::update_pause(self, now);
 
         (effects, result)
