@@ -19,7 +19,7 @@ use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::queues::batch::FailoverSource;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::recent_changes::SeenChanges;
-use muster_protocol::queues::testimony::{HeldClaim, WorkerTestimony};
+use muster_protocol::queues::testimony::{ReportedClaim, WorkerTestimony};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::event::{
@@ -64,7 +64,7 @@ impl Witnesses {
     ///
     /// # Errors
     /// Fails if the store fails.
-    pub async fn hear_worker(&self, agent: AgentId, claim: &HeldClaim) -> Result<(), Refusal> {
+    pub async fn hear_worker(&self, agent: AgentId, claim: &ReportedClaim) -> Result<(), Refusal> {
         let (Some(failover), Some(attempt)) = (self.state.doubtful_failover(), claim.attempt)
         else {
             return Ok(());
@@ -103,7 +103,7 @@ impl Witnesses {
     pub async fn warn_of_unmarked_restore(
         &self,
         agent: AgentId,
-        claims: &[HeldClaim],
+        claims: &[ReportedClaim],
     ) -> StoreResult<()> {
         for claim in claims.iter().take(RESTORE_SAMPLE_CLAIMS) {
             if !self.is_ahead_without_failover(agent, claim).await? {
@@ -125,7 +125,7 @@ impl Witnesses {
     async fn is_ahead_without_failover(
         &self,
         agent: AgentId,
-        claim: &HeldClaim,
+        claim: &ReportedClaim,
     ) -> StoreResult<bool> {
         let Some(task) = self.stored_task(claim.task_id).await? else {
             return Ok(false);
@@ -252,7 +252,7 @@ impl Witnesses {
         &self,
         agent: AgentId,
         attempt: u32,
-        claim: &HeldClaim,
+        claim: &ReportedClaim,
         task: &Task,
     ) -> StoreResult<Option<LostCommit>> {
         let seen = claim.seen.clone().unwrap_or_default();

@@ -160,7 +160,7 @@ impl TaskCleanups {
 
     /// Stores a change to the task's cleanups. The change must take effect only if the worker still
     /// holds the task. It is therefore sent as part of a *renewal*, the action with which a worker
-    /// extends its hold on a task.
+    /// extends its claim on a task.
     ///
     /// The limits on cleanups are checked before the transaction. Concurrent requests can therefore
     /// exceed the limits, by one cleanup each.

@@ -23,7 +23,7 @@ use muster_protocol::tasks::cleanups::progress::{
     StoredCleanup, check_only_undos_submitted, repeat_warning, undone_steps,
 };
 use muster_protocol::tasks::damage::is_placeholder;
-use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
+use muster_protocol::tasks::record::prerequisite::{CleanupProgress, CleanupWait, Prerequisite};
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::queue_record::{QueueAudience, QueueRecord};
 use muster_protocol::tasks::record::{Side, Task, TaskStatus};
@@ -281,7 +281,7 @@ impl TaskContinuation {
         }
 
         // The previous task may be a retry that ended while it was still waiting.
-        if let Some(earlier_wait) = previous.hold().and_then(Hold::cleanup_wait) {
+        if let Some(earlier_wait) = previous.prerequisite().and_then(Prerequisite::cleanup_wait) {
             tasks.extend(earlier_wait.tasks.iter().copied());
             needs_undos &= earlier_wait.needs_undos;
         }
@@ -300,7 +300,7 @@ impl TaskContinuation {
 
         // Keep the list bounded. The oldest tasks come last, and only they can have run any step.
         let excess = tasks.len().saturating_sub(QueueRecord::PREDECESSORS_MAX);
-        task.hold_back(Hold::Cleanups(CleanupWait {
+        task.set_prerequisite(Prerequisite::Cleanups(CleanupWait {
             tasks: tasks.split_off(excess),
             needs_undos,
             progress,

@@ -21,9 +21,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{FollowingTurns, NewTurn};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
-use muster_protocol::tasks::record::hold::Hold;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
+use muster_protocol::tasks::record::prerequisite::Prerequisite;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{
     NOBODY, Task, TaskReader, TaskStatus, error_type, underlying_error,
@@ -266,7 +266,11 @@ impl TaskRetries {
         let (mut submission, copied_bytes) =
             self.continuation.prepare(task, &earlier, request).await?;
         submission.is_requested_retry = true;
-        if let Some(failure) = submission.task.hold().and_then(Hold::undo_failure) {
+        if let Some(failure) = submission
+            .task
+            .prerequisite()
+            .and_then(Prerequisite::undo_failure)
+        {
             let message = format!("is required for this retry, because {failure}");
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }

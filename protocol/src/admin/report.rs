@@ -16,7 +16,7 @@ use crate::tasks::cleanups::CleanupView;
 use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::TaskPeriod;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::hold::AwaitedCleanup;
+use crate::tasks::record::prerequisite::AwaitedCleanup;
 use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::queue_record::ScheduledBy;
 use crate::tasks::record::warnings::WarningView;

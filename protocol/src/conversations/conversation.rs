@@ -26,8 +26,8 @@ use crate::limits::Limits;
 use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
-use crate::tasks::record::hold::{EndedTurn, Hold};
 use crate::tasks::record::last_worker::LastWorker;
+use crate::tasks::record::prerequisite::{EndedTurn, Prerequisite};
 
 const NAME_CHARS_MAX: usize = 128;
 /// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
@@ -465,12 +465,12 @@ impl Conversation {
         let now = job.task().map_or(self.updated_at, |task| task.created_at);
         let is_next = self.open_turns.is_empty();
         let needs_worker = !job.state.waits.is_question_turn;
-        let hold = self
-            .hold_for_next_turn(now)
+        let wait = self
+            .wait_for_next_turn(now)
             .filter(|_| is_next && needs_worker);
-        job.make_turn(self.id, previous, !is_next || hold.is_some());
-        if let Some(hold) = hold {
-            job.apply_signal(hold, now);
+        job.make_turn(self.id, previous, !is_next || wait.is_some());
+        if let Some(wait) = wait {
+            job.apply_signal(wait, now);
         }
         if !job.state.status().is_final() {
             self.open_turns.push(job.id);
@@ -530,7 +530,7 @@ impl Conversation {
                 awaited_until: now.plus_ms(CLEANUPS_WAIT_MS),
             });
         }
-        let signal = self.hold_for_next_turn(now);
+        let signal = self.wait_for_next_turn(now);
         Some((
             *self.open_turns.first()?,
             signal.unwrap_or(Signal::PredecessorsEnded),
@@ -538,9 +538,10 @@ impl Conversation {
     }
 
     /// Returns the signal that makes a turn wait for the cleanups of an earlier turn, if it has to.
-    fn hold_for_next_turn(&self, now: Timestamp) -> Option<Signal> {
+    fn wait_for_next_turn(&self, now: Timestamp) -> Option<Signal> {
         let turn = self.turn_with_cleanups?;
-        (now < turn.awaited_until).then(|| Signal::Hold(Box::new(Hold::EarlierTurn(turn))))
+        (now < turn.awaited_until)
+            .then(|| Signal::AwaitPrerequisite(Box::new(Prerequisite::EarlierTurn(turn))))
     }
 
     pub fn next_version(&mut self, now: Timestamp) -> u64 {

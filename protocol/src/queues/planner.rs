@@ -100,7 +100,7 @@ struct LaneState {
     skipped_since_ms: u64,
     /// The value of `ScanPlanner::tick` when the lane was last scanned.
     last_scan_tick: u64,
-    /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
+    /// The number of rows that a rule's limit blocked in the last scan. More such rows are likely
     /// to follow.
     limited_rows: usize,
     /// Whether the next scan starts where an overdue request needs it to start. An overdue request

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::matching::WorkFilter;
-use super::testimony::{HeldClaim, WorkerTestimony};
+use super::testimony::{ReportedClaim, WorkerTestimony};
 use crate::agents::agent::check_served_names;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -63,7 +63,7 @@ pub struct ReadyRequest {
     /// The server closes the socket when it has been silent for this long.
     pub silence_ms: Option<i64>,
     /// The claims that the worker's process is still working on, for example after a reconnect.
-    pub holding: Option<Vec<HeldClaim>>,
+    pub holding: Option<Vec<ReportedClaim>>,
     /// The parked tasks that the worker's process keeps in its memory.
     pub keeping: Option<Vec<TaskId>>,
 }
@@ -324,8 +324,8 @@ pub struct RenewRequest {
 impl RenewRequest {
     /// Removes and returns the field `seen`, together with the claim that it describes. The field
     /// is the worker's *testimony*: its report of what the server has confirmed to it.
-    pub fn take_testimony(&mut self, task_id: TaskId) -> Option<HeldClaim> {
-        Some(HeldClaim {
+    pub fn take_testimony(&mut self, task_id: TaskId) -> Option<ReportedClaim> {
+        Some(ReportedClaim {
             task_id,
             attempt: self.attempt,
             seen: Some(self.seen.take()?),

@@ -33,14 +33,14 @@ pub struct WorkerTestimony {
 
 /// A claim that a worker is still working on.
 #[derive(Clone, Debug, Deserialize)]
-pub struct HeldClaim {
+pub struct ReportedClaim {
     pub task_id: TaskId,
     pub attempt: Option<u32>,
     /// A worker does not have to send a testimony.
     pub seen: Option<WorkerTestimony>,
 }
 
-impl HeldClaim {
+impl ReportedClaim {
     /// Returns whether the worker's attempt number is higher than the stored task's.
     #[must_use]
     pub fn is_ahead_of(&self, task: &Task) -> bool {

@@ -12,7 +12,7 @@ use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::ServerPart;
-use muster_protocol::tasks::record::hold::CleanupProgress;
+use muster_protocol::tasks::record::prerequisite::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::steps::children::QueuedChildren;
 

@@ -113,7 +113,7 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
 }
 
 #[test]
-fn the_end_of_a_held_turn_lets_no_other_begin() {
+fn the_end_of_a_waiting_turn_lets_no_other_begin() {
     let mut conversation = with_open(3);
     assert_eq!(end_turn(&mut conversation, id(2)), None);
     assert_eq!(end_turn(&mut conversation, id(1)), Some(id(3)));
@@ -420,7 +420,7 @@ proptest! {
 
     /// A step adds a turn, or ends the open turn at the given place.
     #[test]
-    fn only_the_oldest_open_turn_is_ever_not_held(steps in vec(proptest::option::of(0..4_usize), 0..30)) {
+    fn only_the_oldest_open_turn_is_ever_unblocked(steps in vec(proptest::option::of(0..4_usize), 0..30)) {
         let mut conversation = empty_conversation();
         let mut open: Vec<Job> = Vec::new();
         for (number, step) in (1..).zip(steps) {

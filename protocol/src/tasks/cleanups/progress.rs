@@ -13,8 +13,8 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
 use crate::step_records::record::StepRecord;
 use crate::tasks::position::owner_of_client;
-use crate::tasks::record::hold::{AwaitedCleanup, CleanupProgress};
 use crate::tasks::record::options::invalid_field;
+use crate::tasks::record::prerequisite::{AwaitedCleanup, CleanupProgress};
 use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Task, TaskStatus};
 

@@ -6,7 +6,7 @@ use super::{CleanupCondition, CleanupStatus, CleanupView};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::hold::CleanupProgress;
+use crate::tasks::record::prerequisite::CleanupProgress;
 
 fn submitted(name: &str, undone_step: Option<u32>, status: TaskStatus) -> StoredCleanup {
     let task = TaskId::from_bytes([name.as_bytes()[0]; 16]);

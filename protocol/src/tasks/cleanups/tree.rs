@@ -2,7 +2,7 @@
 //! descendants.
 //!
 //! The task *adopts* each such undo: it gets a copy among its own cleanups, as if the call to the
-//! child had been a step with that undo. So does every task between the two. Holds, retries and
+//! child had been a step with that undo. So does every task between the two. Prerequisites, retries and
 //! deletions then treat an adopted undo like any other.
 
 #[cfg(test)]

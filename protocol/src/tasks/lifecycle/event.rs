@@ -31,7 +31,7 @@ use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::{BudgetIncreaseRequest, RuleIncreaseRequest};
-use crate::tasks::record::hold::Hold;
+use crate::tasks::record::prerequisite::Prerequisite;
 use crate::tasks::record::private_error::PrivateError;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{
@@ -184,8 +184,8 @@ pub enum Signal {
     /// The task was waiting for earlier tasks to end, and may now start. A turn waits for the
     /// earlier turns of its conversation, and a cleanup waits for the previous cleanup.
     PredecessorsEnded,
-    /// Like `PredecessorsEnded`, but the task must first wait for this hold to be lifted.
-    Hold(Box<Hold>),
+    /// Like `PredecessorsEnded`, but the task must first wait for this prerequisite.
+    AwaitPrerequisite(Box<Prerequisite>),
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
     /// The client has sent a steering message, which another transaction has already stored.

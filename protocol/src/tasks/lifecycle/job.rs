@@ -17,8 +17,8 @@
 
 mod assignment;
 mod descendants;
-mod holds;
 mod interruptions;
+mod prerequisites;
 mod progress_owner;
 mod queue_position;
 mod reassignment;

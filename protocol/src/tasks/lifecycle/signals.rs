@@ -12,8 +12,8 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::position::owner_of;
-use crate::tasks::record::hold::Hold;
 use crate::tasks::record::links::TaskLinks;
+use crate::tasks::record::prerequisite::Prerequisite;
 use crate::tasks::record::questions::{
     AnsweredBy, Respondent, TaskAnswer, TaskQuestion, forwarded_id, original_id,
 };
@@ -175,7 +175,7 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         && let Some(next_cleanup) = cleanup.next
     {
         let signal = if outcome.status == TaskStatus::Cancelled {
-            Signal::Hold(Box::new(Hold::CleanupsAhead(cleanup.task_id)))
+            Signal::AwaitPrerequisite(Box::new(Prerequisite::CleanupsAhead(cleanup.task_id)))
         } else {
             Signal::PredecessorsEnded
         };

@@ -3,7 +3,7 @@
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
-//! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`hold`] define the data that only a
+//! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`prerequisite`] define the data that only a
 //!   queued task has.
 //! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
@@ -17,8 +17,6 @@ pub mod charges;
 pub mod cleanup;
 pub mod dispute;
 mod errors;
-mod held_task;
-pub mod hold;
 pub mod hold_view;
 mod inherited_budget;
 pub mod key_seed;
@@ -28,6 +26,7 @@ pub(crate) mod options;
 pub mod payment;
 pub mod policy;
 pub mod post_chain;
+pub mod prerequisite;
 pub mod private_error;
 pub mod progress;
 mod purchases;
@@ -44,6 +43,7 @@ mod task;
 pub mod task_hold;
 mod task_message;
 mod task_outcome;
+mod task_prerequisite;
 mod task_sides;
 mod timeline;
 pub mod tool_lease;

@@ -11,9 +11,9 @@ use serde::Serialize;
 
 use super::cleanup::{CleanupOf, CleanupOutcome};
 use super::dispute::TaskDispute;
-use super::hold::AwaitedCleanup;
 use super::hold_view::HoldView;
 use super::payment::EscrowState;
+use super::prerequisite::AwaitedCleanup;
 use super::questions::TaskQuestion;
 use super::queue_record::{Priority, QueueRecord, ScheduledBy};
 use super::tags::Tags;

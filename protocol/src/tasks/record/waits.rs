@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
 use super::budget::BudgetState;
-use super::hold::Hold;
+use super::prerequisite::Prerequisite;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use super::side::Side;
 use super::task_hold::TaskHold;
@@ -151,7 +151,8 @@ pub struct TaskWaits {
     pub is_blocked: bool,
     /// The earlier work that must be over before the task first starts.
     #[serde(skip_serializing_if = "is_default")]
-    pub hold: Option<Box<Hold>>,
+    #[serde(rename = "hold")]
+    pub prerequisite: Option<Box<Prerequisite>>,
     /// Set from when the task is held until a worker has continued it.
     #[serde(skip_serializing_if = "is_default")]
     pub task_hold: Option<Box<TaskHold>>,
@@ -299,7 +300,7 @@ impl TaskWaits {
     }
 
     /// Returns [`Self::waiting_for`] as text for operators. A task that waits for an earlier turn
-    /// of its conversation gets the reason `turn`, and a held task or a cleanup gets `steps` or `cleanup`.
+    /// of its conversation gets the reason `turn`, and a prerequisite or a cleanup gives `steps` or `cleanup`.
     #[must_use]
     pub fn reasons(&self, is_cleanup: bool) -> Vec<String> {
         let reasons: Vec<String> = self
@@ -311,9 +312,13 @@ impl TaskWaits {
             return reasons;
         }
 
-        let reason = match self.hold.as_deref() {
-            Some(Hold::Steps(_)) => "steps",
-            Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_) | Hold::EarlierTurn(_)) => "cleanup",
+        let reason = match self.prerequisite.as_deref() {
+            Some(Prerequisite::Steps(_)) => "steps",
+            Some(
+                Prerequisite::Cleanups(_)
+                | Prerequisite::CleanupsAhead(_)
+                | Prerequisite::EarlierTurn(_),
+            ) => "cleanup",
             None if is_cleanup => "cleanup",
             None => "turn",
         };

@@ -20,7 +20,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
-use muster_protocol::queues::testimony::HeldClaim;
+use muster_protocol::queues::testimony::ReportedClaim;
 use muster_protocol::tasks::damage::must_end_task;
 use muster_protocol::tasks::finish_requests::{CompleteRequest, FailRequest, FinishOptions};
 use muster_protocol::tasks::lifecycle::event::{JobEvent, ProgressReport, WorkerAction};
@@ -134,7 +134,7 @@ impl ClientPush<'_> {
     async fn resume_claims(
         self,
         worker: &WorkerHandle,
-        held_claims: &[HeldClaim],
+        held_claims: &[ReportedClaim],
     ) -> Result<Vec<TaskId>, Refusal> {
         let witnesses = &self.socket.core.queues.witnesses;
         witnesses

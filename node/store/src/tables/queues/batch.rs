@@ -41,7 +41,7 @@ use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
 use crate::tables::tasks::{
-    cleanups, descendants, events, holds, idempotency_keys, reads, steps, waits,
+    cleanups, descendants, events, idempotency_keys, prerequisites, reads, steps, waits,
 };
 use crate::tables::usage::uncounted::warn_of_uncounted_usage;
 use crate::tables::{conversations, rules};
@@ -264,8 +264,8 @@ async fn decide(
     if jobs.iter().any(Job::may_pass_to_other_owner) {
         Box::pin(progress_owners::record(sql, batch, &mut jobs)).await?;
     }
-    if jobs.iter().any(|job| job.open_hold().is_some()) {
-        Box::pin(holds::review(sql, &mut jobs, batch.now)).await?;
+    if jobs.iter().any(|job| job.open_prerequisite().is_some()) {
+        Box::pin(prerequisites::review(sql, &mut jobs, batch.now)).await?;
     }
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
@@ -301,7 +301,7 @@ async fn decide(
     }
 
     assigner.assign_new();
-    // A job is *leased* if its worker must keep renewing its hold on the job. Load the leased jobs
+    // A job is *leased* if its worker must keep renewing its claim on the job. Load the leased jobs
     // of each agent whose leases may need an update.
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::lock_leased(sql, agent).await?);

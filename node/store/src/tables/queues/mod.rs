@@ -145,7 +145,7 @@ async fn write_to_postgres(
 
     // Collect the tasks that this batch may end, because their chunks must first be moved out of
     // the journal (a shared buffer for new chunks). Leave out a task that has only housekeeping
-    // events, such as a worker renewing its hold on the task. Also leave out the locked tasks that
+    // events, such as a worker renewing its claim on the task. Also leave out the locked tasks that
     // the previous batch postponed.
     let tasks_that_may_end = batch
         .affected_tasks(|event| !event.is_housekeeping())

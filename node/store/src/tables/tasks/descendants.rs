@@ -10,7 +10,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::queues::relations::AbandonedTree;
 use muster_protocol::tasks::cleanups::tree::RecordPlace;
-use muster_protocol::tasks::record::hold::AwaitedCleanup;
+use muster_protocol::tasks::record::prerequisite::AwaitedCleanup;
 use muster_protocol::tasks::record::{TaskOutcome, error_reason};
 
 use super::{boundary, damaged, reads, retries};

@@ -25,7 +25,7 @@ use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
-use muster_protocol::tasks::record::hold::CleanupProgress;
+use muster_protocol::tasks::record::prerequisite::CleanupProgress;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
@@ -33,7 +33,8 @@ use muster_protocol::tasks::steps::children::QueuedChildren;
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
 use super::{
-    boundary, channels, cleanups, descendants, holds, reads, retry_overlaps, steps, task_messages,
+    boundary, channels, cleanups, descendants, prerequisites, reads, retry_overlaps, steps,
+    task_messages,
 };
 use crate::SqlStore;
 use crate::append::checkpoints;
@@ -370,7 +371,7 @@ impl WaitStore for SqlStore {
         waiting_task: TaskId,
     ) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| {
-            holds::next_cleanup(sql, ended_task, waiting_task).await
+            prerequisites::next_cleanup(sql, ended_task, waiting_task).await
         }))
         .await
     }
@@ -380,7 +381,7 @@ impl WaitStore for SqlStore {
         tasks: Vec<TaskId>,
         needs_undos: bool,
     ) -> StoreResult<CleanupProgress> {
-        self.read(transaction!(|sql| holds::cleanup_progress(
+        self.read(transaction!(|sql| prerequisites::cleanup_progress(
             sql,
             &tasks,
             needs_undos

@@ -87,8 +87,10 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
 /// resumes the deadline afterwards. Also updates `is_blocked` and `rule` to match the job's phase. Runs after
 /// every event.
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
-    let is_held = state.waits.hold.is_some() && matches!(state.phase, JobPhase::Delayed(_));
-    let is_behind_earlier_task = is_held || matches!(state.phase, JobPhase::BehindEarlierTask(_));
+    let awaits_prerequisite =
+        state.waits.prerequisite.is_some() && matches!(state.phase, JobPhase::Delayed(_));
+    let is_behind_earlier_task =
+        awaits_prerequisite || matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;
     // No worker may run a blocked task. A task is blocked while it is behind an earlier task, or
     // while it waits for an answer, a child or a time (`Parked`). It is also blocked while starting

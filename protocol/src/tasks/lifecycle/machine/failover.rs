@@ -148,9 +148,9 @@ fn judge_unverified_claim(
 
 /// Records that the store has everything that this attempt's worker saw before the era.
 pub(super) fn accept_testimony(state: &mut JobState, agent: AgentId, attempt: u32, era: u64) {
-    let holds_claim =
+    let has_claim =
         state.attempt == attempt && state.claim.is_some_and(|claim| claim.agent == agent);
-    if holds_claim && state.era.is_some_and(|entry| entry.era <= era) {
+    if has_claim && state.era.is_some_and(|entry| entry.era <= era) {
         state.settle_era();
     }
 }

@@ -15,7 +15,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{JobEffect, Signal};
 use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::budget::RuleQuestion;
-use crate::tasks::record::hold::FIRST_CHECK_MS;
+use crate::tasks::record::prerequisite::FIRST_CHECK_MS;
 use crate::tasks::record::questions::Respondent;
 
 pub(super) fn apply(
@@ -48,9 +48,12 @@ pub(super) fn apply(
             effects.push(JobEffect::Warned(warning.clone()));
         }
         Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
-        Signal::Hold(hold) => {
+        Signal::AwaitPrerequisite(prerequisite) => {
             if matches!(state.phase, JobPhase::BehindEarlierTask(_)) {
-                state.waits.hold.get_or_insert_with(|| hold.clone());
+                state
+                    .waits
+                    .prerequisite
+                    .get_or_insert_with(|| prerequisite.clone());
                 state.phase = JobPhase::Delayed(now.plus_ms(FIRST_CHECK_MS));
             }
         }
@@ -128,8 +131,8 @@ fn on_predecessors_ended(state: &mut JobState, effects: &mut Vec<JobEffect>, now
         return;
     };
 
-    // A held task becomes a delayed task, so that its hold is checked before the task starts.
-    if available_at > now || state.waits.hold.is_some() {
+    // A task with a prerequisite is delayed, so that the prerequisite is checked first.
+    if available_at > now || state.waits.prerequisite.is_some() {
         state.phase = JobPhase::Delayed(available_at);
     } else {
         state.phase = JobPhase::Queued;

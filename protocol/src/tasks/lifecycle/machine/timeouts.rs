@@ -12,8 +12,8 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use crate::tasks::lifecycle::state::{JobPhase, JobState};
-use crate::tasks::record::hold::Hold;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
+use crate::tasks::record::prerequisite::Prerequisite;
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
 use crate::tasks::record::{HANDLER_RESTARTED, TaskOutcome, TaskStatus, error_type};
 
@@ -102,7 +102,11 @@ fn enforce_deadline(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Tim
 
 /// Fails a retry that was waiting for an undo, if the latest check found that the undo has failed.
 fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
-    let failure = state.waits.hold.as_deref().and_then(Hold::undo_failure);
+    let failure = state
+        .waits
+        .prerequisite
+        .as_deref()
+        .and_then(Prerequisite::undo_failure);
     let Some(message) = failure.filter(|_| !state.status().is_final()) else {
         return;
     };

@@ -1,7 +1,7 @@
 //! Creates the tasks that run the cleanups of an ended task, in the transaction that ends the task.
 //!
-//! Cleanup tasks run one at a time: each is blocked until the previous one ends. The first one is
-//! *held* (see [`crate::tables::tasks::holds`]) if steps or children of the ended task may still be
+//! Cleanup tasks run one at a time: each is blocked until the previous one ends. The first one has
+//! a [`Prerequisite`] if steps or children of the ended task may still be
 //! running.
 
 use std::collections::{HashMap, HashSet};
@@ -21,7 +21,7 @@ use muster_protocol::tasks::cleanups::{
 };
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::hold::Hold;
+use muster_protocol::tasks::record::prerequisite::Prerequisite;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::{COLUMNS, read_undone_step};
@@ -87,10 +87,10 @@ pub async fn submit(
             ))
             .await?;
 
-            // Cleanups run one at a time, so only the first of each chain needs a hold.
+            // Cleanups run one at a time, so only the first of each chain needs a prerequisite.
             let is_follower = follower_ids.contains(&cleanup.id);
             if may_still_run && !is_follower {
-                cleanup.hold_back(Hold::Steps(job.id));
+                cleanup.set_prerequisite(Prerequisite::Steps(job.id));
             }
             let mut new_job = Job::new_task(cleanup.into());
             new_job.wait_for_predecessors_if(is_follower);

@@ -119,7 +119,7 @@ pub fn write<'a>(
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
-                // Each time a worker renews its hold on a job, the job's due time moves later.
+                // Each time a worker renews its claim on a job, the job's due time moves later.
                 // Storing every new time would mean updating the index on `due_at`. So if the
                 // stored time is earlier than the new one but still in the future, keep the stored
                 // time. The only cost is that the job is checked too early.

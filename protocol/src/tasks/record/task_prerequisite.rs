@@ -1,27 +1,27 @@
-//! Puts a [`Hold`] on a task, and reads the hold.
+//! Sets and reads a task's [`Prerequisite`].
 
 use super::Task;
-use super::hold::{AwaitedCleanup, CleanupProgress, FIRST_CHECK_MS, Hold};
+use super::prerequisite::{AwaitedCleanup, CleanupProgress, FIRST_CHECK_MS, Prerequisite};
 use crate::base::ids::TaskId;
 
 impl Task {
-    /// Puts a hold on a task that is not stored yet. The task's deadline is paused meanwhile.
-    pub fn hold_back(&mut self, hold: Hold) {
+    /// Gives a prerequisite to a task that is not stored yet. The task's deadline is paused meanwhile.
+    pub fn set_prerequisite(&mut self, prerequisite: Prerequisite) {
         let Some(record) = &mut self.queue else {
             return;
         };
 
         let first_check_at = self.created_at.plus_ms(FIRST_CHECK_MS);
         record.available_at = record.available_at.max(first_check_at);
-        record.waits.hold = Some(Box::new(hold));
+        record.waits.prerequisite = Some(Box::new(prerequisite));
         record.waits.is_blocked = true;
         record.waits.paused_at = Some(self.created_at);
     }
 
-    /// Returns the task's hold. A task that ended while it was held keeps its hold.
+    /// Returns the task's prerequisite. A task that ended before it could start keeps it.
     #[must_use]
-    pub fn hold(&self) -> Option<&Hold> {
-        self.queue.as_ref()?.waits.hold.as_deref()
+    pub fn prerequisite(&self) -> Option<&Prerequisite> {
+        self.queue.as_ref()?.waits.prerequisite.as_deref()
     }
 
     /// Returns the ended tasks whose cleanups this task may be waiting for. An ended task waits for
@@ -32,9 +32,9 @@ impl Task {
             return Vec::from_iter(self.has_cleanups().then_some(self.id));
         }
 
-        match (self.cleanup(), self.hold()) {
+        match (self.cleanup(), self.prerequisite()) {
             (Some(cleanup), _) if self.is_blocked() => vec![cleanup.task_id],
-            (_, Some(Hold::Cleanups(wait))) => wait.tasks.clone(),
+            (_, Some(Prerequisite::Cleanups(wait))) => wait.tasks.clone(),
             _ => Vec::new(),
         }
     }
@@ -42,7 +42,7 @@ impl Task {
     /// Returns the cleanup that keeps this open retry from starting, unless it is another owner's.
     #[must_use]
     pub fn awaited_cleanup(&self) -> Option<&AwaitedCleanup> {
-        match &self.hold()?.cleanup_wait()?.progress {
+        match &self.prerequisite()?.cleanup_wait()?.progress {
             CleanupProgress::Open(cleanup) if !self.status.is_final() && !cleanup.is_private => {
                 Some(cleanup)
             }

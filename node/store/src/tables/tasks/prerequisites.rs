@@ -1,5 +1,4 @@
-//! Checks whether held tasks may start. A *hold* keeps a cleanup waiting for the steps of the task
-//! that has ended, or a retry or turn waiting for the cleanups of earlier tasks.
+//! Checks whether the tasks that wait for a [`Prerequisite`] may start.
 //!
 //! The checks take no locks. What they wait for only ever ends, so an outdated answer merely keeps a
 //! task waiting until its next check.
@@ -8,17 +7,17 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::progress_of;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::hold::{CleanupProgress, Hold};
+use muster_protocol::tasks::record::prerequisite::{CleanupProgress, Prerequisite};
 
 use super::{boundary, cleanups, descendants, stopping};
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-/// Renews or lifts the holds of those `jobs` that are held.
+/// Checks the prerequisites of `jobs`.
 pub async fn review(sql: &Sql<'_>, jobs: &mut [Job], now: Timestamp) -> Result<(), SqlFailure> {
     let mut reviews = Vec::new();
     for job in jobs {
-        if let Some(hold) = job.open_hold().cloned() {
-            reviews.push(review_one(sql, job, hold, now));
+        if let Some(prerequisite) = job.open_prerequisite().cloned() {
+            reviews.push(review_one(sql, job, prerequisite, now));
         }
     }
     sql.pipelined(reviews).await.map(drop)
@@ -27,30 +26,30 @@ pub async fn review(sql: &Sql<'_>, jobs: &mut [Job], now: Timestamp) -> Result<(
 async fn review_one(
     sql: &Sql<'_>,
     job: &mut Job,
-    hold: Hold,
+    prerequisite: Prerequisite,
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
-    match hold {
-        Hold::Steps(ended_task) => {
+    match prerequisite {
+        Prerequisite::Steps(ended_task) => {
             let work = stopping::running_work(sql, ended_task).await?;
             let open_undo = descendants::open_undo(sql, ended_task, Some(job.id)).await?;
             if open_undo.is_some() {
                 job.wait_for_undos_of_descendants(now);
             } else {
-                job.review_steps_hold(&work, now);
+                job.review_steps_wait(&work, now);
             }
         }
-        Hold::CleanupsAhead(ended_task) => {
+        Prerequisite::CleanupsAhead(ended_task) => {
             let is_any_ahead = has_cleanup_ahead(sql, ended_task, job.id, now).await?;
             job.review_cleanups_ahead(ended_task, is_any_ahead, now);
         }
-        Hold::Cleanups(wait) => {
+        Prerequisite::Cleanups(wait) => {
             let progress = cleanup_progress(sql, &wait.tasks, wait.needs_undos).await?;
-            job.review_cleanups_hold(progress, now);
+            job.review_cleanups_wait(progress, now);
         }
-        Hold::EarlierTurn(turn) => {
+        Prerequisite::EarlierTurn(turn) => {
             let progress = cleanup_progress(sql, &[turn.task], false).await?;
-            job.review_turn_hold(turn, &progress, now);
+            job.review_turn_wait(turn, &progress, now);
         }
     }
     Ok(())

@@ -1,9 +1,9 @@
-//! A *hold* keeps a new task from starting while earlier work may still have effects. A *cleanup*
+//! A *prerequisite* keeps a new task from starting while earlier work may still have effects. A *cleanup*
 //! (a task that runs after another task has ended) waits for that task's steps to stop, a retry
 //! waits for the cleanups of the task that it retries, and a turn for those of the previous turn.
 //!
-//! A held task is a delayed task. Whenever the delay ends, the store checks the reason for the
-//! hold, and the task either starts or is delayed again. No notification is involved, so none can
+//! Such a task is a delayed task. Whenever the delay ends, the store checks the
+//! prerequisite, and the task either starts or is delayed again. No notification is involved, so none can
 //! be lost.
 
 use serde::{Deserialize, Serialize};
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
-/// The delay before the first check of a hold.
+/// The delay before the first check of a prerequisite.
 pub(crate) const FIRST_CHECK_MS: i64 = 20;
 
-/// What a held task waits for.
+/// What a new task waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hold {
+pub enum Prerequisite {
     /// The task is a cleanup. The steps and cancelled children of this ended task must stop first.
     Steps(TaskId),
     /// The task is a cleanup of this ended task, and the cleanup ahead of it was cancelled. That
@@ -71,7 +71,7 @@ pub struct AwaitedCleanup {
     pub is_private: bool,
 }
 
-impl Hold {
+impl Prerequisite {
     #[must_use]
     pub const fn cleanup_wait(&self) -> Option<&CleanupWait> {
         match self {
